@@ -41,7 +41,7 @@ groups:
         annotations:
           summary: No event leaves slot {{ $labels.slot }} of {{ $labels.database }}
           description: >-
-            The reason is told by /readyz and by waljet status, with what mends it; its code is
+            The reason is told by /readyz and by waljet status, with what fixes it; its code is
             {{ range $at, $relay := printf "waljet_not_ready{job=%q}" $labels.job | query }}{{ if $at }}, {{ end }}{{ $relay.Labels.reason }}
             ({{ $relay.Labels.instance }}){{ end }}. PostgreSQL keeps WAL meanwhile.
           runbook: docs/monitoring.md#waljetnotready

@@ -37,7 +37,7 @@ tests:
             exp_annotations:
               summary: No event leaves slot waljet of db:5432/shop
               description: >-
-                The reason is told by /readyz and by waljet status, with what mends it; its code is nats-unreachable (a:9464).
+                The reason is told by /readyz and by waljet status, with what fixes it; its code is nats-unreachable (a:9464).
                 PostgreSQL keeps WAL meanwhile.
               runbook: docs/monitoring.md#waljetnotready
       - eval_time: 4m55s

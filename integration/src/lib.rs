@@ -171,7 +171,7 @@ pub async fn save_no_slot(rig: &Rig) -> Result<()> {
 ///
 /// The database does not take them.
 pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
-    // Versions go on from call to call, so that the books can tell the order of each key.
+    // Versions go on from call to call, so that the comparison can check the order of each key.
     let sql = format!(
         "DO $$ DECLARE base bigint := (SELECT count(*) FROM outbox); BEGIN FOR n IN 1..{events} LOOP
              INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -187,12 +187,12 @@ pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
 /// # Errors
 ///
 /// The database does not take them.
-pub async fn foreign_wal(client: &Client, megabytes: u64) -> Result<()> {
+pub async fn unrelated_wal(client: &Client, megabytes: u64) -> Result<()> {
     client.batch_execute("CREATE TABLE IF NOT EXISTS elsewhere (filler text)").await?;
     client.batch_execute("ALTER TABLE elsewhere ALTER COLUMN filler SET STORAGE PLAIN").await?;
     for _ in 0..megabytes {
         let sql = "INSERT INTO elsewhere SELECT repeat('x', 1000) FROM generate_series(1, 1000)";
-        client.batch_execute(sql).await.context("write foreign WAL")?;
+        client.batch_execute(sql).await.context("write unrelated WAL")?;
         client.batch_execute("TRUNCATE elsewhere").await?;
     }
     Ok(())

@@ -173,10 +173,10 @@ async fn load(rig: &Rig) -> Result<Workload> {
 async fn judge(rig: &Rig, url: &str, workload: Workload, watcher: Watcher) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    ensure!(books.committed > 100, "there was hardly any load: {books}");
-    books.check()?;
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
+    comparison.check()?;
     let (whole, split) = transactions(rig, url).await?;
     println!("{whole} transactions whole, {split} split");
     ensure!(whole > 30 && split == 0, "{whole} transactions whole, {split} split");
@@ -254,8 +254,8 @@ async fn in_atomic_mode_a_transaction_over_the_limit_is_split_in_order_and_says_
         large_transaction(&url, events, 10).await?;
     }
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    ensure!(books.committed == 3_508 && books.lost + books.doubled == 0, "{books}");
+    let comparison = rig.compare().await?;
+    ensure!(comparison.committed == 3_508 && comparison.lost + comparison.duplicated == 0, "{comparison}");
     let messages = read(&rig.nats.url(), 1).await?;
     let (before, after): (Vec<_>, Vec<_>) =
         messages.iter().filter(|message| message.split).partition(|message| message.sequence <= 1_007);
@@ -328,18 +328,22 @@ async fn in_atomic_mode_transactions_are_whole_beside_another_publisher() -> Res
     rig.ready().await?;
     let workload = load(&rig).await?;
     let other = jetstream::new(async_nats::connect(rig.nats.url()).await?);
-    let mut foreign = 0;
+    let mut of_others = 0;
     // Until they have come between many of the relay's.
-    while foreign < 300 || rig.stored().await? < foreign + 100 {
+    while of_others < 300 || rig.stored().await? < of_others + 100 {
         for subject in ["other.x", "outbox.other.x"] {
             other.publish(subject, "".into()).await?.await?;
-            foreign += 1;
+            of_others += 1;
         }
     }
     workload.stop().await;
     let all = async || {
-        let books = rig.books().await?;
-        Ok::<_, anyhow::Error>(books.lost == 0 && books.doubled + books.reordered == 0 && books.foreign == foreign)
+        let comparison = rig.compare().await?;
+        Ok::<_, anyhow::Error>(
+            comparison.lost == 0
+                && comparison.duplicated + comparison.reordered == 0
+                && comparison.unexpected == of_others,
+        )
     };
     wait_for("every event to be stored", LIMIT, all).await?;
     let (whole, split) = transactions(&rig, &rig.nats.url()).await?;

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use waljet_integration::{confirmed, foreign_wal, newest, options, status, walsender};
+use waljet_integration::{confirmed, newest, options, status, unrelated_wal, walsender};
 use waljet_testbed::{
     Direction, Mode, Pair, Proxy, Rig, Workload, WorkloadOptions, connect, large_transaction, wait_for,
 };
@@ -62,13 +62,13 @@ async fn a_broker_that_stands_still_costs_neither_the_replication_connection_nor
     rig.settle(LIMIT).await?;
     rig.ready().await?;
     assert_eq!(walsender(&client).await?, pid);
-    let books = rig.books().await?;
-    println!("{books}");
-    books.check()
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    comparison.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_outbox_beside_foreign_wal_keeps_no_wal() -> Result<()> {
+async fn an_idle_outbox_beside_unrelated_wal_keeps_no_wal() -> Result<()> {
     let megabytes = size("WALJET_FOREIGN_MB", 100);
     let mut rig = newest().await?;
     rig.up().await?;
@@ -82,7 +82,7 @@ async fn an_idle_outbox_beside_foreign_wal_keeps_no_wal() -> Result<()> {
     let before: i64 = client.query_one("SELECT (pg_current_wal_lsn() - '0/0')::bigint", &[]).await?.get(0);
     let mut most = 0;
     for _ in 0..megabytes.div_ceil(25) {
-        foreign_wal(&client, 25).await?;
+        unrelated_wal(&client, 25).await?;
         wait_for("the slot to follow", LIMIT, async || {
             // Logs which transactions run, as every server does now and then: restart_lsn only moves from one such
             // record to the next.
@@ -168,9 +168,9 @@ async fn a_relay_killed_in_the_middle_of_a_large_transaction_stores_none_of_it_t
     println!("{stored} were stored, the rest took {:?}, at most {:?} KiB", start.elapsed(), memory_kib(pid, "VmHWM"));
     let skipped = all_told(&rig, rows).await?;
     ensure!(skipped >= stored, "{skipped} of {stored} were found");
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, u64::from(rows));
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, u64::from(rows));
     if let Some(most) = memory_kib(pid, "VmHWM") {
         ensure!(most < MOST_MIB << 10, "{most} KiB");
     }
@@ -214,7 +214,7 @@ async fn a_broker_that_is_away_for_long_costs_neither_memory_nor_log_nor_a_storm
     proxy.set(Mode::Pass)?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -73,10 +73,10 @@ async fn killed(mut rig: Rig, store: &str) -> Result<(Rig, Workload)> {
 async fn judge(rig: &Rig, workload: Workload) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
     ensure!(rig.log().contains(CAUGHT_UP), "{}", rig.log());
-    books.check()
+    comparison.check()
 }
 
 async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
@@ -104,7 +104,7 @@ async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay()?;
     rig.ready().await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,9 +162,9 @@ async fn a_catch_up_that_begins_while_the_broker_is_down_doubles_nothing() -> Re
     rig.nats.start_again().await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    books.check()
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    comparison.check()
 }
 
 /// The turn is a lock of a session, and with that gone another relay may begin.
@@ -229,7 +229,7 @@ async fn of_two_relays_that_find_the_slot_lost_one_makes_up_for_it() -> Result<(
         .with_context(both)?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     // Whichever has it, the other waits for it and does no more.
     let log = both();
     ensure!(log.matches(CAUGHT_UP).count() == 1, "{log}");
@@ -262,7 +262,7 @@ async fn a_table_without_transaction_ids_is_compared_with_the_whole_stream_or_no
     rig.start_relay()?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     rig.relay()?.terminate(LIMIT)?;
 
     // A message that is gone could have been any event's.
@@ -298,9 +298,9 @@ async fn rows_from_before(mut rig: Rig) -> Result<()> {
     progress(&rig).await?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    books.check()?;
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    comparison.check()?;
     // A slot that is there has what came since.
     rig.relay()?.terminate(LIMIT)?;
     let output = rig.waljet(&["init", "--backfill"]).await?;
@@ -343,5 +343,5 @@ async fn a_backfill_that_was_killed_is_not_taken_for_a_finished_one() -> Result<
     rig.ready().await?;
     commit_singly(&connect(&rig.postgres.url()).await?, 10).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

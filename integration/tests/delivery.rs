@@ -19,9 +19,9 @@ async fn twenty_thousand_events(mut rig: Rig) -> Result<()> {
     assert_eq!(Counters::get(&counters.failed), 0);
     assert!(Counters::get(&counters.rolled_back) > 300 && Counters::get(&counters.savepoints) > 300);
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    ensure!(books.committed >= 19_000, "{books}");
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    ensure!(comparison.committed >= 19_000, "{comparison}");
 
     let status = status(&rig).await?;
     assert_eq!(status["source"]["state"], "open");
@@ -214,9 +214,9 @@ async fn rows_of_a_copy_share_an_lsn_and_are_all_stored() -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute(COPY).await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 1000);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 1000);
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Everything is killed under load, and the books must balance.
+//! Everything is killed under load, and the committed events must equal the stored ones.
 //!
 //! The moments come from a seed, which is printed; `WALJET_SEED=7` repeats it. Random schedules of all faults are in
 //! `soak`.
@@ -25,14 +25,14 @@ async fn load(rig: &Rig, seed: u64) -> Result<Workload> {
     Workload::start(WorkloadOptions { rate: Some(400.0), seed, ..WorkloadOptions::new(rig.postgres.url()) }).await
 }
 
-/// Stops the load, waits until all is stored, and reads the books.
-async fn balance(rig: &Rig, workload: Workload) -> Result<()> {
+/// Stops the load, waits until all is stored, and reads the comparison.
+async fn of(rig: &Rig, workload: Workload) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    ensure!(books.committed > 100, "there was hardly any load: {books}");
-    books.check()
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
+    comparison.check()
 }
 
 async fn kill_the_relay(mut rig: Rig) -> Result<()> {

@@ -13,7 +13,7 @@ use waljet_testbed::Rig;
 /// How long it may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Waits until readiness is red, and makes sure that it names a port and gives a code.
+/// Waits until the relay is not ready, and makes sure that it names a port and gives a code.
 async fn names(rig: &Rig, end: &str, port: u16) -> Result<()> {
     let frozen = Instant::now();
     let reason = rig.not_ready(LIMIT).await?;

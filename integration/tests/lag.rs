@@ -98,5 +98,5 @@ async fn a_catch_up_counts_from_the_last_position_before_the_gap() -> Result<()>
     edit_stream(&rig.nats.url(), |config| config.max_messages = -1).await?;
     shows(&rig, "that has caught up", |seconds, bytes| seconds == 0.0 && bytes < 1e4).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

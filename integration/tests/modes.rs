@@ -1,4 +1,4 @@
-//! Every publisher mode under every fault of the broker's end, under load: the books must balance.
+//! Every publisher mode under every fault of the broker's end, under load: the committed events must equal the stored ones.
 
 use std::time::Duration;
 
@@ -22,14 +22,14 @@ async fn load(rig: &Rig) -> Result<Workload> {
     Workload::start(WorkloadOptions { rate: Some(rate), ..WorkloadOptions::new(rig.postgres.url()) }).await
 }
 
-/// Stops the load, waits until all is stored, and reads the books.
-async fn books(rig: &Rig, workload: Workload) -> Result<Comparison> {
+/// Stops the load, waits until all is stored, and reads the comparison.
+async fn compare(rig: &Rig, workload: Workload) -> Result<Comparison> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    ensure!(books.committed > 20, "there was hardly any load: {books}");
-    Ok(books)
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    ensure!(comparison.committed > 20, "there was hardly any load: {comparison}");
+    Ok(comparison)
 }
 
 async fn mode(rig: &Rig) -> Result<String> {
@@ -84,30 +84,30 @@ async fn everything_breaks(name: &str) -> Result<Comparison> {
     edit_stream(&rig.nats.url(), |config| config.max_messages = -1).await?;
     rig.ready().await?;
     assert_eq!(mode(&rig).await?, name);
-    books(&rig, workload).await
+    compare(&rig, workload).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_the_books_balance_whatever_breaks() -> Result<()> {
+async fn in_fast_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
     everything_breaks("fast").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_the_books_balance_whatever_breaks() -> Result<()> {
+async fn in_chain_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
     everything_breaks("chain").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_the_books_balance_whatever_breaks() -> Result<()> {
+async fn in_serial_mode_each_event_is_stored_once_whatever_breaks() -> Result<()> {
     everything_breaks("serial").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_the_books_balance_by_key_whatever_breaks() -> Result<()> {
-    let books = everything_breaks("lanes").await?;
+async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_breaks() -> Result<()> {
+    let comparison = everything_breaks("lanes").await?;
     // Keys do overtake each other, or the mode would not be what it says.
-    ensure!(books.reordered > 0, "{books}");
-    books.check_by_key()
+    ensure!(comparison.reordered > 0, "{comparison}");
+    comparison.check_by_key()
 }
 
 /// A stream on three servers, whose leader is killed, frozen and told to step down, under load.
@@ -143,16 +143,16 @@ async fn leaders_die(name: &str) -> Result<()> {
     }
     progress(&rig).await?;
     assert_eq!(mode(&rig).await?, name);
-    books(&rig, workload).await?.check()
+    compare(&rig, workload).await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_the_books_balance_while_leaders_die() -> Result<()> {
+async fn in_fast_mode_each_event_is_stored_once_while_leaders_die() -> Result<()> {
     leaders_die("fast").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_the_books_balance_while_leaders_die() -> Result<()> {
+async fn in_chain_mode_each_event_is_stored_once_while_leaders_die() -> Result<()> {
     leaders_die("chain").await
 }
 
@@ -178,12 +178,14 @@ async fn fast_mode_keeps_its_order_beside_another_publisher() -> Result<()> {
         }
     }
     workload.stop().await;
-    let all = |books: &Comparison| books.committed + books.foreign == books.stored && books.lost == 0;
-    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(all(&rig.books().await?))).await?;
-    let books = rig.books().await?;
-    println!("{books}");
+    let all = |comparison: &Comparison| {
+        comparison.committed + comparison.unexpected == comparison.stored && comparison.lost == 0
+    };
+    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(all(&rig.compare().await?))).await?;
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
     assert_eq!(mode(&rig).await?, "fast");
-    ensure!(books.foreign >= 2_000 && (books.doubled, books.reordered) == (0, 0), "{books}");
+    ensure!(comparison.unexpected >= 2_000 && (comparison.duplicated, comparison.reordered) == (0, 0), "{comparison}");
     Ok(())
 }
 
@@ -218,5 +220,5 @@ async fn fast_mode_waits_for_a_stream_that_allows_batches() -> Result<()> {
     not_ready_for(&rig, "stream-without-batches").await?;
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = true).await?;
     rig.ready().await?;
-    books(&rig, workload).await?.check()
+    compare(&rig, workload).await?.check()
 }

@@ -149,7 +149,7 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
         admin.batch_execute(INSERT).await?;
         rig.settle(LIMIT).await.with_context(|| format!("in mode {mode}"))?;
     }
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     dead_letter(&rig, &admin).await?;
 
     admin.batch_execute(&sql("PostgreSQL: the table", |block| block == 0)).await?;
@@ -158,7 +158,7 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     rig.not_ready(LIMIT).await?;
     admin.batch_execute("ALTER PUBLICATION waljet ADD TABLE outbox").await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     let id: String = admin.query_one("SELECT id::text FROM outbox ORDER BY seq LIMIT 1", &[]).await?.try_get(0)?;
     succeeds(&rig, &["trace", &id]).await?;
     succeeds(&rig, &["route", "--sample", "1"]).await?;

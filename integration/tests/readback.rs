@@ -143,7 +143,7 @@ async fn read_back(pair: &Pair) -> Result<()> {
     let shown = rig.waljet(&["status"]).await?;
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     ensure!(shown.contains("200 messages in 1 read-backs and "), "{shown}");
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,7 +176,7 @@ async fn events_of_a_slot_that_went_back_in_a_crash_are_skipped_beyond_the_dupli
     let log = rig.log();
     ensure!(log.contains(SKIPPED) && !log.contains(WARNING), "{log}");
     ensure!(status["events"]["skipped"].as_u64().is_some_and(|skipped| skipped > 0), "{status:#}");
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,7 +196,7 @@ async fn a_read_back_that_takes_long_says_how_far_it_is_and_the_relay_stays_aliv
     slow.set(Mode::Pass)?;
     rig.settle(LIMIT).await?;
     skipped(&rig, &status(&rig).await?, EVENTS)?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 async fn purged(pair: &Pair) -> Result<()> {
@@ -205,7 +205,7 @@ async fn purged(pair: &Pair) -> Result<()> {
     broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
     let status = go_on(&mut rig).await?;
     warned(&rig, &status, EVENTS.into(), "the stream had messages, and none that is left is from a relay").await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,8 +357,8 @@ async fn one_deleted(pair: &Pair) -> Result<()> {
     assert_eq!(status["events"]["skipped"], EVENTS - 1);
     warned(&rig, &status, 1, "messages past the position where publishing resumes were removed from the stream")
         .await?;
-    let books = rig.books().await?;
-    ensure!((books.lost, books.doubled) == (0, 0), "{books}");
+    let comparison = rig.compare().await?;
+    ensure!((comparison.lost, comparison.duplicated) == (0, 0), "{comparison}");
     Ok(())
 }
 
@@ -373,18 +373,18 @@ async fn a_single_message_that_was_deleted_is_sent_again_with_a_warning_on_the_o
 }
 
 /// Another publisher's messages below the relay's own subjects, more than a first look goes back.
-async fn foreign_tail(pair: &Pair, delete_last: bool) -> Result<()> {
-    const FOREIGN: u64 = 3_000;
+async fn other_publisher_at_the_end(pair: &Pair, delete_last: bool) -> Result<()> {
+    const OF_OTHERS: u64 = 3_000;
     let (mut rig, proxy) = rig(pair, |_| {}).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
     let broker = broker(&rig).await?;
-    for _ in 0..FOREIGN / 100 {
+    for _ in 0..OF_OTHERS / 100 {
         let acks = future::try_join_all((0..100).map(|_| broker.publish("outbox.other", "".into()))).await?;
         future::try_join_all(acks.into_iter().map(IntoFuture::into_future)).await?;
     }
     if delete_last {
         // 2.9 then finds nothing by subject.
-        broker.get_stream(STREAM).await?.delete_message(u64::from(EVENTS) + FOREIGN).await?;
+        broker.get_stream(STREAM).await?.delete_message(u64::from(EVENTS) + OF_OTHERS).await?;
     }
     let status = go_on(&mut rig).await?;
     let log = rig.log();
@@ -395,28 +395,28 @@ async fn foreign_tail(pair: &Pair, delete_last: bool) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
-    let all = |stored| stored == u64::from(EVENTS) + 10 + FOREIGN - u64::from(delete_last);
+    let all = |stored| stored == u64::from(EVENTS) + 10 + OF_OTHERS - u64::from(delete_last);
     wait_for("all to be stored", LIMIT, async || Ok::<_, anyhow::Error>(all(rig.stored().await?))).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    ensure!((books.lost, books.doubled, books.reordered) == (0, 0, 0), "{books}");
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    ensure!((comparison.lost, comparison.duplicated, comparison.reordered) == (0, 0, 0), "{comparison}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_thousands_of_messages_of_another_publisher_nothing_is_stored_twice() -> Result<()> {
-    foreign_tail(&Pair::newest()?, false).await
+    other_publisher_at_the_end(&Pair::newest()?, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_thousands_of_messages_of_another_publisher_nothing_is_stored_twice_on_the_oldest_servers() -> Result<()>
 {
-    foreign_tail(&Pair::oldest()?, false).await
+    other_publisher_at_the_end(&Pair::oldest()?, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_a_deleted_message_of_another_publisher_nothing_is_stored_twice_on_the_oldest_servers() -> Result<()> {
-    foreign_tail(&Pair::oldest()?, true).await
+    other_publisher_at_the_end(&Pair::oldest()?, true).await
 }
 
 /// The same messages as another version of the relay might have stored them: every other one with a position that
@@ -448,8 +448,8 @@ async fn another_version(pair: &Pair, keep: usize) -> Result<()> {
     ensure!(status["events"]["skipped"] == EVENTS, "{status:#}");
     let log = rig.log();
     ensure!(log.contains(&format!("\"skipped\":{EVENTS},")) && !log.contains(WARNING), "{log}");
-    let books = rig.books().await?;
-    ensure!((books.lost, books.doubled, books.stored) == (0, 0, EVENTS.into()), "{books}");
+    let comparison = rig.compare().await?;
+    ensure!((comparison.lost, comparison.duplicated, comparison.stored) == (0, 0, EVENTS.into()), "{comparison}");
     Ok(())
 }
 
@@ -493,5 +493,5 @@ async fn a_replica_that_is_behind_does_not_end_the_read_back() -> Result<()> {
     store_unconfirmed(&mut rig, &proxy).await?;
     let status = go_on(&mut rig).await?;
     skipped(&rig, &status, EVENTS)?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

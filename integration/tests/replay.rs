@@ -34,10 +34,11 @@ async fn with_window(mut rig: Rig) -> Result<(Rig, Client)> {
 
 /// Waits until nothing is lost, and judges. The slot is held back, so that its position says nothing.
 async fn all_stored(rig: &Rig) -> Result<()> {
-    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.books().await?.lost == 0)).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    books.check()
+    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.compare().await?.lost == 0))
+        .await?;
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    comparison.check()
 }
 
 async fn ids(client: &Client, sql: &str) -> Result<Vec<String>> {
@@ -94,9 +95,10 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
     ensure!(status.success(), "{}", replay.log());
     progress(&rig).await?;
     workload.stop().await;
-    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.books().await?.lost == 0)).await?;
-    let books = rig.books().await?;
-    if mode == "lanes" { books.check_by_key() } else { books.check() }?;
+    wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.compare().await?.lost == 0))
+        .await?;
+    let comparison = rig.compare().await?;
+    if mode == "lanes" { comparison.check_by_key() } else { comparison.check() }?;
 
     let copies = copied(&rig).await?;
     let mut of: Vec<String> = copies.iter().map(|copy| copy.of.clone()).collect();
@@ -209,7 +211,7 @@ async fn a_replay_that_loses_its_connection_ends_and_says_how_to_go_on() -> Resu
     let expected = ids(&client, "SELECT id::text FROM outbox ORDER BY seq LIMIT 600").await?;
     ensure!(of == expected, "{} copies of 600 events", of.len());
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -251,7 +253,7 @@ async fn what_the_wal_no_longer_holds_comes_from_the_table() -> Result<()> {
     ensure!(nothing.status.success() && said(&nothing).contains("there is nothing to publish"), "{}", said(&nothing));
     let odd = rig.waljet(&["replay", "--id", "no-uuid", "--yes"]).await?;
     ensure!(odd.status.code() == Some(1) && said(&odd).contains("invalid input syntax"), "{}", said(&odd));
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use waljet_integration::{Browser, commit_singly, newest, status};
 use waljet_testbed::{HttpResponse, Rig, Workload, WorkloadOptions, connect, http_send, wait_for};
 
-use crate::wrong_things::{red, said, sql_on};
+use crate::wrong_things::{not_ready, said, sql_on};
 
 /// For states that last; a browser takes its time.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
 
     let told = act(&rig, "pause", json!({ "by": "anna", "reason": "a test" })).await?;
     ensure!(told["done"] == true, "{told}");
-    let reason = red(&rig, "relay: paused by anna at 127.0.0.1 since ", LIMIT).await?;
+    let reason = not_ready(&rig, "relay: paused by anna at 127.0.0.1 since ", LIMIT).await?;
     ensure!(reason.contains(": a test; ") && reason.contains(" of WAL wait meanwhile"), "{reason}");
     wait_for("what is under way to be stored", LIMIT, async || {
         let told = status(&rig).await?;
@@ -84,14 +84,14 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     rig.relay()?.start_again()?;
     rig.ready().await?;
     act(&rig, "pause", json!({})).await?;
-    red(&rig, "relay: paused by 127.0.0.1 since ", LIMIT).await?;
+    not_ready(&rig, "relay: paused by 127.0.0.1 since ", LIMIT).await?;
     ensure!(act(&rig, "resume", json!({ "by": "anna" })).await?["done"] == true);
     rig.ready().await?;
     let changes = status(&rig).await?["changes"].to_string();
     ensure!(changes.contains("\"resumed by anna at 127.0.0.1\""), "{changes}");
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 /// Commits an event of this aggregate that no broker would take.
@@ -214,19 +214,19 @@ async fn the_page_shows_events_flow_and_takes_the_token_to_act() -> Result<()> {
     rig.ready().await?;
     press(&mut browser, Some(TOKEN)).await?;
     shows(&mut browser, "state", "Paused").await?;
-    red(&rig, "paused by anna at 127.0.0.1", LIMIT).await?;
+    not_ready(&rig, "paused by anna at 127.0.0.1", LIMIT).await?;
     press(&mut browser, None).await?;
     shows(&mut browser, "state", "Ready").await?;
 
     // Another site has the token, and its visitor's browser does not let it through.
     browser.open("about:blank").await?;
-    let foreign = format!(
+    let from_another_origin = format!(
         "fetch('http://127.0.0.1:{}/actions/pause', {{
             method: 'POST', body: '{{}}', headers: {{ 'Authorization': 'Bearer {TOKEN}', 'Content-Type': 'application/json' }},
          }}).then((answer) => `answered ${{answer.status}}`, () => 'refused')",
         rig.admin_port()
     );
-    assert_eq!(browser.run(&foreign).await?, "refused");
+    assert_eq!(browser.run(&from_another_origin).await?, "refused");
     rig.ready().await
 }
 

@@ -58,5 +58,5 @@ fn demo(args: &Demo) -> Result<bool> {
     let options = DemoOptions { phase, large: args.large, keep: args.keep, json: args.json };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     let report = runtime.block_on(run::run(options))?;
-    Ok(report.books.balanced())
+    Ok(report.comparison.is_correct())
 }

@@ -10,7 +10,7 @@ use waljet_testbed::Comparison;
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
     /// The comparison.
-    pub(crate) books: Comparison,
+    pub(crate) comparison: Comparison,
     /// Transactions that the service knows to be committed.
     pub(crate) transactions: u64,
     /// Transactions that were rolled back.
@@ -39,10 +39,10 @@ impl Report {
     }
 
     fn json(&self) -> String {
-        let Comparison { committed, stored, lost, doubled, reordered, foreign, .. } = self.books;
+        let Comparison { committed, stored, lost, duplicated, reordered, unexpected, .. } = self.comparison;
         let value = json!({
             "committed": committed, "stored": stored,
-            "lost": lost, "doubled": doubled, "reordered": reordered, "foreign": foreign,
+            "lost": lost, "doubled": duplicated, "reordered": reordered, "foreign": unexpected,
             "transactions": self.transactions, "rolled_back": self.rolled_back, "savepoints": self.savepoints,
             "largest_transaction": self.largest_transaction, "killed": self.kills,
             "stop_seconds": self.stop_seconds, "seconds": self.seconds,
@@ -51,8 +51,8 @@ impl Report {
     }
 
     fn table(&self) -> String {
-        let Comparison { committed, stored, lost, doubled, reordered, foreign, .. } = self.books;
-        let verdict = if self.books.balanced() {
+        let Comparison { committed, stored, lost, duplicated, reordered, unexpected, .. } = self.comparison;
+        let verdict = if self.comparison.is_correct() {
             "Every committed event was stored once and in order."
         } else {
             "EVENTS WERE LOST, DUPLICATED OR REORDERED."
@@ -62,9 +62,9 @@ impl Report {
             "\n  committed  {committed:>9}   events in the outbox table, in {} transactions\n  \
              stored     {stored:>9}   messages in the stream\n  \
              lost       {lost:>9}\n  \
-             duplicated {doubled:>9}\n  \
+             duplicated {duplicated:>9}\n  \
              reordered  {reordered:>9}\n  \
-             foreign    {foreign:>9}   of {} rolled back transactions and {} savepoints\n\n  \
+             unexpected {unexpected:>9}   of {} rolled back transactions and {} savepoints\n\n  \
              killed on the way: {killed}; stopped cleanly in {:.1} s; largest transaction {} rows; {:.0} s in all\n  \
              {verdict}\n",
             self.transactions,

@@ -65,9 +65,9 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
     watcher.abort();
 
     progress.show("comparing every event of the outbox table with every message of the stream");
-    let books = rig.books().await?;
+    let comparison = rig.compare().await?;
     let report = Report {
-        books,
+        comparison,
         transactions: Counters::get(&counters.committed) + 1,
         rolled_back: Counters::get(&counters.rolled_back),
         savepoints: Counters::get(&counters.savepoints),

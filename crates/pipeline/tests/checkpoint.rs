@@ -185,13 +185,13 @@ async fn the_checkpoint_is_saved_once_in_an_interval_and_not_when_idle() {
 async fn a_little_wal_of_others_is_confirmed_after_growing_pauses() {
     let mut setup = Setup::new(5);
     // For ten minutes, each transaction writes far less WAL than is worth a save at once.
-    let foreign = (0..100).map(|n| Transaction {
+    let of_others = (0..100).map(|n| Transaction {
         at: Duration::from_secs(60 + n * 6),
         commit_lsn: Lsn(10_000 + n * 100),
         end_lsn: Lsn(10_050 + n * 100),
         changes: vec![None],
     });
-    let transactions = (1..=5).map(transaction).chain(foreign).collect();
+    let transactions = (1..=5).map(transaction).chain(of_others).collect();
     setup.database = Database::new(transactions, setup.broker.clone(), SourceFaults::default(), 1);
     let running = setup.relay(Setup::monitor(), false, Duration::from_secs(1_200));
     let script = async {

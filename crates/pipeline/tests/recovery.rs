@@ -26,7 +26,7 @@ const SEEDS: u64 = 200;
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Totals {
     lost: Vec<String>,
-    doubled: Vec<String>,
+    duplicated: Vec<String>,
     violations: Vec<String>,
 }
 
@@ -157,7 +157,11 @@ impl World {
         let of = |wanted: fn(usize) -> bool| {
             ledger.iter().filter(|id| wanted(count.get(*id).copied().unwrap_or(0))).cloned().collect()
         };
-        Totals { lost: of(|found| found == 0), doubled: of(|found| found > 1), violations: self.database.violations() }
+        Totals {
+            lost: of(|found| found == 0),
+            duplicated: of(|found| found > 1),
+            violations: self.database.violations(),
+        }
     }
 }
 

@@ -26,7 +26,7 @@ const SEEDS: u64 = 100;
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Totals {
     lost: usize,
-    doubled: usize,
+    duplicated: usize,
     reordered: usize,
     /// Transactions that a reader may see only partly.
     torn: usize,
@@ -99,7 +99,7 @@ fn faults(random: &mut fastrand::Rng, fence: Fence) -> (BrokerFaults, SourceFaul
         refused: chance(0.5),
         full: chance(0.01),
         // A chain of expected sequences is only correct without other publishers.
-        foreign: if is_shared(fence) { chance(0.1) } else { 0.0 },
+        other_publisher: if is_shared(fence) { chance(0.1) } else { 0.0 },
     };
     let source = SourceFaults { lost: chance(0.02), refused: chance(0.5), garbled: chance(0.02) };
     (broker, source)
@@ -358,8 +358,8 @@ fn totals(
         }
     }
     let lost = lost(committed, stored, &dead_events.given_up);
-    let doubled = stored.len() - seen.len();
-    Totals { lost, doubled, reordered, torn: 0, violations }
+    let duplicated = stored.len() - seen.len();
+    Totals { lost, duplicated, reordered, torn: 0, violations }
 }
 
 /// Returns how many events are neither stored nor discarded.
@@ -440,10 +440,10 @@ fn the_simulation_detects_a_stream_that_reorders_messages() {
 
 #[test]
 fn the_simulation_detects_a_stream_that_is_not_read_back() {
-    let found = (0..50).filter(|seed| simulate(*seed, Fence::Blind, None).doubled > 0).count();
+    let found = (0..50).filter(|seed| simulate(*seed, Fence::Blind, None).duplicated > 0).count();
     assert!(
         found > 10,
-        "only {found} of 50 runs without reading back doubled an event: the simulation sees too little"
+        "only {found} of 50 runs without reading back duplicated an event: the simulation sees too little"
     );
 }
 

@@ -37,7 +37,7 @@
 
 mod authority;
 mod binaries;
-mod books;
+mod comparison;
 mod folder;
 mod http;
 mod nats;
@@ -53,7 +53,7 @@ mod workload;
 
 pub use authority::{Authority, Validity};
 pub use binaries::Pair;
-pub use books::{Comparison, Copied, committed_ids, copies, stored_ids};
+pub use comparison::{Comparison, Copied, committed_ids, copies, stored_ids};
 pub use http::{HttpResponse, http_get, http_send};
 pub use nats::{JetStream, Nats, NatsCluster, NatsOptions, NatsUser, Operator, addresses};
 pub use port::PortLease;

@@ -331,7 +331,7 @@ impl Rig {
     /// # Errors
     ///
     /// A server does not answer.
-    pub async fn books(&self) -> Result<Comparison> {
+    pub async fn compare(&self) -> Result<Comparison> {
         Comparison::read(&self.postgres.url(), &self.broker, STREAM).await
     }
 

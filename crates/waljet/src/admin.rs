@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use waljet_fault::Fault;
 
 use crate::error::{ADMIN_LISTEN, halt};
-use crate::relay::desk::Desk;
+use crate::relay::process_state::ProcessState;
 use crate::render::json_text;
 
 /// What the endpoint reports, taken for each request; taking it sets the gauges.
@@ -97,7 +97,7 @@ pub(crate) struct Answers {
     /// The metrics.
     pub(crate) registry: Registry,
     /// What is remembered, and the pause.
-    pub(crate) desk: Desk,
+    pub(crate) process: ProcessState,
     /// Lets people act; `None` where they may not.
     pub(crate) actions: Option<Actions>,
 }
@@ -165,7 +165,7 @@ fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: &V
 /// Tells the whole state, and what is remembered.
 async fn status(State(answers): State<Answers>) -> Response {
     let mut status = (answers.source)().status;
-    answers.desk.tell(&mut status);
+    answers.process.add_to(&mut status);
     status["actions"] = json!(answers.actions.is_some());
     answer(StatusCode::OK, "application/json", json_text(&status))
 }
@@ -212,7 +212,7 @@ mod tests {
         let (sender, receiver) = oneshot::channel::<()>();
         let end = async move { drop(receiver.await) };
         let (source, config) = (Arc::new(move || snapshot.clone()), crate::config::parsed(CONFIG));
-        let answers = Answers { source, registry, desk: Desk::default(), actions: Actions::new(&config) };
+        let answers = Answers { source, registry, process: ProcessState::default(), actions: Actions::new(&config) };
         tokio::spawn(admin.serve(answers, end));
         (address, sender)
     }

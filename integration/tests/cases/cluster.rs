@@ -42,7 +42,7 @@ async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
     }
     workload.stop().await;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
 
     let nodes = leader_first(&cluster).await?;
     for node in &nodes[1..] {
@@ -63,7 +63,7 @@ async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
     cluster.wait_ready().await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    println!("{books}");
-    books.check()
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    comparison.check()
 }

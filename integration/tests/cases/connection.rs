@@ -13,7 +13,7 @@ use crate::wrong_things::{insert, rig, settings, sql_on};
 const GIANT: &str = "CREATE TABLE elsewhere (n int); INSERT INTO elsewhere SELECT generate_series(1, 400000)";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn neither_a_quiet_link_nor_a_giant_foreign_transaction_costs_the_connection() -> Result<()> {
+async fn neither_a_quiet_link_nor_a_giant_unrelated_transaction_costs_the_connection() -> Result<()> {
     let timeout = Duration::from_secs(5);
     // The server says nothing while it writes out a piece of a transaction, so the pieces are small.
     let few = [("wal_sender_timeout", "5s"), ("logical_decoding_work_mem", "64kB")];
@@ -55,5 +55,5 @@ async fn status_updates_that_do_not_get_through_are_noticed() -> Result<()> {
     rig.settle(LIMIT).await?;
     let served = async || Ok::<_, anyhow::Error>(walsender(&client).await? != before);
     wait_for("another walsender", LIMIT, served).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

@@ -115,9 +115,9 @@ async fn two_relays_on_two_slots_of_one_table_store_each_event_once() -> Result<
     .await
     .with_context(|| format!("{log}{}", other.log()))?;
     ensure!(other.ended()?.is_none(), "{}", other.log());
-    let books = rig.books().await?;
-    println!("{books}");
-    ensure!((books.lost, books.doubled, books.foreign) == (0, 0, 0), "{books}");
+    let comparison = rig.compare().await?;
+    println!("{comparison}");
+    ensure!((comparison.lost, comparison.duplicated, comparison.unexpected) == (0, 0, 0), "{comparison}");
     Ok(())
 }
 

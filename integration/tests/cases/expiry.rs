@@ -7,7 +7,7 @@ use waljet_integration::status;
 use waljet_testbed::{Operator, Rig, wait_for};
 
 use super::{CONFIRMED, END, LIMIT, position};
-use crate::wrong_things::{insert, red, rig};
+use crate::wrong_things::{insert, not_ready, rig};
 
 /// Waits until so many events are stored and the relay is ready.
 pub(super) async fn events(rig: &Rig, stored: u64) -> Result<()> {
@@ -35,7 +35,7 @@ async fn credentials_that_expired_are_read_again_until_they_are_good() -> Result
     operator.credentials(&path, Duration::from_secs(4))?;
     rig.nats.restart().await?;
 
-    red(&rig, "[nats-authentication]", LIMIT).await?;
+    not_ready(&rig, "[nats-authentication]", LIMIT).await?;
     insert(&rig, 4..=4).await?;
     let pending = position(&rig, END).await?;
     insert(&rig, 5..=6).await?;

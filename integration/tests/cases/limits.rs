@@ -8,7 +8,9 @@ use waljet_integration::{broker, edit_stream, newest, status, stored};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::{CONFIRMED, END, LIMIT, position};
-use crate::wrong_things::{fails, found, found_warning, good, insert, red, rig, run_ends, said_with, stream_config};
+use crate::wrong_things::{
+    fails, found, found_warning, good, insert, not_ready, rig, run_ends, said_with, stream_config,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for() -> Result<()> {
@@ -33,7 +35,7 @@ async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for()
         let pending = position(&rig, END).await?;
         other_event(&rig).await?;
         if refuses {
-            let reason = red(&rig, said, LIMIT).await?;
+            let reason = not_ready(&rig, said, LIMIT).await?;
             ensure!(reason.contains("OUTBOX"), "{reason}");
             ensure!(position(&rig, CONFIRMED).await? < pending, "{said}: something was confirmed");
         } else {
@@ -45,10 +47,10 @@ async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for()
         rig.settle(LIMIT).await?;
         versions += 3;
     }
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     edit_stream(&rig.nats.url(), |config| config.sealed = true).await?;
     insert(&rig, 90..=90).await?;
-    red(&rig, "[stream-sealed]", LIMIT).await?;
+    not_ready(&rig, "[stream-sealed]", LIMIT).await?;
     assert!(rig.relay()?.ended()?.is_none());
     Ok(())
 }
@@ -78,7 +80,7 @@ async fn a_subject_that_is_full_holds_the_line_until_there_is_room() -> Result<(
     insert(&rig, 3..=3).await?;
     let pending = position(&rig, END).await?;
     other_event(&rig).await?;
-    let reason = red(&rig, "[stream-full]", LIMIT).await?;
+    let reason = not_ready(&rig, "[stream-full]", LIMIT).await?;
     ensure!(reason.contains("per subject"), "{reason}");
     // Several attempts with both at hand.
     wait_for("further attempts", LIMIT, async || {
@@ -93,7 +95,7 @@ async fn a_subject_that_is_full_holds_the_line_until_there_is_room() -> Result<(
     edit_stream(&rig.nats.url(), |config| config.max_messages_per_subject = 10).await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,7 +153,7 @@ async fn an_account_without_room_is_waited_for() -> Result<()> {
     rig.up().await?;
     insert(&rig, 1..=200).await?;
     let committed = position(&rig, END).await?;
-    let reason = red(&rig, "[jetstream-resources]", LIMIT).await?;
+    let reason = not_ready(&rig, "[jetstream-resources]", LIMIT).await?;
     ensure!(reason.contains("nats account info"), "{reason}");
     let held = rig.stored().await?;
     ensure!(held > 0 && held < 200, "{held} of 200 events found room");
@@ -159,7 +161,7 @@ async fn an_account_without_room_is_waited_for() -> Result<()> {
     rig.nats.reload(&account("10MB")).await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use async_nats::jetstream::stream::DiscardPolicy;
 use serde_json::json;
-use waljet_integration::{edit_stream, foreign_wal, newest, status, stored};
+use waljet_integration::{edit_stream, newest, status, stored, unrelated_wal};
 use waljet_testbed::{Mode, Proxy, connect, large_transaction, wait_for};
 
 use super::{CONFIRMED, END, LIMIT, position};
-use crate::wrong_things::{insert, red};
+use crate::wrong_things::{insert, not_ready};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keepalives_from_far_past_a_pending_event_confirm_nothing() -> Result<()> {
@@ -19,9 +19,9 @@ async fn keepalives_from_far_past_a_pending_event_confirm_nothing() -> Result<()
     insert(&rig, 4..=4).await?;
     let first_pending = position(&rig, END).await?;
     insert(&rig, 5..=13).await?;
-    foreign_wal(&connect(&rig.postgres.url()).await?, 5).await?;
+    unrelated_wal(&connect(&rig.postgres.url()).await?, 5).await?;
     let seen = position(&rig, END).await?;
-    wait_for("the relay to have seen the foreign WAL", LIMIT, async || {
+    wait_for("the relay to have seen the unrelated WAL", LIMIT, async || {
         let received = status(&rig).await?["source"]["received_lsn"].clone();
         let received = position(&rig, &format!("'{}'::pg_lsn", received.as_str().unwrap_or("0/0"))).await?;
         ensure!(received >= seen, "{received} of {seen} bytes");
@@ -36,9 +36,9 @@ async fn keepalives_from_far_past_a_pending_event_confirm_nothing() -> Result<()
     rig.nats.thaw().await?;
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 13);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 13);
     Ok(())
 }
 
@@ -49,7 +49,7 @@ async fn a_part_of_a_transaction_confirms_nothing_of_it() -> Result<()> {
     edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (150, DiscardPolicy::New)).await?;
     large_transaction(&rig.postgres.url(), 250, 10).await?;
     let committed = position(&rig, END).await?;
-    red(&rig, "[stream-full]", LIMIT).await?;
+    not_ready(&rig, "[stream-full]", LIMIT).await?;
     stored(&rig, 150).await?;
     let held = position(&rig, CONFIRMED).await?;
     ensure!(held < committed, "{held} was confirmed, the transaction ends at {committed}");
@@ -59,9 +59,9 @@ async fn a_part_of_a_transaction_confirms_nothing_of_it() -> Result<()> {
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
     assert_eq!(status(&rig).await?["events"], json!({ "stored": 100, "duplicate": 0, "skipped": 150 }));
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 250);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 250);
     Ok(())
 }
 

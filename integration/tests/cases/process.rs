@@ -55,8 +55,8 @@ async fn a_stop_under_load_drains_and_a_second_signal_ends_it_at_once() -> Resul
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
     // The last three share a key with the load, whose versions are higher.
-    let books = rig.books().await?;
-    ensure!((books.lost, books.doubled, books.foreign) == (0, 0, 0), "{books}");
+    let comparison = rig.compare().await?;
+    ensure!((comparison.lost, comparison.duplicated, comparison.unexpected) == (0, 0, 0), "{comparison}");
     Ok(())
 }
 
@@ -264,5 +264,5 @@ async fn a_wall_clock_that_jumps_by_hours_disturbs_nothing() -> Result<()> {
         ensure!(walsender(&client).await? == pid, "{hours} h: {}", relay.log());
     }
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

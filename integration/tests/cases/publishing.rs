@@ -5,7 +5,7 @@ use waljet_integration::{broker, edit_stream, newest, stored};
 use waljet_testbed::{JetStream, Rig, STREAM, connect, wait_for};
 
 use super::{CONFIRMED, END, LIMIT, position};
-use crate::wrong_things::{found, good, insert, red, rig};
+use crate::wrong_things::{found, good, insert, not_ready, rig};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscriber_on_the_subject_is_not_taken_for_the_stream() -> Result<()> {
@@ -22,7 +22,7 @@ async fn a_subscriber_on_the_subject_is_not_taken_for_the_stream() -> Result<()>
     insert(&rig, 4..=4).await?;
     let pending = position(&rig, END).await?;
     insert(&rig, 5..=6).await?;
-    red(&rig, "[stream-missing]", LIMIT).await?;
+    not_ready(&rig, "[stream-missing]", LIMIT).await?;
     let told = async || rig.log().contains("no acknowledgement within 1s; there is no stream");
     wait_for("the log to say so", LIMIT, told).await.with_context(|| rig.log())?;
     ensure!(position(&rig, CONFIRMED).await? < pending, "something was confirmed");
@@ -60,7 +60,7 @@ async fn an_event_that_only_the_broker_refuses_is_overtaken_in_no_mode() -> Resu
         edit_stream(&rig.nats.url(), |config| config.max_message_size = 2_000).await?;
         five(&rig, before + 1).await?;
         let committed = position(&rig, END).await?;
-        let reason = red(&rig, "[message-too-large]", LIMIT).await?;
+        let reason = not_ready(&rig, "[message-too-large]", LIMIT).await?;
         stored(&rig, before + 2).await?;
         ensure!(position(&rig, CONFIRMED).await? < committed, "{mode}: confirmed past it");
         ensure!(!reason.contains("xxx"), "{mode}: {reason}");
@@ -70,9 +70,9 @@ async fn an_event_that_only_the_broker_refuses_is_overtaken_in_no_mode() -> Resu
     }
     rig.start_relay()?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 20);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 20);
     Ok(())
 }
 
@@ -87,13 +87,13 @@ async fn a_wrong_domain_is_named_and_the_right_one_serves() -> Result<()> {
     rig.set("nats.domain", "elsewhere")?;
     found(&rig, "jetstream-unavailable").await?.hints(&["$JS.elsewhere.API", "nats.domain"]);
     rig.start_relay()?;
-    red(&rig, "[jetstream-unavailable]", LIMIT).await?;
+    not_ready(&rig, "[jetstream-unavailable]", LIMIT).await?;
     insert(&rig, 1..=3).await?;
     rig.relay()?.kill()?;
     rig.set("nats.domain", "hub")?;
     rig.start_relay()?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 /// The relay's account has no JetStream, and imports what it needs of the one that has.
@@ -132,5 +132,5 @@ async fn a_stream_of_another_account_is_reached_by_what_is_imported_from_there()
     insert(&rig, 21..=40).await?;
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

@@ -26,7 +26,7 @@ fn certificates() -> Result<Authority> {
 /// What the servers need of them.
 const OF_SERVERS: [&str; 3] = ["server.crt", "server.key", "ca.crt"];
 
-/// A broker that knows the relay by certificate and password, and lets the books in without.
+/// A broker that knows the relay by certificate and password, and lets the test itself in without them.
 fn broker(password: &str) -> String {
     format!(
         "tls {{ cert_file: server.crt, key_file: server.key, ca_file: ca.crt, verify: true }}\nallow_non_tls: true\n\
@@ -109,7 +109,7 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
     workload.stop().await;
     rig.settle(LIMIT).await?;
     ensure!(rig.relay()?.ended()?.is_none(), "the relay ended:\n{}", rig.log());
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 /// Writes credentials of a new user every second, each good for some seconds.

@@ -40,7 +40,7 @@ async fn a_slot_that_was_idle_for_too_long_is_a_gap_with_its_reason() -> Result<
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,9 +94,9 @@ async fn a_table_of_the_same_name_in_another_schema_is_another_table() -> Result
     sql_on(&rig, "INSERT INTO other.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', 'b', 'c')").await?;
     insert(&rig, 4..=6).await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 6);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 6);
     Ok(())
 }
 
@@ -141,5 +141,5 @@ async fn a_slot_that_lost_its_wal_is_caught_up_on_the_oldest_servers() -> Result
     rig.ready().await?;
     rig.settle(LIMIT).await?;
     ensure!(rig.log().contains("slot-invalidated"), "{}", rig.log());
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

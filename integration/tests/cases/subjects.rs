@@ -120,5 +120,5 @@ async fn an_event_over_a_limit_is_a_dead_letter_and_is_published_once_the_limit_
         String::from_utf8_lossy(&retried.stderr)
     );
     settled(&rig, 4, 0).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

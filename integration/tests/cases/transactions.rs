@@ -56,10 +56,10 @@ async fn large_transactions_that_interleave_arrive_whole_and_in_the_order_of_the
     second.batch_execute("COMMIT").await?;
     first.batch_execute("COMMIT").await?;
     rig.settle(LIMIT).await?;
-    // Books in which positions rise from message to message leave no room for one transaction within another.
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 4 * PIECE as u64);
+    // Positions that rise from message to message leave no room for one transaction within another.
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 4 * PIECE as u64);
     assert_eq!((key(&rig, 1).await?, key(&rig, 2 * PIECE as u64 + 1).await?), ("second".into(), "first".into()));
     // Otherwise the setting was not in force, and nothing was shown.
     let spilled = "SELECT coalesce(sum(spill_txns + stream_txns), 0)::bigint FROM pg_stat_replication_slots";
@@ -112,17 +112,17 @@ async fn savepoints_origins_and_messages_change_nothing_about_the_rows_that_were
     // Once more from wherever the slot stands.
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 2 + 2 + 200 + 2);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 2 + 2 + 200 + 2);
     assert_eq!((key(&rig, 1).await?, key(&rig, 2).await?), ("quick".into(), "slow".into()));
 
     // A row that its own transaction removes is an event all the same.
     client.batch_execute("BEGIN").await?;
     rows(&client, "removed", 1, 1).await?;
     client.batch_execute("DELETE FROM outbox WHERE aggregate_id = 'removed'; COMMIT").await?;
-    stored(&rig, books.stored + 1).await?;
+    stored(&rig, comparison.stored + 1).await?;
     let left: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.get(0);
-    ensure!(left as u64 == books.stored, "{left} rows are left");
+    ensure!(left as u64 == comparison.stored, "{left} rows are left");
     Ok(())
 }

@@ -154,7 +154,7 @@ async fn text_of_other_encodings_is_converted_or_passed_on_as_it_is() -> Result<
             Ok::<_, anyhow::Error>(status(&rig).await?["dead_letter_store"]["reasons"]["row-unreadable"]["dead"] == 1)
         };
         wait_for("the dead letter", LIMIT, aside).await?;
-        // It comes back from the table as it was, and can be mended.
+        // It comes back from the table as it was, and can be fixed.
         let edited = rig.waljet(&["dead-letters", "edit", "1", "--set", "event_type=e", "--reason", "no text"]).await?;
         ensure!(edited.status.success(), "{}", String::from_utf8_lossy(&edited.stderr));
         let retried = rig.waljet(&["dead-letters", "retry", "1", "--wait", "90s"]).await?;

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use waljet_integration::{broker, edit_stream, jetstream_at, newest, options, status, stored};
 use waljet_testbed::{JetStream, Nats, NatsCluster, NatsOptions, Pair, PortLease, Rig, STREAM, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, good, insert, red, rig};
+use crate::wrong_things::{LIMIT, good, insert, not_ready, rig};
 
 /// Commits an event with a payload of this many bytes, on a key of its own.
 async fn insert_large(rig: &Rig, bytes: usize) -> Result<()> {
@@ -71,7 +71,7 @@ async fn a_full_stream_is_told_with_the_limit_that_it_is_at() -> Result<()> {
         })
         .await?;
         insert(&rig, version..=version).await?;
-        let reason = red(&rig, "[stream-full]", LIMIT).await?;
+        let reason = not_ready(&rig, "[stream-full]", LIMIT).await?;
         ensure!(reason.contains(&format!("nats stream edit OUTBOX {hint}")), "{limit}: {reason}");
         edit_stream(&rig.nats.url(), |config| {
             (config.max_messages, config.max_bytes, config.max_messages_per_subject) = (-1, -1, -1);
@@ -81,7 +81,7 @@ async fn a_full_stream_is_told_with_the_limit_that_it_is_at() -> Result<()> {
         rig.ready().await?;
         rig.settle(LIMIT).await?;
     }
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,14 +17,14 @@ use crate::wrong_things::{LIMIT, Told, insert, run_ends, sql_on};
 /// Every event of the table is in the stream once; what the database lost is there, too.
 async fn complete(rig: &Rig, lost: u64) -> Result<()> {
     wait_for("the stream to hold every event of the table", LIMIT, async || {
-        let books = rig.books().await?;
-        ensure!(books.lost == 0, "{books}");
+        let comparison = rig.compare().await?;
+        ensure!(comparison.lost == 0, "{comparison}");
         Ok::<_, anyhow::Error>(true)
     })
     .await
     .with_context(|| format!("its log:\n{}", rig.log()))?;
-    let books = rig.books().await?;
-    ensure!((books.lost, books.doubled, books.foreign) == (0, 0, lost), "{books}");
+    let comparison = rig.compare().await?;
+    ensure!((comparison.lost, comparison.duplicated, comparison.unexpected) == (0, 0, lost), "{comparison}");
     Ok(())
 }
 
@@ -111,7 +111,7 @@ async fn a_database_that_crashes_is_no_gap_whatever_its_slot_forgets() -> Result
             rig.postgres.start_again().await?;
         }
         rig.settle(LIMIT).await?;
-        rig.books().await?.check()?;
+        rig.compare().await?.check()?;
         ensure!(rig.relay()?.ended()?.is_none(), "the relay ended:\n{}", rig.log());
     }
     Ok(())
@@ -186,7 +186,7 @@ async fn a_stream_that_was_made_anew_gets_every_event_of_the_table() -> Result<(
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 /// A table that numbers its events gives the numbers of lost ones again.

@@ -41,7 +41,7 @@ fn faults(folder: &Path, env: &[(&str, &str)]) -> Result<String> {
 }
 
 #[test]
-fn each_mistake_in_a_configuration_file_is_told_once_with_what_mends_it() -> Result<()> {
+fn each_mistake_in_a_configuration_file_is_told_once_with_what_fixes_it() -> Result<()> {
     let folder = Folder::new("mistakes")?;
     let url = "url = \"postgres://relay@db.example/shop\"\n";
     let utf16: Vec<u8> = format!("[postgres]\n{url}").encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -183,7 +183,7 @@ async fn a_stop_that_leaves_events_unconfirmed_says_so_and_the_next_start_brings
     slot_free(&rig).await?;
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     ensure!(rig.relay()?.terminate(LIMIT)?.0.code() == Some(0), "{}", rig.log());
     Ok(())
 }
@@ -245,5 +245,5 @@ async fn a_stop_in_the_middle_of_a_catch_up_is_not_called_clean() -> Result<()> 
     rig.relay()?.start_again()?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::{edit_stream, newest};
 use waljet_testbed::Rig;
 
-use crate::wrong_things::{LIMIT, insert, red, rig, said_with, sql_on};
+use crate::wrong_things::{LIMIT, insert, not_ready, rig, said_with, sql_on};
 
 /// Values that subjects are made of here.
 const ROW: [&str; 2] = ["jane-doe-4711", "tok-99887766"];
@@ -52,7 +52,7 @@ async fn values_that_subjects_are_made_of_are_shown_by_no_fault() -> Result<()> 
 
     rig.nats.freeze().await?;
     commit(&rig).await?;
-    let reason = red(&rig, "no acknowledgement within", LIMIT).await?;
+    let reason = not_ready(&rig, "no acknowledgement within", LIMIT).await?;
     ensure!(reason.contains("publish event \"") && reason.contains("to \"outbox.>\""), "{reason}");
     shows_nothing(&rig).await?;
     rig.nats.thaw().await?;
@@ -60,14 +60,14 @@ async fn values_that_subjects_are_made_of_are_shown_by_no_fault() -> Result<()> 
 
     edit_stream(&rig.nats.url(), |config| config.subjects = vec!["elsewhere.>".into()]).await?;
     commit(&rig).await?;
-    red(&rig, "[stream-subjects]", LIMIT).await?;
+    not_ready(&rig, "[stream-subjects]", LIMIT).await?;
     shows_nothing(&rig).await?;
     edit_stream(&rig.nats.url(), |config| config.subjects = vec!["outbox.>".into()]).await?;
     rig.settle(LIMIT).await?;
 
     rig.nats.reload(&users("{ deny: \"outbox.>\" }")).await?;
     commit(&rig).await?;
-    red(&rig, "[nats-permission]", LIMIT).await?;
+    not_ready(&rig, "[nats-permission]", LIMIT).await?;
     shows_nothing(&rig).await?;
     rig.nats.reload(&users("\">\"")).await?;
     rig.settle(LIMIT).await?;
@@ -83,7 +83,7 @@ async fn without_dead_letters_the_remedy_names_no_command_for_them() -> Result<(
     let reserved = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, headers)
                     VALUES ('order', '1', 'changed', '{\"version\": 1}', '{\"Nats-Rollup\": \"all\"}')";
     sql_on(&rig, reserved).await?;
-    let reason = red(&rig, "[header-reserved]", LIMIT).await?;
+    let reason = not_ready(&rig, "[header-reserved]", LIMIT).await?;
     ensure!(reason.contains("dead_letter.order = \"park\"") && !reason.contains("waljet dead-letters"), "{reason}");
     // What it says helps.
     rig.relay()?.terminate(Duration::from_secs(30))?;

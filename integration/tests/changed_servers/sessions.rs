@@ -6,7 +6,7 @@ mod standby;
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
-use waljet_integration::{commit_singly, confirmed, foreign_wal, messages, newest, oldest, slot_free, stored};
+use waljet_integration::{commit_singly, confirmed, messages, newest, oldest, slot_free, stored, unrelated_wal};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 
 use crate::wrong_things::{LIMIT, fails, good, run_ends, said};
@@ -34,7 +34,7 @@ async fn insert(client: &Client, key: &str, events: u32) -> Result<()> {
 /// Waits until the slot has moved past WAL that has no events.
 async fn slot_follows(rig: &Rig, client: &Client) -> Result<()> {
     let before = confirmed(client).await?;
-    foreign_wal(client, 2).await?;
+    unrelated_wal(client, 2).await?;
     let moved = async || Ok::<_, anyhow::Error>(confirmed(client).await? > before + 2_000_000);
     wait_for("the slot to be moved", LIMIT, moved).await.with_context(|| rig.log())
 }
@@ -201,8 +201,8 @@ async fn odd_defaults(mut rig: Rig, postgres: u32) -> Result<()> {
     client.execute("SELECT pg_drop_replication_slot($1)", &[&SLOT]).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&rig, 20).await.with_context(|| rig.log())?;
-    let books = rig.books().await?;
-    books.check()
+    let comparison = rig.compare().await?;
+    comparison.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -75,7 +75,7 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
     })
     .await?;
 
-    // As where they were created by an earlier version: check names it, and init mends it.
+    // As where they were created by an earlier version: check names it, and init fixes it.
     rig.relay()?.terminate(LIMIT)?;
     sql_on(&rig, "ALTER TABLE waljet.checkpoint ENABLE ROW LEVEL SECURITY").await?;
     let out = said(&rig, &["check"]).await?.out;
@@ -113,7 +113,7 @@ async fn a_checkpoint_of_format_1_is_gone_on_from_before_and_after_init() -> Res
     let client = connect(&rig.postgres.url()).await?;
     let known = client.query_one("SELECT stream_event IS NOT NULL FROM waljet.checkpoint", &[]).await?;
     ensure!(known.try_get::<_, bool>(0)?, "the stream's last event is not stored");
-    let books = rig.books().await?;
-    ensure!(books.committed == 30, "{books}");
-    books.check()
+    let comparison = rig.compare().await?;
+    ensure!(comparison.committed == 30, "{comparison}");
+    comparison.check()
 }

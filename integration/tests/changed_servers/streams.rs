@@ -14,19 +14,19 @@ use crate::wrong_things::{LIMIT, Told, confirmed, insert, wal_end};
 const EVENTS: u32 = 20;
 
 /// Deletes the stream and creates it again as it was, with so many messages of somebody else.
-async fn make_anew(rig: &Rig, foreign: usize) -> Result<()> {
+async fn make_anew(rig: &Rig, of_others: usize) -> Result<()> {
     let broker = broker(rig).await?;
     let config = broker.get_stream(STREAM).await?.cached_info().config.clone();
     broker.delete_stream(STREAM).await?;
     broker.create_stream(config).await?;
-    let acks = try_join_all((0..foreign).map(|_| broker.publish("outbox.foreign.x", "{}".into()))).await?;
+    let acks = try_join_all((0..of_others).map(|_| broker.publish("outbox.other.x", "{}".into()))).await?;
     try_join_all(acks.into_iter().map(IntoFuture::into_future)).await?;
     Ok(())
 }
 
 /// The relay idles, its stream is replaced, and the next event comes: the relay ends before the event is in the new one.
-async fn made_anew(mut rig: Rig, mode: &str, foreign: usize, shared: bool) -> Result<()> {
-    let what = format!("{mode}, {foreign} of others, shared: {shared}");
+async fn made_anew(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> Result<()> {
+    let what = format!("{mode}, {of_others} of others, shared: {shared}");
     rig.set("publisher.mode", mode)?;
     rig.init().await?;
     if shared {
@@ -36,7 +36,7 @@ async fn made_anew(mut rig: Rig, mode: &str, foreign: usize, shared: bool) -> Re
     rig.ready().await?;
     insert(&rig, 1..=EVENTS).await?;
     rig.settle(LIMIT).await?;
-    make_anew(&rig, foreign).await?;
+    make_anew(&rig, of_others).await?;
     let before = wal_end(&rig).await?;
     insert(&rig, EVENTS + 1..=EVENTS + 5).await?;
     let ended = rig.relay()?.wait(LIMIT)?;
@@ -45,24 +45,24 @@ async fn made_anew(mut rig: Rig, mode: &str, foreign: usize, shared: bool) -> Re
     ensure!(crate::wrong_things::stands_before(&rig, &before).await?, "{what}: confirmed {}", confirmed(&rig).await?);
     let stored = messages(&rig).await?;
     // Where a message names the sequence that the stream must be at, it can get into one that was brought to that very sequence.
-    let most = if foreign == EVENTS as usize && matches!(mode, "chain" | "auto") && !shared { 5 } else { 0 };
-    let ours = stored.iter().filter(|message| message.subject.as_str() != "outbox.foreign.x").count();
+    let most = if of_others == EVENTS as usize && matches!(mode, "chain" | "auto") && !shared { 5 } else { 0 };
+    let ours = stored.iter().filter(|message| message.subject.as_str() != "outbox.other.x").count();
     ensure!(ours <= most, "{what}: {ours} events are in the new stream");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_is_made_anew_while_the_relay_idles_is_a_gap_in_serial_mode() -> Result<()> {
-    for foreign in [0, 60] {
-        made_anew(newest().await?, "serial", foreign, false).await?;
+    for of_others in [0, 60] {
+        made_anew(newest().await?, "serial", of_others, false).await?;
     }
     made_anew(oldest().await?, "serial", 60, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_is_made_anew_while_the_relay_idles_is_a_gap_in_lanes_mode() -> Result<()> {
-    for foreign in [0, 60] {
-        made_anew(newest().await?, "lanes", foreign, true).await?;
+    for of_others in [0, 60] {
+        made_anew(newest().await?, "lanes", of_others, true).await?;
     }
     made_anew(oldest().await?, "lanes", 60, true).await
 }
@@ -111,7 +111,7 @@ async fn the_status_of_an_idle_relay_shows_the_stream_as_it_is() -> Result<()> {
     idles(&mut rig).await?;
     let broker = broker(&rig).await?;
     for _ in 0..3 {
-        broker.publish("outbox.foreign.x", "{}".into()).await?.await?;
+        broker.publish("outbox.other.x", "{}".into()).await?.await?;
     }
     edit_stream(&rig.nats.url(), |config: &mut Config| config.duplicate_window = Duration::from_secs(7)).await?;
     wait_for("the status to show it", LIMIT, async || {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use waljet_integration::{newest, oldest};
 use waljet_testbed::{Rig, wait_for};
 
-use crate::wrong_things::{LIMIT, insert, red, said, sql_on};
+use crate::wrong_things::{LIMIT, insert, not_ready, said, sql_on};
 
 /// Lists letters, in the order of their numbers.
 pub(crate) async fn list(rig: &Rig, args: &[&str]) -> Result<Vec<Value>> {
@@ -49,19 +49,19 @@ const REFUSED: &str = "INSERT INTO outbox (aggregate_type, aggregate_id, event_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_letter_holds_up_its_aggregate_and_no_other_until_it_is_edited_and_retried() -> Result<()> {
-    mend_and_retry(newest().await?).await
+    fix_and_retry(newest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_can_be_kept_in_jetstream_of_the_newest_and_the_oldest_server() -> Result<()> {
     for mut rig in [newest().await?, oldest().await?] {
         rig.set("dead_letter.store", "nats")?;
-        mend_and_retry(rig).await?;
+        fix_and_retry(rig).await?;
     }
     Ok(())
 }
 
-async fn mend_and_retry(mut rig: Rig) -> Result<()> {
+async fn fix_and_retry(mut rig: Rig) -> Result<()> {
     rig.up().await?;
     insert(&rig, 1..=1).await?;
     sql_on(&rig, REFUSED).await?;
@@ -91,7 +91,7 @@ async fn mend_and_retry(mut rig: Rig) -> Result<()> {
     does(&rig, &["retry", &number, "--wait", "90s"]).await?;
     stored(&rig, 8).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check_by_key()?;
+    rig.compare().await?.check_by_key()?;
     // What was parked is noted as stored a moment after it is.
     wait_for("the end of all letters", LIMIT, async || list(&rig, &[]).await.map(|letters| letters.is_empty())).await?;
     let history = does(&rig, &["show", &number]).await?;
@@ -129,7 +129,7 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
         locked.batch_execute(hide).await?;
         sql_on(&rig, REFUSED).await?;
         other(&rig, u32::try_from(before)?).await?;
-        let reason = red(&rig, code, LIMIT).await?;
+        let reason = not_ready(&rig, code, LIMIT).await?;
         ensure!(reason.contains("dead letters: "), "{reason}");
         // Others flow, and nothing past the event is confirmed.
         stored(&rig, before + 1).await?;
@@ -165,7 +165,7 @@ async fn no_more_wait_than_may_and_nothing_is_lost_at_the_limit() -> Result<()> 
     rig.up().await?;
     sql_on(&rig, REFUSED).await?;
     insert(&rig, 3..=6).await?;
-    let reason = red(&rig, "[dead-letters-full]", LIMIT).await?;
+    let reason = not_ready(&rig, "[dead-letters-full]", LIMIT).await?;
     ensure!(
         reason.contains("the limit of 3 dead letters and parked events is reached")
             && reason.contains("dead_letter.max_events"),

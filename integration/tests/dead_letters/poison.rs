@@ -24,12 +24,12 @@ const TABLE: &str = "CREATE TABLE outbox (
     seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, id text, aggregate_type text, aggregate_id text, event_type text,
     payload bytea, headers json, tenant_id text, schema_version text)";
 
-/// One kind of poison: which column holds what, why that is refused, and what mends it.
+/// One kind of poison: which column holds what, why that is refused, and what fixes it.
 struct Kind {
     column: &'static str,
     value: &'static str,
     reason: &'static str,
-    mend: &'static [&'static str],
+    fix: &'static [&'static str],
 }
 
 const KINDS: [Kind; 12] = [
@@ -37,49 +37,49 @@ const KINDS: [Kind; 12] = [
         column: "payload",
         value: "convert_to('\"' || repeat('x', 2000000) || '\"', 'UTF8')",
         reason: "message-too-large",
-        mend: &["--payload", "-"],
+        fix: &["--payload", "-"],
     },
     Kind {
         column: "event_type",
         value: "E'a\\x01\\x07b'",
         reason: "control-character",
-        mend: &["--set", "event_type=ab"],
+        fix: &["--set", "event_type=ab"],
     },
     Kind {
         column: "headers",
         value: "'{\"x\": \"a\\r\\nNats-Msg-Id: z\"}'",
         reason: "header-invalid",
-        mend: &["--set", "headers={\"x\": \"a\"}"],
+        fix: &["--set", "headers={\"x\": \"a\"}"],
     },
     Kind {
         column: "headers",
         value: "'{\"Nats-Rollup\": \"all\"}'",
         reason: "header-reserved",
-        mend: &["--null", "headers"],
+        fix: &["--null", "headers"],
     },
-    Kind { column: "event_type", value: "''", reason: "column-empty", mend: &["--set", "event_type=mended"] },
-    Kind { column: "event_type", value: "'a.*'", reason: "subject-invalid", mend: &["--subject", "outbox.item.other"] },
+    Kind { column: "event_type", value: "''", reason: "column-empty", fix: &["--set", "event_type=fixed"] },
+    Kind { column: "event_type", value: "'a.*'", reason: "subject-invalid", fix: &["--subject", "outbox.item.other"] },
     Kind {
         column: "event_type",
         value: "'$JS.API.STREAM.PURGE.OUTBOX'",
         reason: "subject-invalid",
-        mend: &["--set", "event_type=x"],
+        fix: &["--set", "event_type=x"],
     },
-    Kind { column: "payload", value: "'{not json'", reason: "payload-invalid", mend: &["--payload", "-"] },
-    Kind { column: "id", value: "NULL", reason: "column-empty", mend: &["--set", "id="] },
-    Kind { column: "headers", value: "'{\"x\": [1, 2]}'", reason: "header-invalid", mend: &["--set", "headers={}"] },
+    Kind { column: "payload", value: "'{not json'", reason: "payload-invalid", fix: &["--payload", "-"] },
+    Kind { column: "id", value: "NULL", reason: "column-empty", fix: &["--set", "id="] },
+    Kind { column: "headers", value: "'{\"x\": [1, 2]}'", reason: "header-invalid", fix: &["--set", "headers={}"] },
     Kind {
         column: "headers",
         value: "'{\"x\": \"a\\u0000b\"}'",
         reason: "header-invalid",
-        mend: &["--set", "headers={}"],
+        fix: &["--set", "headers={}"],
     },
     // One of these is enough.
     Kind {
         column: "payload",
         value: "convert_to(repeat('x', 300000000), 'UTF8')",
         reason: "payload-invalid",
-        mend: &["--payload", "-"],
+        fix: &["--payload", "-"],
     },
 ];
 
@@ -149,7 +149,7 @@ async fn kill_until<T>(
 }
 
 /// Compares the stream with the table: every event but those that were given up, once, and in the order of its key.
-async fn balance(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> {
+async fn of(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> {
     let mut places = HashMap::new();
     for row in client.query("SELECT id, aggregate_id, seq FROM outbox WHERE id IS NOT NULL", &[]).await? {
         places.insert(row.try_get::<_, String>(0)?, (row.try_get::<_, String>(1)?, row.try_get::<_, i64>(2)?));
@@ -158,23 +158,23 @@ async fn balance(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> 
     let nameless = client.query("SELECT aggregate_id, seq FROM outbox WHERE id IS NULL", &[]).await?;
     for row in nameless {
         let seq: i64 = row.try_get(1)?;
-        places.insert(format!("mended-{}", seq - 1), (row.try_get(0)?, seq));
+        places.insert(format!("fixed-{}", seq - 1), (row.try_get(0)?, seq));
     }
     let stored = waljet_testbed::stored_ids(&rig.nats.url(), waljet_testbed::STREAM).await?;
-    let (mut seen, mut last, mut doubled, mut reordered) = (HashMap::new(), HashMap::new(), 0, 0);
+    let (mut seen, mut last, mut duplicated, mut reordered) = (HashMap::new(), HashMap::new(), 0, 0);
     for id in &stored {
-        let (key, seq) = places.get(id).with_context(|| format!("{id} is foreign"))?;
-        doubled += u32::from(seen.insert(id, ()).is_some());
+        let (key, seq) = places.get(id).with_context(|| format!("{id} was never committed"))?;
+        duplicated += u32::from(seen.insert(id, ()).is_some());
         reordered += u32::from(last.insert(key, seq).is_some_and(|before| before > seq));
     }
     let lost = places.keys().filter(|id| !seen.contains_key(id) && !given_up.contains(id)).count();
     println!(
-        "committed {}, stored {}, given up {}, lost {lost}, doubled {doubled}, reordered {reordered}",
+        "committed {}, stored {}, given up {}, lost {lost}, duplicated {duplicated}, reordered {reordered}",
         places.len(),
         stored.len(),
         given_up.len()
     );
-    ensure!((lost, doubled, reordered) == (0, 0, 0), "the committed and the stored events differ");
+    ensure!((lost, duplicated, reordered) == (0, 0, 0), "the committed and the stored events differ");
     ensure!(stored.len() + given_up.len() == places.len());
     Ok(())
 }
@@ -216,29 +216,29 @@ async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() 
         assert_eq!(letter["reason"], kind(poison).reason, "{letter}");
     }
 
-    // Two thirds are mended and retried, the others given up, while the relay is killed on.
+    // Two thirds are fixed and retried, the others given up, while the relay is killed on.
     let mut given_up = Vec::new();
     let good = rig.config().with_file_name("payload");
-    std::fs::write(&good, "{\"mended\": true}")?;
+    std::fs::write(&good, "{\"fixed\": true}")?;
     let operate = async |rig: &Rig, poison: u32, letter: &Value| {
         let number = letter["letter"].to_string();
         if poison % 3 == 2 {
             does(rig, &["discard", &number, "--reason", "nobody needs it"]).await?;
             return Ok::<_, anyhow::Error>(());
         }
-        let (path, id) = (good.display().to_string(), format!("id=mended-{}", bad(poison)));
-        let mend = kind(poison).mend.iter().map(|word| match *word {
+        let (path, id) = (good.display().to_string(), format!("id=fixed-{}", bad(poison)));
+        let fix = kind(poison).fix.iter().map(|word| match *word {
             "-" => path.as_str(),
             "id=" => id.as_str(),
             word => word,
         });
-        let args: Vec<&str> = ["edit", &number, "--reason", "poison"].into_iter().chain(mend).collect();
+        let args: Vec<&str> = ["edit", &number, "--reason", "poison"].into_iter().chain(fix).collect();
         does(rig, &args).await?;
         does(rig, &["retry", &number]).await.map(drop)
     };
     for (poison, letter) in (0..).zip(&dead) {
         if poison % 3 == 2 {
-            let id = letter["id"].as_str().map_or_else(|| format!("mended-{}", bad(poison)), str::to_owned);
+            let id = letter["id"].as_str().map_or_else(|| format!("fixed-{}", bad(poison)), str::to_owned);
             given_up.push(id);
         }
         operate(&rig, poison, letter).await?;

@@ -75,7 +75,7 @@ async fn is_followed(mut rig: Rig) -> Result<()> {
         Ok::<_, anyhow::Error>(true)
     })
     .await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,9 +50,10 @@ async fn goes_on(mut rig: Rig, store: &str) -> Result<()> {
     // Two events have no row, and one was discarded.
     let expected = rows as u64 + 1;
     wait_for("all events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? >= expected)).await?;
-    let books = rig.books().await?;
-    let found = (books.stored, books.lost, books.doubled, books.reordered_in_key, books.foreign);
-    ensure!(found == (expected, 1, 0, 0, 2), "{books}\n{}", rig.log());
+    let comparison = rig.compare().await?;
+    let found =
+        (comparison.stored, comparison.lost, comparison.duplicated, comparison.reordered_in_key, comparison.unexpected);
+    ensure!(found == (expected, 1, 0, 0, 2), "{comparison}\n{}", rig.log());
     let now = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     ensure!(now.starts_with(&before), "{now:?} does not begin with {before:?}");
     Ok(())

@@ -61,7 +61,7 @@ async fn in_one_piece_they_are_what_the_schema_and_the_sdk_expect() -> Result<()
     assert_eq!((first.source().as_str(), first.subject()), ("/shop/orders", Some("42")));
     assert_eq!(first.datacontenttype(), Some("application/json"));
     ensure!(first.time().is_some() && first.extension("tenant").is_some() && first.extension("traceparent").is_some());
-    // Byte for byte, doubled members included.
+    // Byte for byte, duplicated members included.
     ensure!(messages[0].payload.ends_with(br#","data":{"total": 1.50,  "total": 2}}"#), "{:?}", messages[0].payload);
     assert_eq!(read[1].data(), Some(&Data::String("a \"text\"".into())));
     assert_eq!(read[2].data(), Some(&Data::Binary(vec![0, 0xff])));

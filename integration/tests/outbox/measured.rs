@@ -1,6 +1,6 @@
 //! What each way to keep the outbox small costs: the size that is left, and how long a producer waits meanwhile.
 //!
-//! `WALJET_RETENTION_EVENTS=1000000` measures all ways with so many events; by default only the books are looked at, with few.
+//! `WALJET_RETENTION_EVENTS=1000000` measures all ways with so many events; by default a few events are only compared with the stream.
 
 use std::io::Write;
 use std::sync::Arc;

@@ -143,7 +143,7 @@ async fn what_could_not_be_published_fails_in_the_producers_transaction() -> Res
     // Another prefix than the functions write would be passed over.
     rig.set("outbox.message_prefix", "other")?;
     let told = fails(&rig, &["init"], 1, "message-prefix").await?.says(&["\"outbox\"", "\"other\""]);
-    told.mend(&rig).await?;
+    told.fix(&rig).await?;
     ensure!(said(&rig, &["init"]).await?.code == 0);
     Ok(())
 }

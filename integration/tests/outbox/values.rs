@@ -148,7 +148,7 @@ fn point(r: &mut Rng) -> String {
     format!("({},{})", f64::from(r.i32(..)) / 7.0, r.i16(..))
 }
 
-/// JSON as people write it: with odd blanks, doubled members and numbers that no float can hold.
+/// JSON as people write it: with odd blanks, duplicated members and numbers that no float can hold.
 fn json(r: &mut Rng, depth: u32) -> String {
     let blank = |r: &mut Rng| ["", " ", "  ", "\n"][r.usize(..4)];
     match r.u8(..if depth == 0 { 5 } else { 7 }) {

@@ -113,16 +113,16 @@ impl Bench {
         }
     }
 
-    /// Waits until the relay has recovered, stops the load, waits until all is stored, and reads the books.
+    /// Waits until the relay has recovered, stops the load, waits until all is stored, and reads the comparison.
     pub(super) async fn end(mut self) -> Result<Comparison> {
         wait_for("the relay to be ready", LIMIT, async || self.rig.ready().await.map(|()| true)).await?;
         self.stop_load().await;
         self.rig.settle(LIMIT).await?;
         self.tally.take(&status(&self.rig).await?);
-        let books = self.rig.books().await?;
-        super::say(&self.tally.report(&(self.rig.log() + &self.second_log), &books));
-        ensure!(books.committed > 100, "there was hardly any load: {books}");
-        Ok(books)
+        let comparison = self.rig.compare().await?;
+        super::say(&self.tally.report(&(self.rig.log() + &self.second_log), &comparison));
+        ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
+        Ok(comparison)
     }
 }
 

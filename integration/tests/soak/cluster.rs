@@ -110,19 +110,19 @@ async fn members_die(mode: &str) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
     tally.take(&status(&rig).await?);
-    let books = rig.books().await?;
-    say(&tally.report(&rig.log(), &books));
-    ensure!(books.committed > 100, "there was hardly any load: {books}");
+    let comparison = rig.compare().await?;
+    say(&tally.report(&rig.log(), &comparison));
+    ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
     ensure!(tally.faults() > 0, "nothing was done");
-    books.check()
+    comparison.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_the_books_balance_while_members_of_a_cluster_die() -> Result<()> {
+async fn in_fast_mode_each_event_is_stored_once_while_members_of_a_cluster_die() -> Result<()> {
     members_die("fast").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_the_books_balance_while_members_of_a_cluster_die() -> Result<()> {
+async fn in_chain_mode_each_event_is_stored_once_while_members_of_a_cluster_die() -> Result<()> {
     members_die("chain").await
 }

@@ -86,12 +86,12 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     say(&format!("full disk: {}", reason.trim()));
     let full = async || Ok::<_, anyhow::Error>(rig.nats.log().contains("no space left on device"));
     wait_for("the broker to say that its disk is full", LIMIT, full).await?;
-    // What was stored without an acknowledgement is found once more, which is progress. From then on it stays red: the relay does not
+    // What was stored without an acknowledgement is found once more, which is progress. From then on it stays not ready: the relay does not
     // take for stored what is not.
-    let mut red = 0;
-    wait_for("readiness to stay red", LIMIT, async || {
-        red = if rig.get("/readyz").await?.status == 503 { red + 1 } else { 0 };
-        Ok::<_, anyhow::Error>(red > 100)
+    let mut not_ready = 0;
+    wait_for("the relay to stay not ready", LIMIT, async || {
+        not_ready = if rig.get("/readyz").await?.status == 503 { not_ready + 1 } else { 0 };
+        Ok::<_, anyhow::Error>(not_ready > 100)
     })
     .await?;
     let process = rig.relay()?.pid();
@@ -104,9 +104,9 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
     ensure!(rig.relay()?.pid() == process && rig.relay()?.ended()?.is_none(), "the relay was restarted");
-    let books = rig.books().await?;
-    say(&format!("full disk: {books}"));
+    let comparison = rig.compare().await?;
+    say(&format!("full disk: {comparison}"));
     // The shell that holds the disk ends.
     let _ = std::fs::remove_file(folder.join("holder"));
-    books.check()
+    comparison.check()
 }

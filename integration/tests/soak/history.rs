@@ -111,14 +111,14 @@ async fn whatever_goes_back(mode: &str, store: &str) -> Result<()> {
     }
     bench.stop_load().await;
     times += repaired(&mut bench.rig).await?;
-    let books = bench.rig.books().await?;
-    say(&bench.tally.report(&bench.rig.log(), &books));
+    let comparison = bench.rig.compare().await?;
+    say(&bench.tally.report(&bench.rig.log(), &comparison));
     say(&format!("{run}: {times} gaps were closed by `waljet run --catch-up`"));
-    ensure!(books.committed > 100, "there was hardly any load: {books}");
+    ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
     // What the database forgot stays in the stream, where consumers may have seen it.
     ensure!(
-        (books.lost, books.doubled) == (0, 0),
-        "the committed and the stored events differ: {books}\n{}",
+        (comparison.lost, comparison.duplicated) == (0, 0),
+        "the committed and the stored events differ: {comparison}\n{}",
         bench.rig.log()
     );
     Ok(())

@@ -1,4 +1,4 @@
-//! The fault bench: random schedules of faults under load, in every publisher mode, and the books at the end.
+//! The fault bench: random schedules of faults under load, in every publisher mode, and a comparison of committed with stored events at the end.
 //!
 //! - [`schedule`]: when which fault comes, from a seed.
 //! - [`fault`]: what is done to a relay between one broker and one database.

@@ -1,4 +1,4 @@
-//! A random run with events among the load that the relay must refuse, and an operator who mends them between the faults.
+//! A random run with events among the load that the relay must refuse, and an operator who fixes them between the faults.
 
 use std::time::{Duration, Instant};
 
@@ -32,19 +32,19 @@ async fn poison(rig: &Rig, random: &mut fastrand::Rng) -> Result<()> {
     Ok(())
 }
 
-/// Takes the word of an operator about each dead letter, and returns how many were mended, and how many still wait.
-async fn mend(rig: &Rig) -> Result<(usize, usize)> {
+/// Takes the word of an operator about each dead letter, and returns how many were fixed, and how many still wait.
+async fn fix(rig: &Rig) -> Result<(usize, usize)> {
     let listed = said(rig, &["dead-letters", "list", "--json", "--limit", "100000"]).await?;
     ensure!(listed.code == 0, "{}", listed.err);
     let letters: Vec<Value> = serde_json::from_str(&listed.out)?;
-    let mut mended = 0;
+    let mut fixed = 0;
     for letter in letters.iter().filter(|letter| letter["state"] == "dead") {
         let number = letter["letter"].to_string();
         let edited = said(rig, &["dead-letters", "edit", &number, "--null", "headers", "--reason", "poison"]).await?;
         let retried = said(rig, &["dead-letters", "retry", &number]).await?;
-        mended += usize::from(edited.code == 0 && retried.code == 0);
+        fixed += usize::from(edited.code == 0 && retried.code == 0);
     }
-    Ok((mended, letters.len()))
+    Ok((fixed, letters.len()))
 }
 
 async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
@@ -53,7 +53,7 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     let mut random = fastrand::Rng::with_seed(told_seed(&format!("poison, {mode}, {store}"))?);
     let mut bench = Bench::start_with(mode, WINDOW, random.u64(..), &[("dead_letter.store", store)]).await?;
     let mut schedule = Schedule::new(&[], all(soak, WINDOW + Duration::from_secs(4)));
-    let (end, mut mended) = (Instant::now() + length, 0);
+    let (end, mut fixed) = (Instant::now() + length, 0);
     while Instant::now() < end {
         // Either may meet a server that is away.
         poison(&bench.rig, &mut random).await.ok();
@@ -61,33 +61,33 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
         let Some(fault) = schedule.next(&mut random) else { break };
         fault.happen(&mut bench, &mut random).await.map_err(|error| error.context(format!("{fault:?}")))?;
         if random.bool() {
-            mended += mend(&bench.rig).await.map_or(0, |(mended, _)| mended);
+            fixed += fix(&bench.rig).await.map_or(0, |(fixed, _)| fixed);
         }
     }
     // A relay may be in a long pause by now.
     wait_for("the relay to be ready", LIMIT, async || bench.rig.ready().await.map(|()| true)).await?;
     poison(&bench.rig, &mut random).await?;
     // What comes last is behind all that can be refused.
-    let seen = async || Ok::<_, anyhow::Error>(mend(&bench.rig).await?.0 > 0);
+    let seen = async || Ok::<_, anyhow::Error>(fix(&bench.rig).await?.0 > 0);
     wait_for("the last of them to be set aside", LIMIT, seen).await.with_context(|| bench.rig.log())?;
     // Letters of an order that gets events all the time leave one batch after the other, which takes as long as the load does.
     bench.stop_load().await;
     let settled = async || {
-        let (mended, waiting) = mend(&bench.rig).await?;
-        ensure!(waiting == 0, "{waiting} wait, of which {mended} were mended now");
+        let (fixed, waiting) = fix(&bench.rig).await?;
+        ensure!(waiting == 0, "{waiting} wait, of which {fixed} were fixed now");
         Ok::<_, anyhow::Error>(true)
     };
     wait_for("all letters to be settled", LIMIT, settled).await.with_context(|| bench.rig.log())?;
-    say(&format!("poison, {mode}, {store}: {mended} dead letters were mended under faults"));
+    say(&format!("poison, {mode}, {store}: {fixed} dead letters were fixed under faults"));
     bench.end().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_dead_letters_in_postgres_balance_the_books_whatever_happens() -> Result<()> {
+async fn in_fast_mode_dead_letters_in_postgres_lose_no_event_whatever_happens() -> Result<()> {
     whatever_happens("fast", "postgres").await?.check_by_key()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_dead_letters_in_jetstream_balance_the_books_whatever_happens() -> Result<()> {
+async fn in_lanes_mode_dead_letters_in_jetstream_lose_no_event_whatever_happens() -> Result<()> {
     whatever_happens("lanes", "nats").await?.check_by_key()
 }

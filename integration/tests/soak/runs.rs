@@ -46,27 +46,27 @@ async fn whatever_happens(mode: &str) -> Result<Comparison> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_the_books_balance_whatever_happens() -> Result<()> {
+async fn in_fast_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
     whatever_happens("fast").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_the_books_balance_whatever_happens() -> Result<()> {
+async fn in_chain_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
     whatever_happens("chain").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_atomic_mode_the_books_balance_whatever_happens() -> Result<()> {
+async fn in_atomic_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
     whatever_happens("atomic").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_the_books_balance_whatever_happens() -> Result<()> {
+async fn in_serial_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
     whatever_happens("serial").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_the_books_balance_by_key_whatever_happens() -> Result<()> {
+async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_happens() -> Result<()> {
     whatever_happens("lanes").await?.check_by_key()
 }
 

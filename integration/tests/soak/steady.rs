@@ -69,15 +69,15 @@ async fn five_thousand_events_a_second_survive_the_death_of_the_leader() -> Resu
     node.start_again().await?;
     cluster.wait_ready().await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
+    let comparison = rig.compare().await?;
     // A consumer may be placed on the member that has just come back.
     let url = cluster.url();
     let pause = wait_for("the stream to be read", LIMIT, async || longest_pause(&url).await.map(Some)).await?;
     say(&format!(
-        "steady load: {:.0} events a second committed, longest pause of the stream {:.2} s; {books}",
-        books.committed as f64 / took.as_secs_f64(),
+        "steady load: {:.0} events a second committed, longest pause of the stream {:.2} s; {comparison}",
+        comparison.committed as f64 / took.as_secs_f64(),
         pause
     ));
-    ensure!(books.committed == (TRANSACTIONS * EVENTS) as u64, "{books}");
-    books.check()
+    ensure!(comparison.committed == (TRANSACTIONS * EVENTS) as u64, "{comparison}");
+    comparison.check()
 }

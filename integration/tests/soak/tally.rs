@@ -40,13 +40,13 @@ impl Tally {
     }
 
     /// Puts it into words, with what the logs say of the stream being read back.
-    pub(super) fn report(&self, log: &str, books: &dyn fmt::Display) -> String {
+    pub(super) fn report(&self, log: &str, comparison: &dyn fmt::Display) -> String {
         let faults: Vec<String> = self.faults.iter().map(|(what, count)| format!("{what} {count}")).collect();
         let (times, events) = read_backs(log);
         let told = self.told.map_or_else(String::new, |told| format!(" ({told} by the last status of each relay)"));
         format!(
             "{run}: {faults}\n{run}: read-backs {times}{told} that found {events} \
-             events, skipped {skipped}\n{run}: {books}",
+             events, skipped {skipped}\n{run}: {comparison}",
             run = self.run,
             faults = faults.join(", "),
             skipped = self.skipped,

@@ -9,17 +9,17 @@ use tokio_postgres::Client;
 use waljet_integration::{commit_singly, confirmed, newest, oldest, slot_free};
 use waljet_testbed::{Rig, STREAM, connect, stored_ids, wait_for};
 
-use super::publication::{Break, TABLE_REPLACED, all_in_order, red, wal_end, window};
+use super::publication::{Break, TABLE_REPLACED, all_in_order, not_ready, wal_end, window};
 use super::{LIMIT, relayed, stored};
 
 const DROPPED: Break = Break {
     sql: "DROP PUBLICATION waljet",
     code: "publication-missing",
     says: &["\"waljet\"", "CREATE PUBLICATION \"waljet\" FOR TABLE \"public\".\"outbox\""],
-    mend: "CREATE PUBLICATION waljet FOR TABLE outbox WITH (publish = 'insert')",
+    fix: "CREATE PUBLICATION waljet FOR TABLE outbox WITH (publish = 'insert')",
 };
 
-/// Drops it while nothing is written, and waits until the relay is red for that reason.
+/// Drops it while nothing is written, and waits until the relay is not ready for that reason.
 async fn dropped_at_rest(rig: &Rig, client: &Client) -> Result<()> {
     // A checkpoint is a write, too: the last one comes once the events show in a snapshot.
     let sql = "SELECT bool_and(pg_visible_in_snapshot(o.xid, c.snapshot::pg_snapshot)) IS TRUE FROM outbox o, waljet.checkpoint c";
@@ -28,21 +28,21 @@ async fn dropped_at_rest(rig: &Rig, client: &Client) -> Result<()> {
     })
     .await?;
     client.batch_execute(DROPPED.sql).await?;
-    red(rig, &DROPPED).await
+    not_ready(rig, &DROPPED).await
 }
 
 /// Nothing was written while it was gone: nothing is in doubt but the time.
 async fn dropped_and_made_again(rig: Rig) -> Result<()> {
     let (rig, client) = relayed(rig).await?;
     dropped_at_rest(&rig, &client).await?;
-    client.batch_execute(DROPPED.mend).await?;
+    client.batch_execute(DROPPED.fix).await?;
     rig.ready().await?;
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
     window(&rig.log())?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 20);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 20);
     Ok(())
 }
 
@@ -92,7 +92,7 @@ async fn rows_while_it_was_dropped(mut rig: Rig, first: First, way_out: WayOut) 
     let dropped = wal_end(&client).await?;
     commit_singly(&client, 1).await?;
     // Does not help at that place in the WAL.
-    client.batch_execute(DROPPED.mend).await?;
+    client.batch_execute(DROPPED.fix).await?;
     for _ in 0..2 {
         let exit = rig.relay()?.wait(LIMIT)?;
         let log = rig.log();
@@ -119,8 +119,8 @@ async fn rows_while_it_was_dropped(mut rig: Rig, first: First, way_out: WayOut) 
     rig.ready().await?;
     commit_singly(&client, 10).await?;
     stored(&rig, 20).await?;
-    let books = rig.books().await?;
-    assert_eq!((books.stored, books.lost, books.doubled, books.foreign), (20, 1, 0, 0));
+    let comparison = rig.compare().await?;
+    assert_eq!((comparison.stored, comparison.lost, comparison.duplicated, comparison.unexpected), (20, 1, 0, 0));
     Ok(())
 }
 
@@ -173,7 +173,7 @@ async fn dropped_while_no_relay_runs(mut rig: Rig) -> Result<()> {
     client.batch_execute(TABLE_REPLACED.sql).await?;
     client.batch_execute(DROPPED.sql).await?;
     client.batch_execute("CREATE TABLE migrations AS SELECT 1 AS version").await?;
-    client.batch_execute(DROPPED.mend).await?;
+    client.batch_execute(DROPPED.fix).await?;
     commit_singly(&client, 10).await?;
     goes_on_with_the_word(&mut rig).await?;
     commit_singly(&client, 10).await?;
@@ -206,7 +206,7 @@ async fn wal_that_cannot_be_decoded_is_gone_past_also_where_no_event_is_missing(
     rig.relay()?.terminate(LIMIT)?;
     client.batch_execute(DROPPED.sql).await?;
     client.batch_execute("CREATE TABLE migrations AS SELECT 1 AS version").await?;
-    client.batch_execute(DROPPED.mend).await?;
+    client.batch_execute(DROPPED.fix).await?;
     goes_on_with_the_word(&mut rig).await?;
     commit_singly(&client, 10).await?;
     all_in_order(&rig, &client, 20).await

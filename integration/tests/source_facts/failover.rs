@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
 use waljet_integration::{
-    commit_singly, confirmed, foreign_wal, make_standby, newest, not_ready_for, progress, walsender,
+    commit_singly, confirmed, make_standby, newest, not_ready_for, progress, unrelated_wal, walsender,
 };
 use waljet_testbed::{
     Pair, Postgres, PostgresOptions, Rig, SLOT, STREAM, Workload, WorkloadOptions, connect, wait_for,
@@ -22,9 +22,9 @@ async fn an_idle_relay_keeps_a_failover_slot_moving() -> Result<()> {
     ensure!(row.get::<_, bool>(0), "the slot is not marked for failover");
     for _ in 0..3 {
         let before = confirmed(&client).await?;
-        foreign_wal(&client, 1).await?;
+        unrelated_wal(&client, 1).await?;
         let moved = async || Ok::<_, anyhow::Error>(confirmed(&client).await? > before + 1_000_000);
-        wait_for("the slot to follow foreign WAL", LIMIT, moved).await?;
+        wait_for("the slot to follow unrelated WAL", LIMIT, moved).await?;
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ async fn a_standby_that_events_wait_for_is_named_and_holds_up_no_shutdown() -> R
     standby.start_again().await?;
     stored(&rig, 100).await?;
     rig.ready().await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 async fn replayed(standby: &Client, end: &String) -> Result<()> {
@@ -161,9 +161,9 @@ async fn fail_over(rig: &Rig, standby: &Postgres) -> Result<Client> {
 async fn all_once(rig: &Rig, standby: &Postgres, events: u64) -> Result<()> {
     stored(rig, events).await?;
     rig.ready().await?;
-    let books = waljet_testbed::Comparison::read(&standby.url(), &rig.nats.url(), STREAM).await?;
-    books.check()?;
-    assert_eq!(books.committed, events);
+    let comparison = waljet_testbed::Comparison::read(&standby.url(), &rig.nats.url(), STREAM).await?;
+    comparison.check()?;
+    assert_eq!(comparison.committed, events);
     Ok(())
 }
 

@@ -44,7 +44,7 @@ async fn a_frozen_walsender_is_noticed_and_left() -> Result<()> {
     rig.postgres.thaw_backend(frozen).await?;
     served_anew(&rig, frozen).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 /// PostgreSQL 14 and 15 say nothing while they decode a transaction that has nothing for the slot.
@@ -61,7 +61,7 @@ async fn a_server_that_decodes_a_large_refresh_is_not_taken_for_dead() -> Result
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
     ensure!(!rig.log().contains("the server sent nothing for"), "{}", rig.log());
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,7 +75,7 @@ async fn a_walsender_that_was_terminated_is_replaced() -> Result<()> {
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
     rig.ready().await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,5 +103,5 @@ async fn a_network_that_swallows_everything_is_noticed_from_both_sides() -> Resu
     served_anew(&rig, before).await?;
     rig.settle(LIMIT).await?;
     rig.ready().await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

@@ -7,7 +7,9 @@ use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use futures_util::SinkExt;
 use serde_json::json;
-use waljet_integration::{commit_singly, confirmed, foreign_wal, keep_database, newest, oldest, save_no_slot, status};
+use waljet_integration::{
+    commit_singly, confirmed, keep_database, newest, oldest, save_no_slot, status, unrelated_wal,
+};
 use waljet_testbed::{Rig, STREAM, connect};
 
 use super::{LIMIT, stored};
@@ -19,9 +21,9 @@ async fn a_backlog_of_twenty_thousand_single_row_transactions_arrives_whole_and_
     commit_singly(&connect(&rig.postgres.url()).await?, 20_000).await?;
     rig.up().await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 20_000);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 20_000);
     Ok(())
 }
 
@@ -39,7 +41,7 @@ async fn forgotten_confirmations_of_a_running_relay(mut rig: Rig) -> Result<()> 
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
     ensure!(confirmed(&client).await? > before);
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     // The last event before the crash is read again: it shows that the server has the same history.
     assert_eq!(status(&rig).await?["events"], json!({ "stored": 210, "duplicate": 0, "skipped": 1 }));
     Ok(())
@@ -75,7 +77,7 @@ async fn forgotten_confirmations_of_a_new_relay(mut rig: Rig) -> Result<()> {
     rig.ready().await?;
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     assert_eq!(status(&rig).await?["events"], json!({ "stored": 10, "duplicate": 0, "skipped": 200 }));
     Ok(())
 }
@@ -97,7 +99,7 @@ async fn restored(rig: &Rig) -> Result<()> {
     rig.settle(LIMIT).await?;
     let copy = keep_database(rig).await?;
     let client = connect(&rig.postgres.url()).await?;
-    foreign_wal(&client, 1).await?;
+    unrelated_wal(&client, 1).await?;
     commit_singly(&client, 5).await?;
     rig.settle(LIMIT).await?;
     rig.postgres.stop_fast().await?;
@@ -177,7 +179,7 @@ async fn rows_that_share_an_lsn_have_positions_of_their_own() -> Result<()> {
     ensure!(rows == 1000 && lsns < 1000, "{rows} rows at {lsns} LSNs");
 
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     stored(&rig, 1000).await?;
     let context = jetstream::new(async_nats::connect(rig.nats.url()).await?);
     let stream = context.get_stream(STREAM).await?;

@@ -1,14 +1,14 @@
 //! Publications that change under a running relay.
 //!
-//! The server skips rows that the publication does not hold at their place in the WAL, and says nothing. The relay turns red,
-//! and takes them from the table once the publication is mended.
+//! The server skips rows that the publication does not hold at their place in the WAL, and says nothing. The relay is not ready,
+//! and takes them from the table once the publication is fixed.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use tokio_postgres::Client;
-use waljet_integration::{commit_singly, confirmed, edit_stream, foreign_wal, newest, oldest, status};
+use waljet_integration::{commit_singly, confirmed, edit_stream, newest, oldest, status, unrelated_wal};
 use waljet_testbed::{Rig, STREAM, connect, large_transaction, stored_ids, wait_for};
 
 use super::{LIMIT, relayed, stored};
@@ -19,24 +19,24 @@ pub(super) struct Break {
     pub(super) sql: &'static str,
     /// The code.
     pub(super) code: &'static str,
-    /// What the reason has to hold besides: names, and the statement that mends it.
+    /// What the reason has to hold besides: names, and the statement that fixes it.
     pub(super) says: &'static [&'static str],
-    /// The statement that mends it.
-    pub(super) mend: &'static str,
+    /// The statement that fixes it.
+    pub(super) fix: &'static str,
 }
 
 const TABLE_DROPPED: Break = Break {
     sql: "ALTER PUBLICATION waljet DROP TABLE outbox",
     code: "publication-table",
     says: &["\"waljet\"", "public.outbox", "ALTER PUBLICATION \"waljet\" ADD TABLE \"public\".\"outbox\";"],
-    mend: "ALTER PUBLICATION waljet ADD TABLE outbox",
+    fix: "ALTER PUBLICATION waljet ADD TABLE outbox",
 };
 
 const INSERTS_OFF: Break = Break {
     sql: "ALTER PUBLICATION waljet SET (publish = 'update')",
     code: "publication-insert",
     says: &["\"waljet\"", "ALTER PUBLICATION \"waljet\" SET (publish = 'insert');"],
-    mend: "ALTER PUBLICATION waljet SET (publish = 'insert')",
+    fix: "ALTER PUBLICATION waljet SET (publish = 'insert')",
 };
 
 /// The name leads to a new table, the publication to the old one (FC-063).
@@ -44,11 +44,11 @@ pub(super) const TABLE_REPLACED: Break = Break {
     sql: "ALTER TABLE outbox RENAME TO outbox_old; CREATE TABLE outbox (LIKE outbox_old INCLUDING ALL)",
     code: "publication-table",
     says: &["\"waljet\"", "public.outbox", "ALTER PUBLICATION \"waljet\" ADD TABLE \"public\".\"outbox\";"],
-    mend: "ALTER PUBLICATION waljet ADD TABLE outbox",
+    fix: "ALTER PUBLICATION waljet ADD TABLE outbox",
 };
 
-/// Waits until the relay is red for this reason.
-pub(super) async fn red(rig: &Rig, broken: &Break) -> Result<()> {
+/// Waits until the relay is not ready for this reason.
+pub(super) async fn not_ready(rig: &Rig, broken: &Break) -> Result<()> {
     wait_for("the relay to say why it is not ready", LIMIT, async || {
         let reason = rig.not_ready(LIMIT).await?;
         for text in broken.says.iter().chain([&broken.code]) {
@@ -92,7 +92,7 @@ pub(super) async fn all_in_order(rig: &Rig, client: &Client, events: usize) -> R
 }
 
 /// Three phases: before, while it is broken, after. The rows of the second come from the table.
-async fn broken_and_mended(rig: Rig, broken: &Break) -> Result<()> {
+async fn broken_and_fixed(rig: Rig, broken: &Break) -> Result<()> {
     let (mut rig, client) = relayed(rig).await?;
     // Also past the WAL of its own checkpoint, and of whatever the server writes by itself.
     let idle = async || Ok::<_, anyhow::Error>(confirmed(&client).await? >= wal_end(&client).await?);
@@ -101,13 +101,13 @@ async fn broken_and_mended(rig: Rig, broken: &Break) -> Result<()> {
     client.batch_execute(broken.sql).await?;
     let skipped_from = wal_end(&client).await?;
     commit_singly(&client, 10).await?;
-    red(&rig, broken).await?;
-    // It stands where the proof ends, for as long as nobody mends it.
+    not_ready(&rig, broken).await?;
+    // It stands where the proof ends, for as long as nobody fixes it.
     let held = confirmed(&client).await?;
     ensure!((good..=skipped_from).contains(&held), "confirmed {held}, broken at {skipped_from}");
-    foreign_wal(&client, 1).await?;
+    unrelated_wal(&client, 1).await?;
     let seen = wal_end(&client).await?;
-    wait_for("the relay to have seen the foreign WAL", LIMIT, async || {
+    wait_for("the relay to have seen the unrelated WAL", LIMIT, async || {
         let proven = status(&rig).await?["postgres"]["wal_end"].to_string();
         let sql = "SELECT ($1::text::pg_lsn - '0/0')::bigint";
         let at: i64 = client.query_one(sql, &[&proven.trim_matches('"')]).await?.get(0);
@@ -118,7 +118,7 @@ async fn broken_and_mended(rig: Rig, broken: &Break) -> Result<()> {
     assert_eq!(rig.stored().await?, 10);
 
     let pid = rig.relay()?.pid();
-    client.batch_execute(broken.mend).await?;
+    client.batch_execute(broken.fix).await?;
     rig.ready().await?;
     commit_singly(&client, 10).await?;
     all_in_order(&rig, &client, 30).await?;
@@ -132,40 +132,40 @@ async fn broken_and_mended(rig: Rig, broken: &Break) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_that_loses_the_table_shows_until_it_is_mended_on_the_newest_servers() -> Result<()> {
-    broken_and_mended(newest().await?, &TABLE_DROPPED).await
+async fn a_publication_that_loses_the_table_shows_until_it_is_fixed_on_the_newest_servers() -> Result<()> {
+    broken_and_fixed(newest().await?, &TABLE_DROPPED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_that_loses_the_table_shows_until_it_is_mended_on_the_oldest_servers() -> Result<()> {
-    broken_and_mended(oldest().await?, &TABLE_DROPPED).await
+async fn a_publication_that_loses_the_table_shows_until_it_is_fixed_on_the_oldest_servers() -> Result<()> {
+    broken_and_fixed(oldest().await?, &TABLE_DROPPED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_without_inserts_shows_until_it_is_mended_on_the_newest_servers() -> Result<()> {
-    broken_and_mended(newest().await?, &INSERTS_OFF).await
+async fn a_publication_without_inserts_shows_until_it_is_fixed_on_the_newest_servers() -> Result<()> {
+    broken_and_fixed(newest().await?, &INSERTS_OFF).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_without_inserts_shows_until_it_is_mended_on_the_oldest_servers() -> Result<()> {
-    broken_and_mended(oldest().await?, &INSERTS_OFF).await
+async fn a_publication_without_inserts_shows_until_it_is_fixed_on_the_oldest_servers() -> Result<()> {
+    broken_and_fixed(oldest().await?, &INSERTS_OFF).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_was_renamed_and_replaced_shows_until_it_is_published_on_the_newest_servers() -> Result<()> {
-    broken_and_mended(newest().await?, &TABLE_REPLACED).await
+    broken_and_fixed(newest().await?, &TABLE_REPLACED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_was_renamed_and_replaced_shows_until_it_is_published_on_the_oldest_servers() -> Result<()> {
-    broken_and_mended(oldest().await?, &TABLE_REPLACED).await
+    broken_and_fixed(oldest().await?, &TABLE_REPLACED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_connects_again_while_the_publication_is_broken_waits_for_it() -> Result<()> {
     let (rig, client) = relayed(newest().await?).await?;
     client.batch_execute(TABLE_DROPPED.sql).await?;
-    red(&rig, &TABLE_DROPPED).await?;
+    not_ready(&rig, &TABLE_DROPPED).await?;
     // It leaves by itself, so that nothing overtakes what is skipped, and whatever else ends connections changes nothing.
     client.execute("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots", &[]).await?;
     let waiting = async || {
@@ -174,8 +174,8 @@ async fn a_relay_that_connects_again_while_the_publication_is_broken_waits_for_i
         Ok::<_, anyhow::Error>(true)
     };
     wait_for("the source to wait for the publication", LIMIT, waiting).await?;
-    red(&rig, &TABLE_DROPPED).await?;
-    client.batch_execute(TABLE_DROPPED.mend).await?;
+    not_ready(&rig, &TABLE_DROPPED).await?;
+    client.batch_execute(TABLE_DROPPED.fix).await?;
     commit_singly(&client, 10).await?;
     all_in_order(&rig, &client, 20).await?;
     rig.ready().await?;
@@ -195,7 +195,7 @@ async fn broken_while_no_relay_runs(mut rig: Rig, broken: &Break) -> Result<()> 
     commit_singly(&client, 10).await?;
     client.batch_execute(broken.sql).await?;
     commit_singly(&client, 10).await?;
-    client.batch_execute(broken.mend).await?;
+    client.batch_execute(broken.fix).await?;
     commit_singly(&client, 10).await?;
     let gone = "WITH gone AS (INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', 'gone', 'c') RETURNING id)
                 SELECT id::text FROM gone";
@@ -258,7 +258,7 @@ async fn what_was_left_out_is_found_also_where_the_relay_starts_in_the_middle_of
     rig.relay()?.terminate(LIMIT)?;
     client.batch_execute(TABLE_DROPPED.sql).await?;
     commit_singly(&client, 10).await?;
-    client.batch_execute(TABLE_DROPPED.mend).await?;
+    client.batch_execute(TABLE_DROPPED.fix).await?;
     let other = connect(&rig.postgres.url()).await?;
     other.batch_execute("BEGIN; ALTER PUBLICATION waljet SET (publish = 'insert')").await?;
     rig.start_relay()?;
@@ -335,9 +335,9 @@ async fn a_role_that_may_not_read_the_table_is_told_what_to_grant_and_goes_on_th
     commit_singly(&client, 10).await?;
     stored(&rig, 10).await?;
     client.batch_execute(TABLE_DROPPED.sql).await?;
-    red(&rig, &TABLE_DROPPED).await?;
+    not_ready(&rig, &TABLE_DROPPED).await?;
     commit_singly(&client, 10).await?;
-    client.batch_execute(TABLE_DROPPED.mend).await?;
+    client.batch_execute(TABLE_DROPPED.fix).await?;
     let exit = rig.relay()?.wait(LIMIT)?;
     let log = rig.log();
     ensure!(exit.code() == Some(4) && log.contains("[publication-changed]"), "{exit}: {log}");
@@ -403,7 +403,7 @@ async fn a_relay_that_is_killed_while_it_brings_skipped_rows_doubles_none() -> R
     rig.relay()?.terminate(LIMIT)?;
     client.batch_execute(TABLE_DROPPED.sql).await?;
     large_transaction(&rig.postgres.url(), EACH, 10).await?;
-    client.batch_execute(TABLE_DROPPED.mend).await?;
+    client.batch_execute(TABLE_DROPPED.fix).await?;
     large_transaction(&rig.postgres.url(), EACH, 10).await?;
     // The rest finds no room, so that it is in the middle when it is killed.
     let limit = |most| move |config: &mut Config| (config.max_messages, config.discard) = (most, DiscardPolicy::New);
@@ -431,8 +431,8 @@ async fn a_row_whose_transaction_outlasts_the_change_of_the_publication_comes_fr
     let slow = connect(&rig.postgres.url()).await?;
     let insert = "BEGIN; INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', 'slow', 'c')";
     slow.batch_execute(insert).await?;
-    red(&rig, &TABLE_DROPPED).await?;
-    client.batch_execute(TABLE_DROPPED.mend).await?;
+    not_ready(&rig, &TABLE_DROPPED).await?;
+    client.batch_execute(TABLE_DROPPED.fix).await?;
     // Enough time to find that nothing is missing.
     tokio::time::sleep(Duration::from_secs(3)).await;
     slow.batch_execute("COMMIT").await?;

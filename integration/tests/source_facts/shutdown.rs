@@ -29,9 +29,9 @@ async fn prompt_shutdowns(mut rig: Rig) -> Result<()> {
     ensure!(confirmed(&client).await? <= before, "events were confirmed that the broker does not have");
     rig.nats.thaw().await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    assert_eq!(books.stored, 60);
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    assert_eq!(comparison.stored, 60);
     Ok(())
 }
 

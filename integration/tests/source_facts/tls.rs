@@ -100,7 +100,7 @@ async fn streams_encrypted(rig: &Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     let sql = "SELECT count(*), count(*) FILTER (WHERE ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid)
                WHERE usename = 'relay'";
     wait_for("two encrypted sessions", LIMIT, async || {

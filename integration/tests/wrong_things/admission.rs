@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::nap;
 use waljet_testbed::{Pair, Rig, connect};
 
-use super::{LIMIT, found, good, insert, red, said, stands_before, wal_end};
+use super::{LIMIT, found, good, insert, not_ready, said, stands_before, wal_end};
 
 /// The server's users: the tests are the one without credentials.
 fn users(permissions: &str) -> String {
@@ -45,7 +45,7 @@ async fn a_wrong_password_of_nats_is_told_without_showing_it_and_waited_for() ->
     let address = format!("nats://127.0.0.1:{}", rig.nats.port());
     found(&rig, "nats-authentication").await?.says(&[&address]).hints(&["correct nats.user and nats.password"]);
     rig.start_relay()?;
-    red(&rig, "[nats-authentication]", LIMIT).await?;
+    not_ready(&rig, "[nats-authentication]", LIMIT).await?;
     for args in [&["check"][..], &["check", "--json"], &["config", "show"], &["status", "--json"]] {
         let said = said(&rig, args).await?;
         ensure!(!said.out.contains("-secret") && !said.err.contains("-secret"), "{args:?}: {}{}", said.out, said.err);
@@ -78,9 +78,9 @@ async fn taken_away_and_given_back(pair: &Pair) -> Result<()> {
     rig.nats.reload(&users("publish: { deny: [\"outbox.>\"] }")).await?;
     let end = wal_end(&rig).await?;
     insert(&rig, 4..=6).await?;
-    let reason = red(&rig, "[nats-permission]", LIMIT).await?;
+    let reason = not_ready(&rig, "[nats-permission]", LIMIT).await?;
     assert!(reason.contains("publish on subject \"outbox.>\""), "{reason}");
-    // Over several attempts it stays red with that reason, and does nothing but try.
+    // Over several attempts it stays not ready with that reason, and does nothing but try.
     for _ in 0..10 {
         let answer = rig.get("/readyz").await?;
         ensure!(answer.status == 503 && !answer.body.contains("nats-unreachable"), "{}", answer.body);
@@ -94,7 +94,7 @@ async fn taken_away_and_given_back(pair: &Pair) -> Result<()> {
     rig.ready().await?;
     rig.settle(LIMIT).await?;
     ensure!(walsender(&rig).await? == reader, "the database was left meanwhile");
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waljet_integration::{broker, newest};
 
-use super::{LIMIT, fails, found, good, insert, red, rig, stands_before, wal_end};
+use super::{LIMIT, fails, found, good, insert, not_ready, rig, stands_before, wal_end};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_that_does_not_answer_is_told_at_once_and_waited_for() -> Result<()> {
@@ -13,7 +13,7 @@ async fn a_broker_that_does_not_answer_is_told_at_once_and_waited_for() -> Resul
     let address = format!("nats://127.0.0.1:{}", rig.nats.port());
     found(&rig, "nats-unreachable").await?.says(&[&address]).hints(&["start the server, or correct nats.url"]);
     rig.start_relay()?;
-    let reason = red(&rig, "[nats-unreachable]", LIMIT).await?;
+    let reason = not_ready(&rig, "[nats-unreachable]", LIMIT).await?;
     assert!(reason.contains(&address), "{reason}");
     insert(&rig, 1..=3).await?;
     rig.nats.start_again().await?;
@@ -28,7 +28,7 @@ async fn a_broker_without_jetstream_is_named_with_the_block_that_enables_it() ->
     fails(&rig, &["init"], 1, "jetstream-unavailable").await?.hints(&["enable JetStream on the server"]);
     found(&rig, "jetstream-unavailable").await?.hints(&hint);
     rig.start_relay()?;
-    red(&rig, "[jetstream-unavailable]", LIMIT).await?;
+    not_ready(&rig, "[jetstream-unavailable]", LIMIT).await?;
     insert(&rig, 1..=3).await?;
     rig.nats.reload(&format!("jetstream {{ store_dir: {:?} }}", rig.nats.store_dir())).await?;
     rig.init().await?;
@@ -43,7 +43,7 @@ async fn a_stream_that_is_missing_is_waited_for_and_then_gets_everything_in_orde
     broker(&rig).await?.delete_stream(waljet_testbed::STREAM).await?;
     found(&rig, "stream-missing").await?.says(&["stream \"OUTBOX\""]).hints(&["waljet init"]);
     rig.start_relay()?;
-    red(&rig, "[stream-missing]", LIMIT).await?;
+    not_ready(&rig, "[stream-missing]", LIMIT).await?;
     let end = wal_end(&rig).await?;
     insert(&rig, 1..=50).await?;
     // It has tried again with the events in hand, and confirmed nothing.
@@ -57,9 +57,9 @@ async fn a_stream_that_is_missing_is_waited_for_and_then_gets_everything_in_orde
     rig.init().await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    let books = rig.books().await?;
-    books.check()?;
-    ensure!(books.stored == 50, "{books}");
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    ensure!(comparison.stored == 50, "{comparison}");
     // While it runs, its own slot is what a check finds taken.
     rig.relay()?.terminate(LIMIT)?;
     good(&rig).await?;

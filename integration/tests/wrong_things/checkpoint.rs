@@ -6,7 +6,7 @@ use serde_json::Value;
 use waljet_integration::{nap, newest, oldest, save_no_slot, slot_free, status};
 use waljet_testbed::{Durability, Pair, Postgres, PostgresOptions, Rig, STREAM, connect, wait_for};
 
-use super::{LIMIT, confirmed, found, good, insert, red, run_ends, said, sql_on, stands_before, wal_end};
+use super::{LIMIT, confirmed, found, good, insert, not_ready, run_ends, said, sql_on, stands_before, wal_end};
 
 const NEW_SLOT: &str = "SELECT pg_drop_replication_slot('waljet');
                         SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')";
@@ -130,7 +130,7 @@ async fn a_database_that_forgets_what_it_was_told_sends_nothing_twice_after_a_ch
     rig.ready().await?;
     insert(&rig, 51..=60).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()?;
+    rig.compare().await?.check()?;
     let events = &status(&rig).await?["events"];
     ensure!((&events["stored"], &events["duplicate"]) == (&Value::from(10), &Value::from(0)), "{events}");
     Ok(())
@@ -156,7 +156,7 @@ async fn another_cluster_is_a_gap_until_the_address_is_corrected() -> Result<()>
     rig.start_relay()?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 async fn writes(rig: &Rig) -> Result<u64> {
@@ -229,7 +229,7 @@ async fn a_checkpoint_that_cannot_be_written_any_more_holds_the_slot_and_readine
     let end = wal_end(&rig).await?;
     insert(&rig, 4..=6).await?;
     wait_for("the events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 6)).await?;
-    red(&rig, "checkpoint: the role \"relay\" may not read and write waljet.checkpoint", LIMIT * 2).await?;
+    not_ready(&rig, "checkpoint: the role \"relay\" may not read and write waljet.checkpoint", LIMIT * 2).await?;
     ensure!(stands_before(&rig, &end).await?, "the slot was moved without a checkpoint");
     sql_on(&rig, "GRANT UPDATE ON waljet.checkpoint TO relay").await?;
     rig.ready().await?;
@@ -261,5 +261,5 @@ async fn a_gap_that_another_relay_has_noted_stays_until_it_is_closed() -> Result
     rig.start_relay_with(&["run", "--accept-gap"])?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }

@@ -8,7 +8,7 @@ use async_nats::jetstream::stream::Config;
 use waljet_integration::{broker, newest, slot_free};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use super::{LIMIT, insert, red, rig, said, sql_on, stands_before, stream_config, wal_end};
+use super::{LIMIT, insert, not_ready, rig, said, sql_on, stands_before, stream_config, wal_end};
 
 /// A refused event is tried again every 30 s.
 const LOOKED_AT_AGAIN: Duration = Duration::from_secs(150);
@@ -46,7 +46,7 @@ async fn an_event_that_is_too_large_holds_the_line_until_the_limit_is_raised() -
                  VALUES ('order', '1', 'changed', jsonb_build_object('version', 4, 'text', repeat('x', 100000)))";
     sql_on(&rig, large).await?;
     insert(&rig, 5..=7).await?;
-    let reason = red(&rig, "[message-too-large]", LIMIT).await?;
+    let reason = not_ready(&rig, "[message-too-large]", LIMIT).await?;
     assert!(reason.contains("the server's max_payload is 65536"), "{reason}");
     assert!(!reason.contains("xxx") && !rig.log().contains("xxx"), "the payload is shown");
     stands(&mut rig, 3, &end).await?;
@@ -56,9 +56,9 @@ async fn an_event_that_is_too_large_holds_the_line_until_the_limit_is_raised() -
     broker(&rig).await?.update_stream(stream(1_000_000)).await?;
     rig.settle(LOOKED_AT_AGAIN).await?;
     rig.ready().await?;
-    let books = rig.books().await?;
-    books.check()?;
-    ensure!(books.stored == 7, "{books}");
+    let comparison = rig.compare().await?;
+    comparison.check()?;
+    ensure!(comparison.stored == 7, "{comparison}");
     Ok(())
 }
 
@@ -88,7 +88,7 @@ async fn a_row_with_a_header_that_is_not_for_rows_holds_the_line_until_it_is_gon
         client.execute(sql, &[&row]).await.with_context(|| row.to_owned())?;
         let past: String = client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.try_get(0)?;
         insert(&rig, 2..=4).await?;
-        let reason = red(&rig, "[header-", LIMIT).await?;
+        let reason = not_ready(&rig, "[header-", LIMIT).await?;
         assert!(reason.contains(why) && reason.contains("table public.outbox"), "{reason}");
         assert!(!reason.contains("all") || row.contains("Nats-Rollup\": "), "{reason}");
         stands(&mut rig, stored, &end).await?;

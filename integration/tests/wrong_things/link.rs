@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::newest;
 use waljet_testbed::Auth;
 
-use super::{LIMIT, fails, found, good, insert, red, rig, run_ends, said, settings, sql_on};
+use super::{LIMIT, fails, found, good, insert, not_ready, rig, run_ends, said, settings, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wal_level_that_is_too_low_is_named_with_the_statement_that_raises_it() -> Result<()> {
@@ -13,7 +13,7 @@ async fn a_wal_level_that_is_too_low_is_named_with_the_statement_that_raises_it(
     let hint = "ALTER SYSTEM SET wal_level = 'logical'; then restart the server";
     fails(&rig, &["init"], 1, "postgres-wal-level").await?.hints(&[hint]);
     run_ends(&mut rig, 3, "postgres-wal-level").await?.says(&[message]).hints(&[hint]);
-    found(&rig, "postgres-wal-level").await?.says(&[message]).hints(&[hint]).mend(&rig).await?;
+    found(&rig, "postgres-wal-level").await?.says(&[message]).hints(&[hint]).fix(&rig).await?;
     rig.postgres.restart().await?;
     rig.init().await?;
     good(&rig).await?;
@@ -30,7 +30,7 @@ async fn a_role_without_replication_is_named_with_the_statement_that_lets_it() -
     let message = "role \"app\" lacks the REPLICATION attribute";
     let hint = "ALTER ROLE \"app\" REPLICATION;";
     run_ends(&mut rig, 3, "postgres-privilege").await?.says(&[message]).hints(&[hint]);
-    found(&rig, "postgres-privilege").await?.says(&[message]).hints(&[hint]).mend(&rig).await?;
+    found(&rig, "postgres-privilege").await?.says(&[message]).hints(&[hint]).fix(&rig).await?;
     // LOGIN and REPLICATION are all that the relay needs.
     good(&rig).await?;
     rig.start_relay()?;
@@ -47,7 +47,7 @@ async fn a_postgresql_that_does_not_answer_is_told_at_once_and_waited_for() -> R
     let address = format!("127.0.0.1:{}", rig.postgres.port());
     found(&rig, "postgres-unreachable").await?.says(&[&address]);
     rig.start_relay()?;
-    let reason = red(&rig, "[postgres-unreachable]", LIMIT).await?;
+    let reason = not_ready(&rig, "[postgres-unreachable]", LIMIT).await?;
     assert!(reason.contains(&address), "{reason}");
     rig.postgres.start_again().await?;
     rig.ready().await?;

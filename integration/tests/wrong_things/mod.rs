@@ -1,4 +1,4 @@
-//! Whatever is set up wrongly is named with its code, what was found, and what mends it.
+//! Whatever is set up wrongly is named with its code, what was found, and what fixes it.
 
 mod admission;
 mod broker;
@@ -22,7 +22,7 @@ use waljet_testbed::{Rig, RigOptions, connect, wait_for};
 
 pub(crate) use slot::start_another;
 
-/// How long a relay may take to say what it stands at, and to go on once that is mended, on a busy machine.
+/// How long a relay may take to say what it stands at, and to go on once that is fixed, on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 
 /// What a command said.
@@ -92,7 +92,7 @@ impl Told {
     }
 
     /// Does what the remedy says.
-    pub(crate) async fn mend(&self, rig: &Rig) -> Result<()> {
+    pub(crate) async fn fix(&self, rig: &Rig) -> Result<()> {
         let sql = self.sql()?;
         sql_on(rig, sql).await.with_context(|| format!("do what the hint says: {sql}"))
     }
@@ -133,15 +133,15 @@ pub(crate) async fn run_ends(rig: &mut Rig, exit: i32, code: &str) -> Result<Tol
     Told::find(&log, code)
 }
 
-/// Waits until readiness is red for a reason that holds `part`.
-pub(crate) async fn red(rig: &Rig, part: &str, limit: Duration) -> Result<String> {
-    let what = format!("readiness to be red with {part}");
-    let red = wait_for(&what, limit, async || {
+/// Waits until the relay is not ready for a reason that holds `part`.
+pub(crate) async fn not_ready(rig: &Rig, part: &str, limit: Duration) -> Result<String> {
+    let what = format!("the relay to be not ready with {part}");
+    let not_ready = wait_for(&what, limit, async || {
         let answer = rig.get("/readyz").await?;
         ensure!(answer.status == 503 && answer.body.contains(part), "{} {}", answer.status, answer.body);
         Ok::<_, anyhow::Error>(Some(answer.body))
     });
-    red.await.with_context(|| format!("its log:\n{}", rig.log()))
+    not_ready.await.with_context(|| format!("its log:\n{}", rig.log()))
 }
 
 /// Starts servers with other options than the usual ones; the relay is not started yet.

@@ -6,7 +6,7 @@ use waljet_testbed::{Pair, Rig};
 
 use super::{LIMIT, Told, fails, found, good, insert, run_ends, said, sql_on};
 
-/// What is done to the database, the code, the message, and the statement that mends it.
+/// What is done to the database, the code, the message, and the statement that fixes it.
 const HOLES: [(&str, &str, &str, &str); 4] = [
     (
         "DROP PUBLICATION waljet",
@@ -45,7 +45,7 @@ async fn each_hole(pair: &Pair) -> Result<()> {
         }
         sql_on(&rig, wrong).await?;
         run_ends(&mut rig, 3, code).await?.says(&[message]).hints(&[hint]);
-        found(&rig, code).await?.says(&[message]).hints(&[hint]).mend(&rig).await?;
+        found(&rig, code).await?.says(&[message]).hints(&[hint]).fix(&rig).await?;
         good(&rig).await?;
     }
     // Rows come again, and under their own name.
@@ -53,16 +53,16 @@ async fn each_hole(pair: &Pair) -> Result<()> {
     rig.ready().await?;
     insert(&rig, 1..=3).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_hole_of_a_publication_is_named_with_the_statement_that_mends_it() -> Result<()> {
+async fn each_hole_of_a_publication_is_named_with_the_statement_that_fixes_it() -> Result<()> {
     each_hole(&Pair::newest()?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_hole_of_a_publication_is_named_with_the_statement_that_mends_it_on_the_oldest_servers() -> Result<()> {
+async fn each_hole_of_a_publication_is_named_with_the_statement_that_fixes_it_on_the_oldest_servers() -> Result<()> {
     each_hole(&Pair::oldest()?).await
 }
 
@@ -97,7 +97,7 @@ async fn a_publication_that_is_newer_than_the_place_of_the_slot_is_a_warning() -
     rig.init().await?;
     assert!(!good(&rig).await?.contains("created or changed after"));
     sql_on(&rig, "DROP PUBLICATION waljet").await?;
-    found(&rig, "publication-missing").await?.mend(&rig).await?;
+    found(&rig, "publication-missing").await?.fix(&rig).await?;
     let told = good(&rig).await?;
     assert!(
         told.contains("publication \"waljet\" was created or changed after the position of slot \"waljet\""),
@@ -128,7 +128,7 @@ async fn a_table_or_column_that_is_missing_is_named_beside_what_is_there() -> Re
     good(&rig).await?;
     // The other remedy: a new table, which the publication does not hold yet.
     rig.set("outbox.table", "public.outbox")?;
-    fails(&rig, &["init"], 1, "publication-table").await?.mend(&rig).await?;
+    fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
     rig.init().await?;
     good(&rig).await?;
     Ok(())
@@ -140,7 +140,7 @@ async fn rows_that_do_not_reach_the_wal_are_found_before_the_first_is_written() 
     sql_on(&rig, "CREATE UNLOGGED TABLE outbox (id int)").await?;
     let message = "rows of public.outbox do not reach the WAL: it is unlogged";
     let told = fails(&rig, &["init"], 1, "table-kind").await?.says(&[message]);
-    told.hints(&["ALTER TABLE \"public\".\"outbox\" SET LOGGED;"]).mend(&rig).await?;
+    told.hints(&["ALTER TABLE \"public\".\"outbox\" SET LOGGED;"]).fix(&rig).await?;
     rig.init().await?;
     // It is logged now; what else it lacks is told.
     let said = said(&rig, &["check"]).await?;

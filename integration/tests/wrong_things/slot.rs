@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{newest, oldest};
 use waljet_testbed::{PortLease, Program, ProgramOptions, Rig, connect};
 
-use super::{LIMIT, confirmed, fails, found, good, insert, red, rig, run_ends, said_with, settings, sql_on};
+use super::{LIMIT, confirmed, fails, found, good, insert, not_ready, rig, run_ends, said_with, settings, sql_on};
 
 /// Starts a relay beside the rig's own one, with this environment.
 pub(crate) fn start_another(rig: &Rig, env: &[(&str, &str)]) -> Result<(Program, PortLease)> {
@@ -72,7 +72,7 @@ async fn each_wrong_slot(mut rig: Rig) -> Result<()> {
         sql_on(&rig, wrong).await?;
         run_ends(&mut rig, 3, code).await?.says(&[message]).hints(&[drop]);
         fails(&rig, &["init"], 1, code).await?.says(&[message]).hints(&[drop]);
-        found(&rig, code).await?.says(&[message]).hints(&[drop]).mend(&rig).await?;
+        found(&rig, code).await?.says(&[message]).hints(&[drop]).fix(&rig).await?;
         rig.init().await?;
         good(&rig).await?;
     }
@@ -114,7 +114,7 @@ async fn a_second_relay_waits_names_the_first_and_takes_over_when_it_dies() -> R
     let message = format!("slot \"waljet\" is read by pid {pid}");
 
     rig.start_relay()?;
-    let reason = red(&rig, "[slot-active]", LIMIT).await?;
+    let reason = not_ready(&rig, "[slot-active]", LIMIT).await?;
     assert!(reason.contains(&message), "{reason}");
     let terminate = format!("SELECT pg_terminate_backend({pid});");
     assert!(good(&rig).await?.contains(&format!("{message} (waljet)")));
@@ -129,7 +129,7 @@ async fn a_second_relay_waits_names_the_first_and_takes_over_when_it_dies() -> R
     rig.ready().await?;
     insert(&rig, 6..=10).await?;
     rig.settle(LIMIT).await?;
-    rig.books().await?.check()
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +139,7 @@ async fn no_slot_free_is_named_with_its_limit_by_init_and_by_check() -> Result<(
     let told = fails(&rig, &["init"], 1, "postgres-slots-exhausted").await?;
     told.says(&["all 1 replication slots are in use"]).hints(&["drop an unused slot", "max_replication_slots"]);
     let told = found(&rig, "postgres-slots-exhausted").await?.says(&["all 1 replication slots are in use"]);
-    told.hints(&["drop an unused slot", "ALTER SYSTEM SET max_replication_slots = 6;"]).mend(&rig).await?;
+    told.hints(&["drop an unused slot", "ALTER SYSTEM SET max_replication_slots = 6;"]).fix(&rig).await?;
     run_ends(&mut rig, 3, "slot-missing").await?;
     rig.postgres.restart().await?;
     rig.init().await?;
@@ -164,7 +164,7 @@ async fn no_walsender_free_is_waited_for_and_named_with_its_limit() -> Result<()
     let told = found(&rig, "postgres-too-many-connections").await?;
     ensure!(told.causes.contains("max_wal_senders"), "{told:?}");
     rig.start_relay()?;
-    let reason = red(&rig, "[postgres-too-many-connections]", LIMIT).await?;
+    let reason = not_ready(&rig, "[postgres-too-many-connections]", LIMIT).await?;
     assert!(reason.contains("max_wal_senders"), "{reason}");
     taker.kill()?;
     rig.ready().await?;

@@ -53,12 +53,12 @@ async fn each_stream(mut rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_mends_it() -> Result<()> {
+async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_fixes_it() -> Result<()> {
     each_stream(newest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_mends_it_on_the_oldest_servers() -> Result<()>
+async fn a_stream_that_cannot_take_events_is_named_with_the_command_that_fixes_it_on_the_oldest_servers() -> Result<()>
 {
     each_stream(oldest().await?).await
 }

@@ -45,8 +45,8 @@ impl JetStreamSink {
         let began = Instant::now();
         let copies = matches!(self.lane.matching, Matching::Copies | Matching::AllCopies);
         let (info, tail) = if copies { self.state(&api).await? } else { self.read_state(&api, seen).await? };
-        if tail.foreign {
-            self.foreign_publisher();
+        if tail.other_publisher {
+            self.note_other_publisher();
         }
         if tail.copies {
             self.modes.copies(Instant::now());

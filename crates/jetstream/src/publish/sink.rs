@@ -155,7 +155,7 @@ impl JetStreamSink {
         };
         let stored = generation.units.as_mut().and_then(Units::take_stored);
         if other_publisher && !self.markers {
-            self.foreign_publisher();
+            self.note_other_publisher();
         } else if generation.mode == PublisherMode::Serial && !ack.duplicate {
             self.modes.clean_ack();
         }
@@ -170,7 +170,7 @@ impl JetStreamSink {
     }
 
     /// Notes another publisher, and logs a warning the first time.
-    pub(crate) fn foreign_publisher(&mut self) {
+    pub(crate) fn note_other_publisher(&mut self) {
         self.modes.other_publisher(Instant::now());
         let is_new = self.watch.send_if_modified(|watch| !std::mem::replace(&mut watch.foreign_publisher, true));
         if is_new {

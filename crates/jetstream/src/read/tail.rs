@@ -28,7 +28,7 @@ pub struct Tail {
     /// Its sequence; 0 if there is none.
     pub sequence: u64,
     /// Whether the stream's last message came from another publisher.
-    pub foreign: bool,
+    pub other_publisher: bool,
     /// Whether the stream's last message is a copy that a replay published.
     pub copies: bool,
     /// The sequence of the last message that may contain an event: it has an id, but perhaps no readable position.
@@ -161,14 +161,14 @@ async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Resu
     }
     // A relay of another version is not another publisher.
     let copies = last.as_ref().is_some_and(|last| last.copy.is_some());
-    let foreign = !copies && last.is_some_and(|last| !last.unreadable);
+    let other_publisher = !copies && last.is_some_and(|last| !last.unreadable);
     let below = api.last_message(stream, space).await.map_err(failed)?;
     if let Some(tail) = below.as_ref().and_then(ours) {
-        return Ok(Tail { foreign, copies, ..tail });
+        return Ok(Tail { other_publisher, copies, ..tail });
     }
     // 2.9 finds nothing by subject after the last message was deleted, and another publisher may write below our subjects. So search back
     // through the headers.
-    let mut tail = Tail { foreign, copies, ..Tail::default() };
+    let mut tail = Tail { other_publisher, copies, ..Tail::default() };
     let mut scan = Scan::new(api, stream, space, info);
     let (mut high, mut step) = (below.as_ref().map_or(state.last_seq + 1, |below| below.sequence + 1), FIRST_STEP);
     while high > state.first_seq && tail.position.is_none() {

@@ -27,7 +27,7 @@ pub struct BrokerFaults {
     /// That the stream refuses everything for a while, for each message.
     pub full: f64,
     /// That another publisher writes to the stream.
-    pub foreign: f64,
+    pub other_publisher: f64,
 }
 
 /// How the simulated stream keeps the order. Without [`ExpectedSequence`](Self::ExpectedSequence) or an equivalent, the simulation must
@@ -267,7 +267,7 @@ impl State {
         self.seen.retain(|_, (_, sequence)| *sequence <= kept as u64);
         (self.wire, self.acks) = (Vec::new(), Vec::new());
         for _ in 0..others {
-            let (id, batch) = (format!("foreign-{}", self.stream.len()), self.stream.len() as u64);
+            let (id, batch) = (format!("other-{}", self.stream.len()), self.stream.len() as u64);
             self.stream.push(Record { id, position: None, batch, split: false, late: false });
         }
         self.ended = self.generations;
@@ -311,9 +311,9 @@ impl State {
             if !self.chance(lost) {
                 self.acks.push((generation, arrived + Duration::from_millis(1), answer));
             }
-            let foreign = self.faults.foreign;
-            if self.chance(foreign) {
-                let id = format!("foreign-{}", self.stream.len());
+            let other_publisher = self.faults.other_publisher;
+            if self.chance(other_publisher) {
+                let id = format!("other-{}", self.stream.len());
                 let batch = self.stream.len() as u64;
                 self.stream.push(Record { id, position: None, batch, split: false, late: false });
             }

@@ -19,7 +19,7 @@ use crate::{
 const SYSTEM_ID: u64 = 7_431_000_000_000_000_001;
 
 pub(super) const OUTBOX: Oid = Oid(16_384);
-const FOREIGN: Oid = Oid(16_385);
+const OTHER_TABLE: Oid = Oid(16_385);
 
 /// A committed transaction.
 #[derive(Clone, Debug)]
@@ -335,7 +335,7 @@ impl Source for ScriptedSource {
         self.first_at = Instant::now() + Duration::from_millis(state.random.u64(0..50));
         self.connected = true;
         self.disconnects = state.disconnects;
-        for table in [OUTBOX, FOREIGN] {
+        for table in [OUTBOX, OTHER_TABLE] {
             self.queue.push_back(frame(start, SourceChange::Layout(Box::new(layout(table)))));
         }
         Ok(identity)
@@ -431,7 +431,7 @@ pub(super) fn layout(table: Oid) -> TableLayout {
 
 pub(super) fn frames(tx: &Transaction, commit_time: Timestamp, malformed: &HashSet<String>) -> Vec<Frame> {
     let row = |id: &Option<String>| {
-        let (table, id) = id.as_ref().map_or((FOREIGN, "x"), |id| (OUTBOX, id.as_str()));
+        let (table, id) = id.as_ref().map_or((OTHER_TABLE, "x"), |id| (OUTBOX, id.as_str()));
         let what = if malformed.contains(id) { "cre\nated" } else { "created" };
         let key = key(id);
         let values = [id, "order", &key, what, "{}"].map(|text| Value::Text(text.as_bytes()));

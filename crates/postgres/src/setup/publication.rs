@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn each_hole_has_its_code_and_the_statement_that_mends_it() {
+    fn each_hole_has_its_code_and_the_statement_that_fixes_it() {
         let table = TableName::new("public", "outbox");
         let why = |membership: Membership| {
             membership.fault("My \"Pub", &table).map(|fault| (fault.code, fault.hint.unwrap_or_default()))

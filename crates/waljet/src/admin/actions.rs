@@ -26,7 +26,7 @@ use super::{Answers, answer};
 use crate::clock::now;
 use crate::config::Config;
 use crate::error::{ADMIN_TOKEN, halt};
-use crate::relay::dead_letters::{Letters, deed, summary};
+use crate::relay::dead_letters::{Letters, history_entry, summary};
 use crate::secret::Secret;
 
 /// The largest body: numbers of a thousand letters and a reason.
@@ -124,7 +124,7 @@ async fn act(
     if let Err(Refused { status, fault }) = &done {
         let (status, code) = (status.as_u16(), fault.code);
         // Whoever tries one token after the other must not fill the log.
-        if answers.desk.changes.note(Part::Relay, Some(code.name()), "an action over HTTP was refused") {
+        if answers.process.changes.note(Part::Relay, Some(code.name()), "an action over HTTP was refused") {
             warn!(action, %remote, status, %code, error = fault.summary(), "an action over HTTP was refused");
         }
     }
@@ -168,19 +168,19 @@ fn who(name: &str, remote: IpAddr) -> String {
 
 fn pause(answers: &Answers, by: &str, reason: Option<&str>) -> Value {
     let paused = Paused { by: by.to_owned(), reason: reason.map(str::to_owned), at: now() };
-    if !answers.desk.pause.begin(paused) {
+    if !answers.process.pause.begin(paused) {
         return json!({ "done": false, "what": "the relay is paused already" });
     }
     let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
-    answers.desk.note(format!("paused by {by}{reason}"));
+    answers.process.note(format!("paused by {by}{reason}"));
     json!({ "done": true, "what": "the relay publishes what is in flight, and no further events" })
 }
 
 fn resume(answers: &Answers, by: &str) -> Value {
-    if answers.desk.pause.end().is_none() {
+    if answers.process.pause.end().is_none() {
         return json!({ "done": false, "what": "the relay is not paused" });
     }
-    answers.desk.note(format!("resumed by {by}"));
+    answers.process.note(format!("resumed by {by}"));
     json!({ "done": true, "what": "the relay goes on" })
 }
 
@@ -196,14 +196,14 @@ async fn decide(
         return Err(Refused::request(StatusCode::BAD_REQUEST, "expected the numbers of letters"));
     }
     let store = Letters::new(&actions.config);
-    let deed = deed(by, decision.name(), reason);
+    let entry = history_entry(by, decision.name(), reason);
     let decided = Box::pin(async {
         let mut found = Vec::new();
         store.list(&Scope::These(numbers.to_vec()), |record| found.push(record)).await?;
         let mut told = Vec::new();
         for number in numbers {
             let (done, what) = match found.iter().find(|record| record.number == *number) {
-                Some(record) => store.ask(record, decision, &deed).await?,
+                Some(record) => store.ask(record, decision, &entry).await?,
                 None => (false, "is not there".to_owned()),
             };
             told.push(json!({ "letter": number, "done": done, "what": what }));

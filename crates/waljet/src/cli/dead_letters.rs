@@ -19,7 +19,7 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, HistoryEntry, Sco
 use super::{Global, confirmed, runtime};
 use crate::config::units::parse_duration;
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{Letters, deed, summary, why_not};
+use crate::relay::dead_letters::{Letters, history_entry, summary, why_not};
 use crate::render::{Exit, Failure, data, note};
 
 /// How often it is looked what became of a letter.
@@ -98,10 +98,10 @@ struct Who {
 }
 
 impl Who {
-    fn deed(&self, did: &str, reason: Option<&str>) -> HistoryEntry {
+    fn history_entry(&self, did: &str, reason: Option<&str>) -> HistoryEntry {
         let user = || ["USER", "LOGNAME", "USERNAME"].iter().find_map(|name| std::env::var(name).ok());
         let by = self.by.clone().or_else(user).unwrap_or_else(|| "somebody".to_owned());
-        deed(by, did, reason)
+        history_entry(by, did, reason)
     }
 }
 
@@ -122,8 +122,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             Command::List(args) => list(&letters, args).await,
             Command::Show(args) => show::run(&config, &letters, args).await,
             Command::Retry(args) => {
-                let deed = args.who.deed(Decision::Retry.name(), args.reason.as_deref());
-                let asked = decide(&letters, &args.which, Decision::Retry, &deed).await?;
+                let entry = args.who.history_entry(Decision::Retry.name(), args.reason.as_deref());
+                let asked = decide(&letters, &args.which, Decision::Retry, &entry).await?;
                 match args.wait {
                     Some(limit) => wait(&letters, asked, limit).await,
                     None => Ok(Exit::Done),
@@ -131,8 +131,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             }
             Command::Edit(args) => edit::run(&config, &letters, args).await,
             Command::Discard(args) => {
-                let deed = args.who.deed(Decision::Discard.name(), Some(&args.reason));
-                decide(&letters, &args.which, Decision::Discard, &deed).await.map(|_| Exit::Done)
+                let entry = args.who.history_entry(Decision::Discard.name(), Some(&args.reason));
+                decide(&letters, &args.which, Decision::Discard, &entry).await.map(|_| Exit::Done)
             }
         }
     })
@@ -172,7 +172,7 @@ async fn decide(
     letters: &Letters,
     which: &Which,
     decision: Decision,
-    deed: &HistoryEntry,
+    entry: &HistoryEntry,
 ) -> Result<Vec<u64>, Failure> {
     let found = which.find(letters, |state| decision.from(state).is_some()).await?;
     let count = found.iter().filter(|record| decision.from(record.letter.state).is_some()).count();
@@ -182,7 +182,7 @@ async fn decide(
     }
     let mut asked = Vec::new();
     for record in &found {
-        let (number, (done, what)) = (record.number, letters.ask(record, decision, deed).await?);
+        let (number, (done, what)) = (record.number, letters.ask(record, decision, entry).await?);
         if done || record.letter.state == DeadLetterState::Retry {
             asked.push(number);
         }

@@ -20,8 +20,8 @@ use crate::progress::Progress;
 use crate::relay::catch_up::Policy;
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::Letters;
-use crate::relay::desk::Desk;
 use crate::relay::drive::Ended;
+use crate::relay::process_state::ProcessState;
 use crate::relay::{catch_up, gap};
 use crate::render::{Exit, Failure, data, note};
 use crate::signal;
@@ -196,7 +196,8 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
             .into());
     }
     let (mut shutdown, _signals) = signal::listen()?;
-    let Some(prepared) = Box::pin(catch_up::prepare(config, failover, Policy::Any, &Desk::default())).await? else {
+    let Some(prepared) = Box::pin(catch_up::prepare(config, failover, Policy::Any, &ProcessState::default())).await?
+    else {
         note("nothing is missing in the stream");
         return Ok(Exit::Done);
     };

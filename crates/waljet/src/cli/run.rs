@@ -25,11 +25,11 @@ use crate::relay::assemble::{CatchingUp, Gap, Views, assemble};
 use crate::relay::catch_up::Policy;
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::Letters;
-use crate::relay::desk::Desk;
 use crate::relay::drive::Ended;
 use crate::relay::preflight::Preflight;
+use crate::relay::process_state::ProcessState;
 use crate::relay::spans::Traces;
-use crate::relay::{catch_up, desk, notify, retention};
+use crate::relay::{catch_up, notify, process_state, retention};
 use crate::render::{Exit, Failure};
 use crate::signal::Shutdown;
 use crate::{signal, telemetry};
@@ -54,8 +54,8 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
     telemetry::start(&config.log).map_err(|fault| Failure::usage([fault]))?;
     let mut gap = if args.accept_gap { Gap::Accept } else { Gap::Refuse };
     let runtime = runtime()?;
-    let desk = Desk::default();
-    desk.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
+    let process = ProcessState::default();
+    process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
     let policy = if args.catch_up || config.catches_up { Policy::Any } else { Policy::Publication };
     let result = runtime.block_on(async {
         let (mut shutdown, _signals) = signal::listen()?;
@@ -64,7 +64,7 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
         let mut closed = None;
         let ended = async {
             loop {
-                let failure = match Box::pin(relay(&config, gap, &desk, traces.as_ref(), &mut shutdown)).await {
+                let failure = match Box::pin(relay(&config, gap, &process, traces.as_ref(), &mut shutdown)).await {
                     Err(failure) if catch_up::closes(&failure.faults, policy) => failure,
                     ended => return ended,
                 };
@@ -75,7 +75,7 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
                     // It would go on for ever.
                     return Err(failure);
                 }
-                let caught_up = Box::pin(caught_up(&config, policy, &desk, failure.faults, &mut shutdown)).await?;
+                let caught_up = Box::pin(caught_up(&config, policy, &process, failure.faults, &mut shutdown)).await?;
                 closed = (caught_up == CaughtUp::Here).then_some(what);
                 if caught_up == CaughtUp::Stopped {
                     let fault = Fault::new(
@@ -162,24 +162,24 @@ enum CaughtUp {
 async fn caught_up(
     config: &Config,
     policy: Policy,
-    desk: &Desk,
+    process: &ProcessState,
     mut lost: Vec<Fault>,
     shutdown: &mut Shutdown,
 ) -> Result<CaughtUp, Failure> {
     for fault in &lost {
         warn!(code = %fault.code, error = fault.summary(), "publishing the missing events from the table");
-        desk.changes.note(Part::Relay, Some(fault.code.name()), "publishing the missing events from the table");
+        process.changes.note(Part::Relay, Some(fault.code.name()), "publishing the missing events from the table");
     }
     let mut told = None;
     loop {
         let attempt = async {
-            let views = assemble(config, Gap::Refuse, desk)?.views;
+            let views = assemble(config, Gap::Refuse, process)?.views;
             views.catches_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
             let admin = serve_views(config, &views).await?;
             let prepared = tokio::select! {
                 biased;
                 () = shutdown.draining() => Err(None),
-                prepared = turning(&views, Box::pin(catch_up::prepare(config, Failover::Off, policy, desk))) => prepared.map_err(Some),
+                prepared = turning(&views, Box::pin(catch_up::prepare(config, Failover::Off, policy, process))) => prepared.map_err(Some),
             };
             end_admin(admin).await;
             let prepared = match prepared {
@@ -228,11 +228,11 @@ async fn caught_up(
 async fn relay(
     config: &Config,
     gap: Gap,
-    desk: &Desk,
+    process: &ProcessState,
     traces: Option<&Traces>,
     shutdown: &mut Shutdown,
 ) -> Result<Exit, Failure> {
-    let mut relay = assemble(config, gap, desk)?;
+    let mut relay = assemble(config, gap, process)?;
     if let Some(traces) = traces {
         relay = traces.follow(relay)?;
     }
@@ -287,11 +287,11 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
     let answers = Answers {
         source: Arc::new(move || source.snapshot()),
         registry: views.registry.clone(),
-        desk: views.desk.clone(),
+        process: views.process.clone(),
         actions: Actions::new(config),
     };
     let samples = async move {
-        let mut ticks = beats(desk::EVERY);
+        let mut ticks = beats(process_state::EVERY);
         loop {
             ticks.tick().await;
             sampled.sample();

@@ -24,8 +24,8 @@ use crate::config::units::human_bytes;
 use crate::error::{START, halt};
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::Letters;
-use crate::relay::desk::{Desk, Sample};
 use crate::relay::metrics::RelayMetrics;
+use crate::relay::process_state::{ProcessState, Sample};
 
 /// A relay that is ready to run.
 pub(crate) struct Relay<S, C> {
@@ -49,11 +49,19 @@ pub(crate) enum Gap {
 /// # Errors
 ///
 /// The metrics could not be registered.
-pub(crate) fn assemble(config: &Config, gap: Gap, desk: &Desk) -> Result<Relay<ReplicationSource, Store>, Fault> {
+pub(crate) fn assemble(
+    config: &Config,
+    gap: Gap,
+    process: &ProcessState,
+) -> Result<Relay<ReplicationSource, Store>, Fault> {
     let source = ReplicationSource::new(config.source.clone());
     let (watch, store) = (source.watch(), Store::new(config, source.control()));
-    let desk = desk.clone();
-    assemble_with(config, PipelineParts { source, watch, store, matching: Matching::Place, republish: None, desk }, gap)
+    let process = process.clone();
+    assemble_with(
+        config,
+        PipelineParts { source, watch, store, matching: Matching::Place, republish: None, process },
+        gap,
+    )
 }
 
 /// The ends of a relay that may be others than usual.
@@ -69,7 +77,7 @@ pub(crate) struct PipelineParts<S, C> {
     /// Which events are published again, if this is a replay.
     pub(crate) republish: Option<Republish>,
     /// What it shares with the relays before and after it.
-    pub(crate) desk: Desk,
+    pub(crate) process: ProcessState,
 }
 
 /// Puts a relay together from its ends; connects to nothing.
@@ -91,7 +99,7 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         window: config.window,
         source: database.clone(),
         sink: config.nats.describe(),
-        changes: ends.desk.changes.clone(),
+        changes: ends.process.changes.clone(),
         clock: now,
     };
     let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
@@ -105,7 +113,7 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         catch_up: OnceLock::new(),
         metrics: relay_metrics,
         registry,
-        desk: ends.desk.clone(),
+        process: ends.process.clone(),
         stands: AtomicBool::new(false),
     };
     let dead_letters = match ends.republish {
@@ -127,7 +135,7 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         // All others have an end.
         endless: ends.matching == Matching::Place,
         republish: ends.republish,
-        pause: ends.desk.pause,
+        pause: ends.process.pause,
         clock: now,
     };
     let ends = waljet_pipeline::PipelineParts { source: ends.source, sink, checkpoints: ends.store, dead_letters };
@@ -148,7 +156,7 @@ pub(crate) struct Views {
     /// Holds all metrics.
     pub(crate) registry: Registry,
     /// What it shares with the relays before and after it.
-    pub(crate) desk: Desk,
+    pub(crate) process: ProcessState,
     /// Whether nothing came from the source at the last sample although it was connected.
     stands: AtomicBool,
 }
@@ -239,13 +247,13 @@ impl Views {
         let stood = self.stands.swap(stands.is_some(), Ordering::Relaxed);
         if let Some(fault) = stands {
             if !stood {
-                self.desk.changes.note(Part::Source, Some(&fault.code), fault.message);
+                self.process.changes.note(Part::Source, Some(&fault.code), fault.message);
             }
         } else if stood {
-            self.desk.changes.note(Part::Source, None, "the database answers and sends again");
+            self.process.changes.note(Part::Source, None, "the database answers and sends again");
         }
         let EventCounts { stored, duplicate, skipped } = status.events;
-        self.desk.sample(Sample {
+        self.process.sample(Sample {
             at: now(),
             events: stored + duplicate + skipped,
             in_flight: status.window.events,
@@ -266,7 +274,7 @@ impl Views {
             catch_up.show(&mut status, now());
         }
         // What is committed in a pause nobody has received, but since when it waits is known.
-        if let Some(paused) = self.desk.pause.current() {
+        if let Some(paused) = self.process.pause.current() {
             let waits = now().0.saturating_sub(paused.at.0).max(0) as f64 / 1e6;
             status.lag_seconds = Some(status.lag_seconds.map_or(waits, |lag| lag.max(waits)));
         }
@@ -281,7 +289,7 @@ impl Views {
             (status.ready, status.reason, status.hint) = (false, Some(format!("source: {message} [{code}]")), hint);
             status.code = Some(code);
         }
-        if let Some(paused) = self.desk.pause.current() {
+        if let Some(paused) = self.process.pause.current() {
             (status.ready, status.code) = (false, None);
             (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
         }
@@ -354,7 +362,8 @@ mod tests {
     #[tokio::test]
     async fn a_relay_that_has_not_run_yet_is_not_ready_and_says_so_in_all_views() {
         let relay =
-            assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &Desk::default()).unwrap();
+            assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &ProcessState::default())
+                .unwrap();
         let snapshot = relay.views.snapshot();
         assert_eq!(snapshot.dead, None);
         assert_eq!(
@@ -387,7 +396,8 @@ mod tests {
     #[test]
     fn a_catch_up_is_as_far_behind_as_the_last_position_before_it() {
         let relay =
-            assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &Desk::default()).unwrap();
+            assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &ProcessState::default())
+                .unwrap();
         assert_eq!(relay.views.snapshot().status["lag_seconds"], Value::Null);
         let since = Some(Timestamp(now().0 - 60_000_000));
         relay.views.catches_up(CatchingUp { first: Some("looking"), bytes: Some(9), since });
@@ -399,15 +409,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_pause_is_the_reason_whatever_else_there_is() {
-        let desk = Desk::default();
-        let relay = assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &desk).unwrap();
+        let process = ProcessState::default();
+        let relay = assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &process).unwrap();
         let at = Timestamp::from_unix_micros(1_700_000_000_500_000);
-        desk.pause.begin(Paused { by: "anna".to_owned(), reason: Some("a test".to_owned()), at });
+        process.pause.begin(Paused { by: "anna".to_owned(), reason: Some("a test".to_owned()), at });
         let reason = relay.views.snapshot().not_ready.unwrap();
         let expected = "relay: paused by anna since 2023-11-14T22:13:20Z: a test; 0 B of WAL wait meanwhile; hint: ";
         assert!(reason.starts_with(expected), "{reason}");
         assert!(relay.views.snapshot().status["lag_seconds"].as_f64().unwrap() > 1000.0);
-        desk.pause.end();
+        process.pause.end();
         assert_eq!(
             relay.views.snapshot().not_ready.as_deref(),
             Some("source: connecting to b:5432 and nats://127.0.0.1:4222 [connecting]")
@@ -417,7 +427,8 @@ mod tests {
     #[test]
     fn metrics_that_are_known_at_once_are_told_at_once() {
         let relay =
-            assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &Desk::default()).unwrap();
+            assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &ProcessState::default())
+                .unwrap();
         relay.views.snapshot();
         let names: Vec<String> = relay.views.registry.gather().iter().map(|family| family.name().to_owned()).collect();
         for name in [

@@ -24,8 +24,8 @@ use crate::config::{CheckpointStore, Config};
 use crate::error::halt;
 use crate::progress::Progress;
 use crate::relay::assemble::{CatchingUp, Gap, PipelineParts, Views, assemble_with};
-use crate::relay::desk::Desk;
 use crate::relay::drive::Ended;
+use crate::relay::process_state::ProcessState;
 use crate::render::Failure;
 use crate::signal::Shutdown;
 
@@ -46,7 +46,7 @@ pub(crate) async fn prepare(
     config: &Config,
     failover: Failover,
     policy: Policy,
-    desk: &Desk,
+    process: &ProcessState,
 ) -> Result<Option<Prepared>, Fault> {
     if config.checkpoint.store == CheckpointStore::None {
         let what = "a catch-up needs a stored checkpoint, and checkpoint.store is \"none\"";
@@ -62,17 +62,18 @@ pub(crate) async fn prepare(
     let turn = Arc::new(CatchUpLock::take(&config.source).await?);
     let mut servers = Servers::new(config, failover, turn);
     let Some(recovery) = Recovery::prepare(&mut servers, policy).await? else { return Ok(None) };
-    let tables = servers.tables(&recovery, desk)?;
+    let tables = servers.tables(&recovery, process)?;
     Ok(Some(Prepared { recovery, servers, tables }))
 }
 
 impl Servers {
     /// Makes a relay of the snapshot that was taken.
-    fn tables(&mut self, recovery: &Recovery, desk: &Desk) -> Result<TableRelay, Fault> {
+    fn tables(&mut self, recovery: &Recovery, process: &ProcessState) -> Result<TableRelay, Fault> {
         let source = self.take_source()?;
         let (done, store) = (source.done(), Held::new(self, recovery));
         let watch = watch::channel(SourceState::default()).1;
-        let ends = PipelineParts { source, watch, store, matching: Matching::Id, republish: None, desk: desk.clone() };
+        let ends =
+            PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process: process.clone() };
         let relay = assemble_with(&without_window(&self.config), ends, Gap::Refuse)?;
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);

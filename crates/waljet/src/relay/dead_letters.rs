@@ -69,10 +69,10 @@ impl Letters {
     }
 
     /// Notes what was decided about a letter. `false` where it is in another state by now.
-    pub(crate) async fn decide(&self, number: u64, decision: Decision, deed: &HistoryEntry) -> Result<bool, Fault> {
+    pub(crate) async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         match self {
-            Self::Postgres(table) => table.decide(number, decision, deed).await,
-            Self::Nats(bucket) => bucket.decide(number, decision, deed).await,
+            Self::Postgres(table) => table.decide(number, decision, entry).await,
+            Self::Nats(bucket) => bucket.decide(number, decision, entry).await,
             Self::None(_) => Ok(false),
         }
     }
@@ -82,10 +82,10 @@ impl Letters {
         &self,
         record: &DeadLetterRecord,
         decision: Decision,
-        deed: &HistoryEntry,
+        entry: &HistoryEntry,
     ) -> Result<(bool, String), Fault> {
         let may = decision.from(record.letter.state).is_some();
-        let done = may && self.decide(record.number, decision, deed).await?;
+        let done = may && self.decide(record.number, decision, entry).await?;
         let what = match (done, decision) {
             (true, Decision::Retry) => "is retried as soon as the relay runs".to_owned(),
             (true, Decision::Discard) => "is discarded".to_owned(),
@@ -95,17 +95,17 @@ impl Letters {
     }
 
     /// Edits a dead letter. `false` where it is not dead any more.
-    pub(crate) async fn edit(&self, number: u64, edit: &Edit, deed: HistoryEntry) -> Result<bool, Fault> {
+    pub(crate) async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
         match self {
-            Self::Postgres(table) => table.edit(number, edit, deed).await,
-            Self::Nats(bucket) => bucket.edit(number, edit, deed).await,
+            Self::Postgres(table) => table.edit(number, edit, entry).await,
+            Self::Nats(bucket) => bucket.edit(number, edit, entry).await,
             Self::None(_) => Ok(false),
         }
     }
 }
 
 /// Makes the note of something that somebody does to letters now.
-pub(crate) fn deed(by: String, did: &str, reason: Option<&str>) -> HistoryEntry {
+pub(crate) fn history_entry(by: String, did: &str, reason: Option<&str>) -> HistoryEntry {
     HistoryEntry { at: text_of(now()), by, did: did.to_owned(), reason: reason.map(str::to_owned), changes: Vec::new() }
 }
 

@@ -29,8 +29,8 @@ use waljet_postgres::{
 use crate::config::Config;
 use crate::error::{REPLAY, halt};
 use crate::relay::assemble::{Gap, PipelineParts, Views, assemble_with};
-use crate::relay::desk::Desk;
 use crate::relay::drive::{Ended, drive};
+use crate::relay::process_state::ProcessState;
 use crate::render::Failure;
 use crate::signal::Shutdown;
 
@@ -436,7 +436,7 @@ impl Prepared {
                     store: NoCheckpoints,
                     matching,
                     republish,
-                    desk: Desk::default(),
+                    process: ProcessState::default(),
                 };
                 let ended = drive(assemble_with(&config, ends, Gap::Refuse)?, done, shutdown, tell).await;
                 drop(kept);
@@ -450,7 +450,7 @@ impl Prepared {
                     store: NoCheckpoints,
                     matching,
                     republish,
-                    desk: Desk::default(),
+                    process: ProcessState::default(),
                 };
                 drive(assemble_with(&config, ends, Gap::Refuse)?, done, shutdown, tell).await
             }

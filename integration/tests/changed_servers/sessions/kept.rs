@@ -1,7 +1,7 @@
 //! What keeps old WAL on the server although the relay is up to date is named.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{commit_singly, foreign_wal, newest, oldest, slot_free, status, stored};
+use waljet_integration::{commit_singly, newest, oldest, slot_free, status, stored, unrelated_wal};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use crate::wrong_things::{LIMIT, fails, said};
@@ -18,7 +18,7 @@ async fn forgotten(mut rig: Rig) -> Result<()> {
     client.batch_execute("BEGIN; CREATE TABLE held (); PREPARE TRANSACTION 'forgotten'").await?;
     commit_singly(&client, 3).await?;
     stored(&rig, 3).await?;
-    foreign_wal(&client, MEGABYTES).await?;
+    unrelated_wal(&client, MEGABYTES).await?;
     wait_for("the status to name what keeps WAL", LIMIT, async || {
         // The place that a slot needs moves with what a checkpoint writes.
         client.batch_execute("CHECKPOINT").await?;

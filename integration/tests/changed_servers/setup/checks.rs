@@ -50,7 +50,7 @@ async fn are_judged_rightly(mut rig: Rig) -> Result<()> {
         found(&rig, "same-id").await?.hints(&["CREATE UNIQUE INDEX CONCURRENTLY ON \"public\".\"outbox\" (\"id\");"]);
     rig.start_relay()?;
     rig.ready().await?;
-    told.mend(&rig).await?;
+    told.fix(&rig).await?;
     good(&rig).await.map(drop)
 }
 

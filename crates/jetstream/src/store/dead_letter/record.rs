@@ -104,7 +104,7 @@ impl Record {
             return whole;
         }
         let mut short = self.clone();
-        short.history.iter_mut().for_each(|deed| deed.changes.clear());
+        short.history.iter_mut().for_each(|entry| entry.changes.clear());
         let shorter = json(&short);
         if shorter.len() <= most {
             return shorter;

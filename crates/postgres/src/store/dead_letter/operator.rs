@@ -60,7 +60,7 @@ impl DeadLetterTable {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn decide(&self, number: u64, decision: Decision, deed: &HistoryEntry) -> Result<bool, Fault> {
+    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         let mut session = self.session().await?;
         let from: Vec<&str> = DeadLetterState::ALL
             .into_iter()
@@ -70,7 +70,7 @@ impl DeadLetterTable {
         let to = if decision == Decision::Retry { DeadLetterState::Retry } else { DeadLetterState::Discarded };
         let sql = "UPDATE waljet.dead_letter SET state = $2, last_at = now(), history = history || $3::text::jsonb \
                    WHERE number = $1 AND state = ANY ($4)";
-        let parameters = (row::signed(number), to.name(), deed.to_json());
+        let parameters = (row::signed(number), to.name(), entry.to_json());
         let result = session
             .control
             .client()
@@ -86,21 +86,21 @@ impl DeadLetterTable {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn edit(&self, number: u64, edit: &Edit, deed: HistoryEntry) -> Result<bool, Fault> {
+    pub async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
         let mut session = self.session().await?;
-        let result = change(&mut session, number, edit, deed).await;
+        let result = change(&mut session, number, edit, entry).await;
         self.finish(session, "edit the dead letter", result).await
     }
 }
 
-async fn change(session: &mut Session, number: u64, edit: &Edit, deed: HistoryEntry) -> Result<bool, Failed> {
+async fn change(session: &mut Session, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Failed> {
     let (columns, encoding) = (row::all(session.encoding), session.encoding);
     let number = row::signed(number);
     let transaction = session.control.client().transaction().await?;
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE number = $1 AND state = 'dead' FOR UPDATE");
     let Some(found) = transaction.query_opt(&sql, &[&number]).await? else { return Ok(false) };
     let mut letter = row::letter(&found);
-    let deed = HistoryEntry { changes: edit.apply(&mut letter), ..deed };
+    let entry = HistoryEntry { changes: edit.apply(&mut letter), ..entry };
     let text_columns: Vec<String> = row::TEXTS
         .iter()
         .zip(3..)
@@ -111,7 +111,7 @@ async fn change(session: &mut Session, number: u64, edit: &Edit, deed: HistoryEn
         text_columns.join(", "),
         3 + row::TEXTS.len()
     );
-    let (note, texts) = (deed.to_json(), row::texts(&letter.event));
+    let (note, texts) = (entry.to_json(), row::texts(&letter.event));
     let mut parameters: Vec<&(dyn tokio_postgres::types::ToSql + Sync)> = vec![&number, &note];
     parameters.extend(texts.iter().map(|text| text as &(dyn tokio_postgres::types::ToSql + Sync)));
     parameters.push(&letter.subject);

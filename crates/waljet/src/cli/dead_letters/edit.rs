@@ -67,7 +67,7 @@ pub(super) async fn run(config: &Config, letters: &Letters, args: &EditLetter) -
     }
     let record = one(letters, args.letter).await?;
     if record.letter.state != DeadLetterState::Dead
-        || !letters.edit(args.letter, &edit, args.who.deed("edit", Some(&args.reason))).await?
+        || !letters.edit(args.letter, &edit, args.who.history_entry("edit", Some(&args.reason))).await?
     {
         let what = format!("letter {} cannot be edited: it {}", args.letter, why_not(&record));
         return Err(halt(DEAD_LETTER, what).into());

@@ -121,7 +121,7 @@ fn report(
         None => {}
     }
     let mut history = record.history.clone();
-    for change in history.iter_mut().flat_map(|deed| &mut deed.changes) {
+    for change in history.iter_mut().flat_map(|entry| &mut entry.changes) {
         let whole = !open || hides(&change.field);
         for value in [&mut change.before, &mut change.after].into_iter().flatten() {
             match serde_json::from_str::<Value>(value) {
@@ -224,9 +224,9 @@ fn text(report: &Value) -> String {
     if report["sequence"].is_u64() {
         rows.push(line("stream", format!("sequence {}", word("sequence"))));
     }
-    for deed in report["history"].as_array().into_iter().flatten() {
-        let word = |name: &str| deed[name].as_str().unwrap_or("-").to_owned();
-        let changes: Vec<String> = deed["changes"]
+    for entry in report["history"].as_array().into_iter().flatten() {
+        let word = |name: &str| entry[name].as_str().unwrap_or("-").to_owned();
+        let changes: Vec<String> = entry["changes"]
             .as_array()
             .into_iter()
             .flatten()

@@ -58,8 +58,8 @@ impl Publisher<'_> {
 
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
         let (watch, done) = (watch::channel(SourceState::default()).1, source.done());
-        let (store, desk) = (self.store.clone(), self.views.desk.clone());
-        let ends = PipelineParts { source, watch, store, matching: Matching::Id, republish: None, desk };
+        let (store, process) = (self.store.clone(), self.views.process.clone());
+        let ends = PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process };
         let relay = assemble_with(&without_window(&self.servers.config), ends, Gap::Refuse)?;
         let views = &self.views;
         match Box::pin(drive(relay, done, self.shutdown, |_| views.turn())).await {

@@ -23,13 +23,13 @@ pub struct Comparison {
     /// Events that are not in the stream.
     pub lost: u64,
     /// Messages whose event was already in the stream.
-    pub doubled: u64,
+    pub duplicated: u64,
     /// Events that are stored after a later one, compared by key or by commit position.
     pub reordered: u64,
     /// Events that are stored after a later one of their key; a part of `reordered`.
     pub reordered_in_key: u64,
     /// Messages that belong to no committed event.
-    pub foreign: u64,
+    pub unexpected: u64,
 }
 
 impl Comparison {
@@ -39,20 +39,20 @@ impl Comparison {
     ///
     /// One of the servers does not answer correctly.
     pub async fn read(postgres: &str, nats: &str, stream: &str) -> Result<Self> {
-        Ok(Self::balance(&committed(postgres).await?, &stored(nats, stream).await?))
+        Ok(Self::of(&committed(postgres).await?, &stored(nats, stream).await?))
     }
 
-    /// Returns whether nothing is lost, duplicated, reordered or foreign.
+    /// Returns whether nothing is lost, duplicated, reordered or unexpected.
     #[must_use]
-    pub fn balanced(&self) -> bool {
-        (self.lost, self.doubled, self.reordered, self.foreign) == (0, 0, 0, 0)
+    pub fn is_correct(&self) -> bool {
+        (self.lost, self.duplicated, self.reordered, self.unexpected) == (0, 0, 0, 0)
     }
 
     /// Like [`check`](Self::check), for a relay that only keeps the order within each key.
     ///
     /// # Errors
     ///
-    /// Events were lost, duplicated or reordered within their key, or there are foreign messages.
+    /// Events were lost, duplicated or reordered within their key, or there are unexpected messages.
     pub fn check_by_key(&self) -> Result<()> {
         Self { reordered: self.reordered_in_key, ..self.clone() }.check()
     }
@@ -61,45 +61,45 @@ impl Comparison {
     ///
     /// # Errors
     ///
-    /// Events were lost, duplicated or reordered, or there are foreign messages.
+    /// Events were lost, duplicated or reordered, or there are unexpected messages.
     pub fn check(&self) -> Result<()> {
-        anyhow::ensure!(self.balanced(), "the committed and the stored events differ: {self}");
+        anyhow::ensure!(self.is_correct(), "the committed and the stored events differ: {self}");
         Ok(())
     }
 
-    fn balance(committed: &HashMap<String, Committed>, stored: &[Stored]) -> Self {
+    fn of(committed: &HashMap<String, Committed>, stored: &[Stored]) -> Self {
         let mut seen = HashSet::with_capacity(stored.len());
         let mut last_version: HashMap<&str, i64> = HashMap::new();
         let mut last_position = (0, 0);
-        let mut books = Self { committed: committed.len() as u64, ..Self::default() };
+        let mut comparison = Self { committed: committed.len() as u64, ..Self::default() };
         for message in stored.iter().filter(|message| message.copy_of.is_none()) {
-            books.stored += 1;
+            comparison.stored += 1;
             let Some(event) = committed.get(&message.id) else {
-                books.foreign += 1;
+                comparison.unexpected += 1;
                 continue;
             };
             if !seen.insert(message.id.as_str()) {
-                books.doubled += 1;
+                comparison.duplicated += 1;
                 continue;
             }
             let before = last_version.insert(&event.key, event.version);
             let in_key = before.is_none_or(|before| before < event.version);
             let in_stream = message.position.is_none_or(|position| position > last_position);
-            books.reordered += u64::from(!in_key || !in_stream);
-            books.reordered_in_key += u64::from(!in_key);
+            comparison.reordered += u64::from(!in_key || !in_stream);
+            comparison.reordered_in_key += u64::from(!in_key);
             last_position = message.position.unwrap_or(last_position);
         }
-        books.lost = books.committed - seen.len() as u64;
-        books
+        comparison.lost = comparison.committed - seen.len() as u64;
+        comparison
     }
 }
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { committed, stored, lost, doubled, reordered, foreign, .. } = self;
+        let Self { committed, stored, lost, duplicated, reordered, unexpected, .. } = self;
         write!(
             f,
-            "committed {committed}, stored {stored}, lost {lost}, doubled {doubled}, reordered {reordered}, foreign {foreign}"
+            "committed {committed}, stored {stored}, lost {lost}, duplicated {duplicated}, reordered {reordered}, unexpected {unexpected}"
         )
     }
 }
@@ -236,14 +236,14 @@ mod tests {
     #[test]
     fn each_fault_is_counted_as_what_it_is() {
         let table = table(&[("a", "k", 1), ("b", "k", 2), ("c", "other", 1)]);
-        let books = |messages| Comparison::balance(&table, &stream(messages));
-        assert!(books(&[("a", 1), ("b", 2), ("c", 3)]).balanced());
-        assert_eq!(books(&[("a", 1), ("b", 2)]).lost, 1);
-        assert_eq!(books(&[("a", 1), ("b", 2), ("a", 3), ("c", 4)]).doubled, 1);
-        assert_eq!(books(&[("b", 1), ("a", 2), ("c", 3)]).reordered, 1);
-        assert_eq!(books(&[("a", 1), ("c", 3), ("b", 2)]).reordered, 1);
-        assert_eq!(books(&[("a", 1), ("x", 2), ("b", 3), ("c", 4)]).foreign, 1);
-        assert!(books(&[("a", 1), ("a:copy", 0), ("b", 2), ("c", 3)]).balanced());
+        let comparison = |messages| Comparison::of(&table, &stream(messages));
+        assert!(compare(&[("a", 1), ("b", 2), ("c", 3)]).is_correct());
+        assert_eq!(compare(&[("a", 1), ("b", 2)]).lost, 1);
+        assert_eq!(compare(&[("a", 1), ("b", 2), ("a", 3), ("c", 4)]).duplicated, 1);
+        assert_eq!(compare(&[("b", 1), ("a", 2), ("c", 3)]).reordered, 1);
+        assert_eq!(compare(&[("a", 1), ("c", 3), ("b", 2)]).reordered, 1);
+        assert_eq!(compare(&[("a", 1), ("x", 2), ("b", 3), ("c", 4)]).unexpected, 1);
+        assert!(compare(&[("a", 1), ("a:copy", 0), ("b", 2), ("c", 3)]).is_correct());
     }
 
     #[test]

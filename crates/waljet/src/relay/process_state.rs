@@ -21,7 +21,7 @@ const KEPT: usize = 150;
 
 /// Shared by all relays of a process, the endpoint that shows them, and what it lets people do. Clones are the same one.
 #[derive(Clone, Debug)]
-pub(crate) struct Desk {
+pub(crate) struct ProcessState {
     /// Pauses the relay.
     pub(crate) pause: Pause,
     /// What changed lately.
@@ -31,7 +31,7 @@ pub(crate) struct Desk {
     started: Timestamp,
 }
 
-impl Default for Desk {
+impl Default for ProcessState {
     fn default() -> Self {
         Self { pause: Pause::default(), changes: Changes::new(now), samples: Arc::default(), started: now() }
     }
@@ -63,7 +63,7 @@ struct Samples {
     lag_seconds: Vec<Option<f64>>,
 }
 
-impl Desk {
+impl ProcessState {
     /// Remembers a sample.
     pub(crate) fn sample(&self, sample: Sample) {
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
@@ -79,7 +79,7 @@ impl Desk {
     }
 
     /// Adds to a status what is remembered.
-    pub(crate) fn tell(&self, status: &mut Value) {
+    pub(crate) fn add_to(&self, status: &mut Value) {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let samples = Samples {
             every_seconds: EVERY.as_secs(),
@@ -107,10 +107,10 @@ mod tests {
 
     #[test]
     fn the_last_five_minutes_are_told_in_columns() {
-        let desk = Desk::default();
+        let process = ProcessState::default();
         for second in 0..400 {
             let at = Timestamp::from_unix_micros(second * 1_000_000);
-            desk.sample(Sample {
+            process.sample(Sample {
                 at,
                 events: second as u64,
                 in_flight: 1,
@@ -119,7 +119,7 @@ mod tests {
             });
         }
         let mut status = json!({ "ready": true });
-        desk.tell(&mut status);
+        process.add_to(&mut status);
         let column = |name: &str| status["samples"][name].as_array().map(|column| (column.len(), column[0].clone()));
         assert_eq!(column("unix_seconds"), Some((KEPT, json!(250.0))));
         assert_eq!(column("lag_seconds"), Some((KEPT, json!(0.3))));
