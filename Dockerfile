@@ -8,7 +8,7 @@
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /waljet
 COPY . .
-# Crates and what was compiled stay beside the layers for the next build.
+# Cache mounts keep downloaded and compiled crates for the next build.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/waljet/target \
     deploy/program /out/waljet
@@ -22,12 +22,12 @@ COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certifica
 COPY --from=build /out/waljet /usr/bin/waljet
 # Where waljet.toml is looked for.
 WORKDIR /etc/waljet
-# As a number, by which Kubernetes can tell that it is not root.
+# A number, so that Kubernetes can verify that the user is not root.
 USER 65532:65532
-# Others than the container itself ask for metrics and health.
+# Metrics and health are requested from outside the container.
 ENV WALJET_ADMIN__LISTEN=0.0.0.0:9464
 EXPOSE 9464
-# Whether a restart would help, which is what some do with a container that is not healthy. `--probe ready` tells whether events flow.
+# Checks liveness, because some platforms restart an unhealthy container. `--probe ready` checks whether events are published.
 HEALTHCHECK --interval=30s --timeout=5s --start-period=10s CMD ["/usr/bin/waljet", "status", "--probe", "live"]
 ENTRYPOINT ["/usr/bin/waljet"]
 CMD ["run"]

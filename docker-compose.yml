@@ -1,4 +1,4 @@
-# PostgreSQL and NATS to try the relay against, with nothing in between:
+# Starts only PostgreSQL and NATS, so that you can run the relay yourself:
 #
 #   docker compose up -d --wait
 #   export WALJET_POSTGRES__URL=postgres://postgres:postgres@127.0.0.1:5432/postgres
@@ -18,7 +18,7 @@ services:
     # The slot needs logical WAL; the limit keeps a relay that is switched off from filling the disk.
     command: ["postgres", "-c", "wal_level=logical", "-c", "max_slot_wal_keep_size=4GB"]
     environment:
-      # For this machine only, hence the address below.
+      # This password is only safe locally, so the port below is bound to 127.0.0.1.
       POSTGRES_PASSWORD: postgres
     ports:
       - "127.0.0.1:5432:5432"

@@ -1,6 +1,5 @@
--- The outbox table. A row is an event: it is written in the transaction that it tells of, and never
--- changed. The relay reads it from the WAL and leaves no mark in it, so that rows may be deleted at any
--- time, even in the same transaction.
+-- The outbox table. A row is an event: it is written in the transaction that it describes, and never changed. The relay reads it
+-- from the WAL and does not update it, so rows may be deleted at any time, even in the same transaction.
 --
 -- The constraints let a producer's mistake fail in the producer's own transaction, not in the relay.
 

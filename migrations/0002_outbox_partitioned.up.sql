@@ -1,9 +1,8 @@
--- The outbox table, partitioned by time: old events go by dropping a partition, which costs nothing,
--- instead of deleting rows. Takes the place of 0001 and is not applied by default.
+-- The outbox table, partitioned by time. Old events are removed by dropping a partition, which is much cheaper than deleting
+-- rows. This is an alternative to 0001 and is not applied by default.
 --
--- The publication has to be made with publish_via_partition_root = true, so that rows come under the
--- name of this table. A unique key over partitions has to hold the partition key, so that the database
--- does not find an id used twice at different times; the relay does.
+-- The publication needs publish_via_partition_root = true, so that rows are sent with the name of this table. A unique key must
+-- include the partition key. So the database does not detect an id that is used twice at different times; the relay does.
 
 CREATE TABLE public.outbox (
     id             uuid        NOT NULL DEFAULT gen_random_uuid(),
@@ -20,7 +19,7 @@ CREATE TABLE public.outbox (
     PRIMARY KEY (id, created_at)
 ) PARTITION BY RANGE (created_at);
 
--- Partitions do not take an identity column before PostgreSQL 17, but share a sequence well.
+-- Before PostgreSQL 17, partitions do not support an identity column, but they can share a sequence.
 CREATE SEQUENCE public.outbox_seq OWNED BY public.outbox.seq;
 ALTER TABLE public.outbox ALTER COLUMN seq SET DEFAULT nextval('public.outbox_seq');
 

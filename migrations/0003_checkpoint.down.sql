@@ -1,3 +1,3 @@
--- Drops the stored checkpoint. The next start cannot tell whether the slot was moved meanwhile.
+-- Drops the stored checkpoint. The next start cannot detect whether the slot was moved meanwhile.
 
 DROP TABLE waljet.checkpoint;

@@ -1,5 +1,5 @@
--- The stored checkpoint, one row for each slot. The relay writes it before it confirms a position to the server, so that a
--- slot which stands past it was moved, or dropped and created again, by somebody else. At most one write for each
+-- The stored checkpoint, one row for each slot. The relay writes it before it confirms a position to the server. So a slot that
+-- is past the checkpoint was moved, or dropped and created again, by somebody else. At most one write for each
 -- `checkpoint.interval`, and none while nothing happens.
 
 CREATE SCHEMA IF NOT EXISTS waljet;

@@ -1,4 +1,4 @@
--- Drops the dead letters with all events in them: those that are open are lost with that.
+-- Drops the dead letters with all their events. Open dead letters are lost.
 
 DROP TABLE waljet.dead_letter_relay;
 DROP TABLE waljet.dead_letter_payload;

@@ -1,5 +1,5 @@
--- Dead letters: events that can never be published as they are, and events that wait behind one of their ordering key. The relay
--- writes a letter before its event counts as done, and lets it go once it is in the stream or was discarded; operators work with
+-- Dead letters: events that can never be published as they are, and later events of the same ordering key, which wait. The relay
+-- writes a dead letter before its event counts as done, and closes it when it is in the stream or was discarded. Operators use
 -- `waljet dead-letters`. Nothing is written here as long as every event can be published.
 
 CREATE SCHEMA IF NOT EXISTS waljet;
@@ -39,7 +39,7 @@ CREATE TABLE waljet.dead_letter (
 CREATE INDEX dead_letter_open ON waljet.dead_letter (slot, number) WHERE open;
 CREATE INDEX dead_letter_asked ON waljet.dead_letter (slot, number) WHERE open AND state IN ('retry', 'discarded');
 
--- In parts, so that a payload of any size passes through little memory. The first version is what the row had.
+-- Stored in parts, so that a payload of any size needs little memory. The first version is the row's original payload.
 CREATE TABLE waljet.dead_letter_payload (
     number  bigint  NOT NULL REFERENCES waljet.dead_letter ON DELETE CASCADE,
     version integer NOT NULL,
@@ -48,7 +48,7 @@ CREATE TABLE waljet.dead_letter_payload (
     PRIMARY KEY (number, version, part)
 );
 
--- One relay after another sees to the letters of a slot. One that stood still meanwhile must not store any more.
+-- Only one relay at a time handles the dead letters of a slot. A relay that was frozen and replaced must not store any more.
 CREATE TABLE waljet.dead_letter_relay (
     slot  text NOT NULL PRIMARY KEY,
     token text NOT NULL

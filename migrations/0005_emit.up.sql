@@ -4,13 +4,13 @@
 -- What could not be published is refused here, so that the producer's transaction fails, not the relay. A producer needs
 -- GRANT USAGE ON SCHEMA waljet.
 --
--- The functions mean the same in every session and database. Texts are compared byte by byte, whatever the language of the database; where
--- they are measured or searched for control characters, it is as UTF-8, which is how they are sent. No plain literal has a backslash, which
--- standard_conforming_strings would decide about.
+-- The functions behave the same in every session and database. Texts are compared byte by byte, whatever the locale of the
+-- database. Lengths and control characters are checked in UTF-8, in which texts are sent. No plain literal has a backslash,
+-- because its meaning would depend on standard_conforming_strings.
 
 CREATE SCHEMA IF NOT EXISTS waljet;
 
--- What tells these messages from others: outbox.message_prefix.
+-- The prefix that identifies these messages: outbox.message_prefix.
 CREATE OR REPLACE FUNCTION waljet.message_prefix() RETURNS text
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
     RETURN 'outbox'::text;

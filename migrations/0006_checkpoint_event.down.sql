@@ -1,3 +1,3 @@
--- A stream that loses its latest messages is then known only by its numbers.
+-- Afterwards, only sequence numbers can show that a stream has lost its latest messages.
 
 ALTER TABLE waljet.checkpoint DROP COLUMN stream_event;

@@ -1,5 +1,5 @@
--- The last event that the stream acknowledged, at its place there: a stream that lost its latest messages in a power cut may have
--- given their sequences to others, and is known by this. A relay works with and without the column.
+-- The last event that the stream acknowledged, with its sequence. A stream that lost its latest messages in a power failure may
+-- have used their sequences again; this column detects that. A relay works with and without the column.
 
 ALTER TABLE waljet.checkpoint ADD COLUMN IF NOT EXISTS stream_event text;
 

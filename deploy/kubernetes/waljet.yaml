@@ -1,6 +1,6 @@
-# Two relays: one relays, the other one waits for the slot and takes over within two seconds of its end.
+# Two relays: one publishes. The other waits for the slot, and takes over within two seconds after the first one ends.
 #
-# Write your servers into the configuration and your image into the Deployment. Secrets are in no file:
+# Write your servers into the configuration and your image into the Deployment. Create the secrets separately:
 #
 #   kubectl create secret generic waljet --from-file=postgres-password --from-file=nats.creds
 #   kubectl apply -f waljet.yaml && kubectl rollout status deployment/waljet
@@ -31,7 +31,7 @@ spec:
   replicas: 2
   selector:
     matchLabels: *labels
-  # The new one stands by before an old one is stopped.
+  # A new pod is ready to take over before an old one is stopped.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -46,7 +46,7 @@ spec:
         runAsNonRoot: true
         seccompProfile:
           type: RuntimeDefault
-      # One machine less is one relay less.
+      # Use different nodes, so that the loss of one node stops only one relay.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -64,20 +64,20 @@ spec:
           ports:
             - name: admin
               containerPort: 9464
-          # The relay's loop turns; where not, only a restart helps.
+          # The relay responds. If it does not, only a restart helps.
           livenessProbe:
             httpGet:
               path: /livez
               port: admin
-          # Events flow, or the other relay has the slot: a Deployment goes on only when all its pods are ready. Whether events flow is
-          # for alerts to tell.
+          # Events are published, or the other relay has the slot: a rollout continues only when all pods are ready. Use the
+          # alerts to know whether events are published.
           readinessProbe:
             httpGet:
               path: /readyz?standby=ok
               port: admin
             periodSeconds: 5
-          # 16 MiB with a steady load, 30 with a backlog, 64 with a transaction of a gigabyte. Without a limit of CPU, which would only
-          # add latency.
+          # The relay uses 16 MiB with a steady load, 30 with a backlog, and 64 with a transaction of a gigabyte. There is no CPU
+          # limit, because it would only add latency.
           resources:
             requests:
               cpu: 50m
@@ -108,7 +108,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: waljet
-  # While a server is away no relay is ready, and machines can still be emptied.
+  # While a server is unavailable, no relay is ready. Nodes can still be drained then.
   unhealthyPodEvictionPolicy: AlwaysAllow
 ---
 apiVersion: networking.k8s.io/v1
@@ -124,7 +124,7 @@ spec:
     - ports:
         - port: admin
   egress:
-    # Names, PostgreSQL, NATS.
+    # DNS, PostgreSQL, NATS.
     - ports:
         - port: 53
           protocol: UDP

@@ -3,8 +3,8 @@
 #   promtool check rules rules.yml
 #   promtool test rules rules_test.yml
 #
-# Several relays of one slot stand in for each other: one works, the others wait. So the first group makes one series a slot
-# of the series of its relays, and alerts are about slots. It expects the labels job and instance, as every scrape sets them.
+# A slot can have several relays: one works, the others wait. So the first group combines the series of the relays into one series
+# for each slot, and alerts are about slots. It expects the labels job and instance, which every scrape sets.
 
 groups:
   - name: waljet slots
@@ -39,15 +39,15 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No event leaves slot {{ $labels.slot }} of {{ $labels.database }}
+          summary: No events are published from slot {{ $labels.slot }} of {{ $labels.database }}
           description: >-
-            The reason is told by /readyz and by waljet status, with what fixes it; its code is
+            /readyz and waljet status show the reason and how to fix it. Its code is
             {{ range $at, $relay := printf "waljet_not_ready{job=%q}" $labels.job | query }}{{ if $at }}, {{ end }}{{ $relay.Labels.reason }}
             ({{ $relay.Labels.instance }}){{ end }}. PostgreSQL keeps WAL meanwhile.
           runbook: docs/monitoring.md#waljetnotready
 
       - alert: WaljetGone
-        # Once a day has passed, a slot that nobody wants any more is forgotten.
+        # The alert ends after a day, so that a slot that was removed on purpose is forgotten.
         expr: >-
           last_over_time(slot:waljet_ready:max[1d]) unless slot:waljet_ready:max
           or on () absent(waljet_ready)
@@ -68,9 +68,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Events wait, and stream {{ $labels.stream }} takes none
+          summary: Events wait, and stream {{ $labels.stream }} stores none
           description: >-
-            {{ $value }} events of slot {{ $labels.slot }} are received, and none was stored for a minute and a half. Look at the
+            {{ $value }} events of slot {{ $labels.slot }} are received, and none was stored for a minute and a half. Check the
             broker: waljet status, then nats stream info {{ $labels.stream }}.
           runbook: docs/monitoring.md#waljetstalled
 
@@ -82,8 +82,8 @@ groups:
         annotations:
           summary: Events reach stream {{ $labels.stream }} {{ $value | humanizeDuration }} late
           description: >-
-            What was committed since then in {{ $labels.database }} may not be stored yet. Where the relay is ready, it works off a
-            backlog: compare waljet_events_total with what is committed. Where it is not, waljet status says why.
+            What was committed since then in {{ $labels.database }} may not be stored yet. If the relay is ready, it is publishing a
+            backlog: compare waljet_events_total with what is committed. If it is not ready, waljet status says why.
           runbook: docs/monitoring.md#waljetlate
 
       - alert: WaljetSlotNearLimit
@@ -101,7 +101,7 @@ groups:
           description: >-
             Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size are left. Beyond it PostgreSQL removes WAL that holds
             events which are not stored. Raise it now: ALTER SYSTEM SET max_slot_wal_keep_size = '...'; SELECT pg_reload_conf();
-            then find out why the slot stands still: waljet slot show --sample 10s.
+            then find out why the slot does not advance: waljet slot show --sample 10s.
           runbook: docs/monitoring.md#waljetslotnearlimit
 
       - alert: WaljetDeadLetters
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: '{{ $value }} events of {{ $labels.database }} cannot be published'
           description: >-
-            They wait for a person, and later events of their aggregates wait behind them. waljet dead-letters list shows them with
+            They wait for a person, and later events of their aggregates are waiting, too. waljet dead-letters list shows them with
             the reason; then waljet dead-letters edit, retry or discard.
           runbook: docs/monitoring.md#waljetdeadletters
 
@@ -134,7 +134,7 @@ groups:
           runbook: docs/monitoring.md#waljetreconnects
 
       - alert: WaljetStandbyNotReady
-        # A relay that waits for the slot says slot-active, and that is what it is there for.
+        # A standby relay reports slot-active, which is normal.
         expr: >-
           sum without (instance, pod, reason) (
             waljet_not_ready{reason!="slot-active"} * on (job, instance) group_left (database, slot, stream) waljet_relay_info
@@ -145,8 +145,8 @@ groups:
         annotations:
           summary: A second relay of slot {{ $labels.slot }} could not take over
           description: >-
-            One relay works. {{ $value }} more run, and are held up by something else than the slot being in use: waljet status there says
-            by what.
+            One relay works. {{ $value }} more are running, but have a problem other than the slot being in use: waljet status there says
+            what it is.
           runbook: docs/monitoring.md#waljetstandbynotready
 
       - alert: WaljetMayHaveDoubled
@@ -159,6 +159,6 @@ groups:
         annotations:
           summary: Stream {{ $labels.stream }} may hold {{ $value | humanize }} events twice
           description: >-
-            The stream no longer told which events it had been given, since messages were removed from it, and the relay sent these again.
+            The stream no longer showed which events it had received, because messages were removed from it, and the relay sent these again.
             Consumers that record Nats-Msg-Id notice copies; for the others, keep messages for longer than an outage lasts.
           runbook: docs/monitoring.md#waljetmayhavedoubled

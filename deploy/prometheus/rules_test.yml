@@ -6,7 +6,7 @@ rule_files:
 evaluation_interval: 5s
 
 tests:
-  - name: a broker that stands still, as a relay told it
+  - name: a frozen broker, with the metrics that a relay reported
     # Read from /metrics every 5 s, with some 20 events committed a second; the broker was frozen (SIGSTOP) after 35 s, for 205 s.
     interval: 5s
     input_series:
@@ -35,9 +35,9 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: waljet, database: 'db:5432/shop', slot: waljet, stream: OUTBOX }
             exp_annotations:
-              summary: No event leaves slot waljet of db:5432/shop
+              summary: No events are published from slot waljet of db:5432/shop
               description: >-
-                The reason is told by /readyz and by waljet status, with what fixes it; its code is nats-unreachable (a:9464).
+                /readyz and waljet status show the reason and how to fix it. Its code is nats-unreachable (a:9464).
                 PostgreSQL keeps WAL meanwhile.
               runbook: docs/monitoring.md#waljetnotready
       - eval_time: 4m55s
@@ -67,7 +67,7 @@ tests:
         values: 0x60
       - series: 'waljet_not_ready{job="waljet", instance="b:9464", reason="slot-active"}'
         values: 1x60
-      # Only one of them knows.
+      # Only the active relay knows the lag.
       - series: 'waljet_lag_seconds{job="waljet", instance="a:9464"}'
         values: 0x60
     promql_expr_test:

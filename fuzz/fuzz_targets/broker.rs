@@ -1,4 +1,4 @@
-//! Whatever a broker says, it is understood or told to be nonsense, in pieces as at once.
+//! Any bytes from a broker give messages or an error. The result is the same whether they arrive in pieces or at once.
 
 #![no_main]
 
@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use protocol::ServerMessage;
 
-/// Takes what is complete, until nothing is or something is wrong.
+/// Parses complete messages until none is left or one is invalid.
 fn taken(input: &mut BytesMut, said: &mut Vec<ServerMessage>) -> Result<(), String> {
     while let Some(next) = protocol::next(input)? {
         said.push(next);

@@ -1,5 +1,5 @@
-//! Whatever a service writes, as a row or as a logical message, the message that is made of it stays below its prefix, on its
-//! lines, and instructs nobody.
+//! For any row or logical message, the subject stays below its prefix, no header contains a line break, and no header is an instruction to
+//! the broker.
 
 #![no_main]
 
@@ -15,7 +15,7 @@ use waljet_pipeline::{Assembler, CloudEventMode, CloudEventOptions, ColumnLayout
 const COLUMNS: [&str; 8] =
     ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "headers", "tenant_id", "schema_version"];
 
-/// The headers that waljet itself sets of those that no row may set.
+/// The reserved headers that waljet itself sets.
 const OWN: [&str; 4] = [headers::MSG_ID, headers::POSITION, headers::COMMIT_TIME, headers::PAYLOAD];
 
 /// Makes an assembler as the first byte of an input says.
@@ -39,7 +39,7 @@ fn assembler(choice: u8) -> Assembler {
     Assembler::new(&outbox, route, headers)
 }
 
-/// What the source sends of a row whose values are separated by a byte that no text has.
+/// The changes for one row. Its values are separated by 0xff, which never occurs in UTF-8.
 fn row(data: &Bytes) -> [SourceChange; 2] {
     let column = |name: &str| ColumnLayout { name: name.to_owned(), now: None, type_oid: Oid(25) };
     let (outbox, moves, columns) = (Some("public.outbox".into()), Moves::Never, COLUMNS.map(column).into());
@@ -49,7 +49,7 @@ fn row(data: &Bytes) -> [SourceChange; 2] {
     [SourceChange::Layout(Box::new(layout)), SourceChange::Insert { table: Oid(1), row }]
 }
 
-/// What the source sends of a logical message.
+/// The change for one logical message.
 fn logical(data: &Bytes) -> SourceChange {
     SourceChange::Message { transactional: true, prefix: "m".into(), content: data.clone() }
 }

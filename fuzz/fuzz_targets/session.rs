@@ -1,4 +1,4 @@
-//! Whatever a database says from the first byte of a session on, the relay goes on or has a fault.
+//! For any bytes from a database, from the start of a session, the relay continues or returns an error.
 
 #![no_main]
 
@@ -17,7 +17,7 @@ thread_local! {
 fuzz_target!(|input: &[u8]| {
     let ended = RUNTIME.with(|runtime| OPTIONS.with(|options| runtime.block_on(session(input, options))));
     if let Err(fault) = ended {
-        // What a person reads of it.
+        // The message must not show the password.
         assert!(!fault.summary().contains("secret") || input.windows(6).any(|part| part == b"secret"));
     }
 });
