@@ -51,7 +51,7 @@ async fn main() -> Result<()> {
     };
     write("metrics.txt", &metrics.map(line).collect::<Vec<_>>())?;
     for store in STORES {
-        // Newer servers take what older ones had.
+        // Newer servers accept what older ones stored.
         stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;
     }
     Ok(())
@@ -68,7 +68,7 @@ fn common(one: &Members, other: &Members) -> Vec<String> {
     lines.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Returns a key without its place in an array of tables.
+/// Returns a key without its index in an array of tables.
 fn unnumbered(key: &str) -> String {
     key.split('.').filter(|part| part.parse::<u8>().is_err()).collect::<Vec<_>>().join(".")
 }
@@ -124,7 +124,7 @@ fn command_lines(page: &str) -> Vec<String> {
     lines
 }
 
-/// Returns a value for what a command line calls by this name.
+/// Returns an example value for a placeholder of the command line.
 fn example(placeholder: &str) -> &str {
     match placeholder {
         "" => "",
@@ -141,7 +141,7 @@ fn example(placeholder: &str) -> &str {
     }
 }
 
-/// Records what a relay leaves behind that is killed while some events are stored and not confirmed.
+/// Records what a relay has stored when it is killed while some events are stored but not confirmed.
 async fn stored(mut rig: Rig, store: &str) -> Result<()> {
     configure(&mut rig, store)?;
     rig.init().await?;
@@ -188,7 +188,7 @@ async fn stored(mut rig: Rig, store: &str) -> Result<()> {
     write(&format!("{store}/rows.sql"), &dump(&rig, &["--data-only", "--column-inserts", "--schema=waljet"])?)
 }
 
-/// Waits until so many events are dead letters and parked.
+/// Waits for these numbers of dead letters and parked events.
 async fn set_aside(rig: &Rig, dead: u64, parked: u64) -> Result<()> {
     wait_for(&format!("{dead} dead letters and {parked} parked events"), LIMIT, async || {
         let found = status(rig).await?["dead_letter_store"].clone();

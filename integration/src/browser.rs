@@ -1,7 +1,7 @@
-//! A real browser, for the status page: a Chromium without a window, told what to do over the DevTools protocol.
+//! A real browser for the status page: a headless Chromium, controlled with the DevTools protocol.
 //!
-//! It talks over two pipes (`--remote-debugging-pipe`): JSON messages that each end with a zero byte. So it needs no port, no driver
-//! beside it, and ends with us: once the pipes are closed nobody can tell it anything.
+//! It uses two pipes (`--remote-debugging-pipe`) with JSON messages that each end with a zero byte. So it needs no port and no driver, and
+//! it exits when the test closes the pipes.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -18,11 +18,11 @@ use waljet_testbed::{Program, ProgramOptions};
 /// How long an answer may take. Starting takes 20 s on a slow machine.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// What a Chromium is called.
+/// The program names of Chromium.
 const NAMES: [&str; 5] =
     ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome-headless-shell"];
 
-/// No window, no first steps, and no word to anybody else than the page.
+/// No window, no first-run dialogue, and no connections except those of the page.
 const FLAGS: [&str; 10] = [
     "--headless",
     "--disable-gpu",
@@ -64,7 +64,7 @@ impl Browser {
         let mut args = vec!["-c".into(), "exec \"$0\" \"$@\" 3<asks 4>tells".into(), chromium.clone().into_os_string()];
         args.extend(FLAGS.map(Into::into));
         args.push(format!("--user-data-dir={}", folder.join("profile").display()).into());
-        // It refuses to shut root in, who has just made the folder.
+        // Chromium's sandbox does not work for root. The owner of the new folder shows whether we are root.
         if std::fs::metadata(&folder)?.uid() == 0 {
             args.push("--no-sandbox".into());
         }
@@ -74,7 +74,7 @@ impl Browser {
         let options = ProgramOptions { program: "/bin/sh".into(), args, env: env.into(), dir: folder, log };
         let program = Program::start(options)?;
         let [asks, tells] = pipes;
-        // Each waits for the other end.
+        // Opening a pipe blocks until its other end is opened.
         let asks = tokio::task::spawn_blocking(move || File::options().write(true).open(asks)).await??;
         let tells = tokio::task::spawn_blocking(move || File::open(tells)).await??;
         let (sender, receiver) = mpsc::channel(4096);
@@ -128,7 +128,7 @@ impl Browser {
         }
     }
 
-    /// Opens an address. What runs on it is there once the page says so.
+    /// Opens an address. The page's scripts may not have run yet when this returns.
     ///
     /// # Errors
     ///
@@ -160,7 +160,7 @@ impl Browser {
     ///
     /// The browser does not answer.
     pub async fn complaints(&mut self) -> Result<Vec<String>> {
-        // What was said before this answer has come before it.
+        // Messages arrive in order, so all earlier ones have arrived with this answer.
         self.run("0").await?;
         Ok(self.complaints.drain(..).collect())
     }
@@ -181,7 +181,7 @@ fn complaint(message: &Value) -> Option<String> {
     }
 }
 
-/// Finds a browser that says its version: some are only there to say how to get one.
+/// Finds a browser that prints its version. Some programs with these names only explain how to install one.
 fn find() -> Option<PathBuf> {
     let given = std::env::var_os("WALJET_CHROMIUM").map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();

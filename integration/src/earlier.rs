@@ -1,4 +1,4 @@
-//! Servers that are taken back to a copy of their files, as a snapshot of a volume, a backup or a power cut does.
+//! Restores servers from a copy of their files, to simulate a volume snapshot, a backup or a power failure.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,7 +33,7 @@ pub async fn keep_database(rig: &Rig) -> Result<PathBuf> {
     Ok(kept)
 }
 
-/// Takes the database back to what was kept, after a crash.
+/// Crashes the database, and restores the copy.
 ///
 /// # Errors
 ///
@@ -57,7 +57,7 @@ pub async fn keep_streams(rig: &Rig) -> Result<PathBuf> {
     Ok(kept)
 }
 
-/// Takes the broker back to what was kept, after a crash.
+/// Crashes the broker, and restores the copy.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Format 1: what commit 7dbd240 offered and stored. Every later version has to go on with it.
+//! Format 1: what commit 7dbd240 offered and stored. Every later version must stay compatible with it.
 //!
 //! `integration/tests/fixtures/format1` holds it, as the example `record_format1` recorded it with a program of that commit. The recording
 //! and the tests look at a program with the same functions, which are here.

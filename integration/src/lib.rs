@@ -1,6 +1,6 @@
 //! What the integration tests share: the relay's program, built once, and rigs of servers around it.
 //!
-//! The tests meet the relay as its users do: its commands, its configuration, its admin endpoint, and the two servers.
+//! The tests use the relay as its users do: through its commands, its configuration, its admin endpoint, and the two servers.
 
 mod browser;
 mod earlier;
@@ -30,7 +30,7 @@ pub use stream::{broker, edit_stream, jetstream_at, leader_first, messages, mess
 /// How long a server may take to notice that a relay is gone, on a busy machine.
 const SLOT_FREE: Duration = Duration::from_secs(60);
 
-/// How the relay's program is built: benchmarks measure what users run, and tests are not kept waiting for it.
+/// The build profile of the relay: benchmarks measure what users run, and tests use a faster build.
 const PROFILE: &str = if cfg!(debug_assertions) { "quick" } else { "release" };
 
 /// Returns the relay's program, built from this tree, or the one that `WALJET_PROGRAM` names.
@@ -50,8 +50,8 @@ fn build() -> Result<PathBuf> {
     let args = ["build", "--profile", PROFILE, "--locked", "--package", "waljet", "--message-format", "json"];
     let mut command = Command::new(env!("CARGO"));
     command.args(args).current_dir(env!("CARGO_MANIFEST_DIR"));
-    // What cargo tells this test of its own package makes build scripts run again that look at it, and with them
-    // half of the dependencies.
+    // Cargo sets these variables for the test's own package. If they were passed on, build scripts that read them would run again, and half
+    // of the dependencies would be rebuilt.
     for (name, _) in std::env::vars_os() {
         let own = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_CRATE_NAME"];
         if own.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
@@ -133,12 +133,12 @@ pub async fn walsender(client: &Client) -> Result<u32> {
     Ok(pid.context("nobody reads the slot")?.try_into()?)
 }
 
-/// Waits until nobody reads the slot. A relay that has ended leaves its walsender behind for a moment, and the server neither moves nor
-/// drops a slot that is in use.
+/// Waits until nobody reads the slot. The walsender lives for a moment after its relay has ended, and the server neither moves nor drops a
+/// slot that is in use.
 ///
 /// # Errors
 ///
-/// Somebody goes on reading it.
+/// The slot stays in use.
 pub async fn slot_free(rig: &Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     wait_for("the slot to be free", SLOT_FREE, async || {
@@ -150,10 +150,9 @@ pub async fn slot_free(rig: &Rig) -> Result<()> {
     .await
 }
 
-/// Keeps the server from saving what the slot is told, so that a crash takes it back.
+/// Prevents the server from saving the slot's confirmed position, so that a crash resets it.
 ///
-/// Besides at checkpoints, a slot is saved whenever its `restart_lsn` moves. That takes a record which the background writer makes every
-/// 15 s.
+/// A slot is saved at checkpoints, and whenever its `restart_lsn` moves. That needs a record which the background writer writes every 15 s.
 ///
 /// # Errors
 ///
@@ -169,9 +168,9 @@ pub async fn save_no_slot(rig: &Rig) -> Result<()> {
 ///
 /// # Errors
 ///
-/// The database does not take them.
+/// The database refuses them.
 pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
-    // Versions go on from call to call, so that the comparison can check the order of each key.
+    // Versions continue from call to call, so that the comparison can check the order of each key.
     let sql = format!(
         "DO $$ DECLARE base bigint := (SELECT count(*) FROM outbox); BEGIN FOR n IN 1..{events} LOOP
              INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -182,11 +181,11 @@ pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
     client.batch_execute(&sql).await.context("commit events one by one")
 }
 
-/// Writes about this many megabytes of WAL that the relay has no business with.
+/// Writes about this many megabytes of WAL without events.
 ///
 /// # Errors
 ///
-/// The database does not take them.
+/// The database refuses them.
 pub async fn unrelated_wal(client: &Client, megabytes: u64) -> Result<()> {
     client.batch_execute("CREATE TABLE IF NOT EXISTS elsewhere (filler text)").await?;
     client.batch_execute("ALTER TABLE elsewhere ALTER COLUMN filler SET STORAGE PLAIN").await?;

@@ -1,11 +1,11 @@
-//! How tests go on: by what the relay has done, where they can, and by chance.
+//! How tests wait: for the relay's progress if possible, or for a random time.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use waljet_testbed::{Rig, wait_for};
 
-/// How long a relay may take to get somewhere, on a busy machine.
+/// How long a relay may take to reach an expected state, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Waits until the stream holds exactly this many messages.
@@ -23,15 +23,15 @@ pub async fn stored(rig: &Rig, events: u64) -> Result<()> {
     .with_context(|| rig.log())
 }
 
-/// Waits until as many more events are stored, so that the next fault meets a relay at work.
+/// Waits until more events are stored, so that the next fault hits a working relay.
 ///
 /// # Errors
 ///
-/// It does not go on.
+/// The relay makes no progress.
 pub async fn progress(rig: &Rig) -> Result<()> {
     let mut before = None;
-    wait_for("the relay to go on", LIMIT, async || {
-        // A stream without a leader does not tell.
+    wait_for("the relay to continue", LIMIT, async || {
+        // A stream without a leader does not answer.
         let stored = rig.stored().await?;
         Ok::<_, anyhow::Error>(stored > *before.get_or_insert(stored) + 50)
     })
@@ -54,7 +54,7 @@ pub async fn not_ready_for(rig: &Rig, code: &str) -> Result<()> {
     .await
 }
 
-/// Waits, where the time itself is the condition.
+/// Waits for a fixed time, for tests in which the time itself is the condition.
 pub async fn nap(millis: u64) {
     tokio::time::sleep(Duration::from_millis(millis)).await;
 }
@@ -68,7 +68,7 @@ pub async fn pause(random: &mut fastrand::Rng, most_millis: u64) {
 ///
 /// # Errors
 ///
-/// `WALJET_SEED` is no number.
+/// `WALJET_SEED` is not a number.
 pub fn seed() -> Result<u64> {
     match std::env::var("WALJET_SEED") {
         Ok(text) => text.parse().with_context(|| format!("WALJET_SEED is {text:?}, which is no number")),

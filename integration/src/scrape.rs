@@ -41,7 +41,7 @@ pub fn label_names(labels: &str) -> Vec<String> {
     names.map(|(name, _)| name.trim().to_owned()).collect()
 }
 
-/// Starts a relay, lets it meet everything that it counts, and returns all that it had on `/metrics` meanwhile.
+/// Starts a relay, causes everything that it counts, and returns all metrics that it had on `/metrics` meanwhile.
 ///
 /// # Errors
 ///
@@ -55,7 +55,7 @@ pub async fn all_metrics(mut rig: Rig) -> Result<Families> {
     let insert =
         "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', $1, $2, '{}')";
     client.execute(insert, &[&"1", &"created"]).await?;
-    // The first cannot be published, and the second waits behind it.
+    // The first cannot be published, and the second waits for it.
     client.execute(insert, &[&"2", &"cre\nated"]).await?;
     client.execute(insert, &[&"2", &"created"]).await?;
     let mut families = Families::new();

@@ -15,7 +15,7 @@ pub async fn make_standby(rig: &Rig, standby: &Postgres) -> Result<()> {
     rig.postgres.stop_fast().await?;
     let (from, to) = (rig.postgres.data_dir(), standby.data_dir());
     copy(from, to)?;
-    // Only its being there counts.
+    // The content of this file does not matter.
     copy(&to.join("PG_VERSION"), &to.join("standby.signal"))?;
     rig.postgres.start_again().await?;
     let client = connect(&rig.postgres.url()).await?;

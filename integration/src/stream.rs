@@ -73,7 +73,7 @@ pub async fn messages_in(rig: &Rig, stream: &str) -> Result<Vec<async_nats::Mess
 ///
 /// # Errors
 ///
-/// The broker does not take it.
+/// The broker refuses it.
 pub async fn edit_stream(url: &str, change: impl FnOnce(&mut Config)) -> Result<()> {
     let context = jetstream_at(url).await?;
     let mut config = context.get_stream(STREAM).await?.cached_info().config.clone();
@@ -99,7 +99,7 @@ pub async fn leader_first(cluster: &NatsCluster) -> Result<Vec<&Nats>> {
     Ok(nodes)
 }
 
-/// Has the leader of the stream step down.
+/// Makes the leader of the stream step down.
 ///
 /// # Errors
 ///

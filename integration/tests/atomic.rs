@@ -1,4 +1,4 @@
-//! Mode `atomic`: a transaction is in the stream whole or not at all, for whoever reads at any time.
+//! Mode `atomic`: at any time, a reader sees either the whole transaction or none of it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -67,7 +67,7 @@ async fn read(url: &str, from: u64) -> Result<Vec<Message>> {
 /// How long the broker may take to store what is left of a batch, on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
-/// A consumer that reads all the time and takes note of where it had to wait inside of a transaction, or where that went on in another
+/// A consumer that reads all the time. It records where it had to wait inside a transaction, or where a transaction continued in another
 /// batch.
 struct Watcher {
     stop: Arc<AtomicBool>,
@@ -85,7 +85,7 @@ impl Watcher {
             // A part that is seen while the broker is just storing the batch is followed by the rest of that batch at once.
             let mut part: Option<(Instant, Message)> = None;
             while !stopped.load(Ordering::Relaxed) {
-                // A server that was killed does not answer, and reading goes on where it was.
+                // A server that was killed does not answer, and reading continues where it was.
                 let messages = match tokio::time::timeout(Duration::from_secs(5), read(&url, next)).await {
                     Ok(Ok(messages)) => messages,
                     _ => Vec::new(),
@@ -150,7 +150,7 @@ fn batch(message: &Message) -> Option<&str> {
     message.batch.as_ref().map(|(id, _)| id.as_str())
 }
 
-/// A relay that gives up an acknowledgement soon, and a broker that forgets ids as soon.
+/// A relay with a short timeout for acknowledgements, and a broker with an equally short duplicate window.
 async fn hasty(mut rig: Rig) -> Result<Rig> {
     rig.set("publisher.ack_timeout", "1s")?;
     rig.set("nats.duplicate_window", "1s")?;
@@ -169,7 +169,7 @@ async fn load(rig: &Rig) -> Result<Workload> {
     Workload::start(WorkloadOptions { rate: Some(60.0), ..WorkloadOptions::new(rig.postgres.url()) }).await
 }
 
-/// Stops the load and judges: everything once and in order, every transaction whole.
+/// Stops the load and checks: everything once and in order, every transaction whole.
 async fn judge(rig: &Rig, url: &str, workload: Workload, watcher: Watcher) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
@@ -203,7 +203,7 @@ async fn in_atomic_mode_every_transaction_is_whole_whatever_breaks() -> Result<(
     progress(&rig).await?;
     proxy.set(Mode::Cut { direction: Direction::ToServer, after: 20_000 })?;
     nap(500).await;
-    // Acknowledgements that are lost: what became of the batches is read back, for their ids are forgotten by then.
+    // Lost acknowledgements: the relay reads the batches back, because the broker has forgotten their ids by then.
     proxy.set(Mode::Pass)?;
     progress(&rig).await?;
     proxy.set(Mode::Stall(Direction::ToClient))?;
@@ -295,14 +295,14 @@ async fn in_atomic_mode_an_id_that_is_used_twice_stops_no_other_event() -> Resul
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey").await?;
-    // Each id is an order of its own: what comes after a dead letter of the same order waits.
+    // Each id is a separate aggregate, because later events of a dead letter's aggregate would wait.
     let insert = |ids: &[&str]| {
         let rows: Vec<String> = ids.iter().map(|id| format!("('{id}', 'order', '{id}', 'happened', '{{}}')")).collect();
         format!("INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload) VALUES {}", rows.join(","))
     };
     let id = |n: u32| format!("00000000-0000-0000-0000-{n:012}");
     let (one, two, three, four, five, six) = (id(1), id(2), id(3), id(4), id(5), id(6));
-    // In one transaction, and that of an earlier one.
+    // An id is repeated within one transaction, and from an earlier transaction.
     for ids in [[&one, &two, &one], [&three, &two, &four], [&five, &six, &five]] {
         client.batch_execute(&insert(&ids.map(String::as_str))).await?;
     }
@@ -329,7 +329,7 @@ async fn in_atomic_mode_transactions_are_whole_beside_another_publisher() -> Res
     let workload = load(&rig).await?;
     let other = jetstream::new(async_nats::connect(rig.nats.url()).await?);
     let mut of_others = 0;
-    // Until they have come between many of the relay's.
+    // Until the other publisher's messages are mixed with many of the relay's.
     while of_others < 300 || rig.stored().await? < of_others + 100 {
         for subject in ["other.x", "outbox.other.x"] {
             other.publish(subject, "".into()).await?.await?;

@@ -11,7 +11,7 @@ use waljet_testbed::{
     Direction, Mode, Pair, Proxy, Rig, Workload, WorkloadOptions, connect, large_transaction, wait_for,
 };
 
-/// How long a backlog may take to be worked off.
+/// How long the relay may need for a backlog.
 const LIMIT: Duration = Duration::from_secs(240);
 
 /// The most memory that the relay may take, in MiB: what is documented for a transaction of any size.
@@ -22,7 +22,7 @@ fn size(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-/// Reads a line of `/proc/<pid>/status` in KiB, such as `VmHWM`; none where there is no such file.
+/// Reads a line of `/proc/<pid>/status` in KiB, such as `VmHWM`; none if there is no such file.
 fn memory_kib(pid: u32, key: &str) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
@@ -106,10 +106,10 @@ fn large_rows() -> u32 {
     size("WALJET_LARGE_ROWS", 200_000) as u32
 }
 
-/// What has to be filled up to make a row of 600 bytes, as the relay gets it.
+/// The padding that makes a row 600 bytes long when the relay receives it.
 const FILLER: u32 = 480;
 
-/// What became of the events adds up to this many, whichever way each went. Returns how many were found stored.
+/// Checks that the counts of all outcomes add up to `events`. Returns how many were found stored.
 async fn all_told(rig: &Rig, events: u32) -> Result<u64> {
     let counts = status(rig).await?["events"].clone();
     let [stored, duplicate, skipped] =
@@ -146,7 +146,7 @@ async fn a_transaction_of_any_size_runs_in_64_mib() -> Result<()> {
 async fn a_relay_killed_in_the_middle_of_a_large_transaction_stores_none_of_it_twice() -> Result<()> {
     let rows = large_rows();
     let mut rig = newest().await?;
-    // So short that the ids are forgotten: only the stream itself tells what is stored.
+    // So short that the ids are forgotten: only the stream itself shows what is stored.
     rig.set("nats.duplicate_window", "1s")?;
     rig.up().await?;
     large_transaction(&rig.postgres.url(), rows, FILLER).await?;
@@ -154,7 +154,7 @@ async fn a_relay_killed_in_the_middle_of_a_large_transaction_stores_none_of_it_t
         let part = u64::from(rows) * share / 10;
         wait_for("a part of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > part)).await
     };
-    // Early, so that it is not through before it is killed, whatever else the machine does.
+    // Early, so that the relay is killed before it has finished, even on a busy machine.
     middle(2).await?;
     rig.relay()?.kill()?;
     // No condition to wait for: the broker does not show its window.
@@ -228,7 +228,7 @@ async fn acknowledgements_that_are_lost_again_and_again_cost_no_memory() -> Resu
     rig.set_raw("window.max_events", "4096")?;
     rig.up().await?;
     let pid = rig.relay()?.pid();
-    // What the stream held although no acknowledgement came is what was found there when it was read back.
+    // The events with lost acknowledgements are those that the read-back found in the stream.
     let lost = async || Ok::<u64, anyhow::Error>(status(&rig).await?["events"]["skipped"].as_u64().unwrap_or(0));
     let (mut committed, mut early, start) = (0, None, Instant::now());
     while lost().await? < target {
@@ -248,7 +248,7 @@ async fn acknowledgements_that_are_lost_again_and_again_cost_no_memory() -> Resu
         })
         .await?;
         ensure!(start.elapsed() < Duration::from_secs(target / 50) + LIMIT, "only {} of {target}", lost().await?);
-        // By a third of them the buffers have their size.
+        // After a third of them, the buffers have reached their full size.
         if early.is_none() && lost().await? > target / 3 {
             early = memory_kib(pid, "VmRSS");
         }

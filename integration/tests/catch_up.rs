@@ -1,6 +1,6 @@
 //! A lost slot and a table that was there before: what no slot sends comes from the table, once and in order.
 //!
-//! The broker forgets ids after a second, so that nothing here rests on its refusing copies.
+//! The broker forgets ids after a second, so that no test here depends on its deduplication.
 
 use std::time::Duration;
 
@@ -43,14 +43,14 @@ async fn sql(rig: &Rig, sql: &str) -> Result<()> {
     Ok(connect(&rig.postgres.url()).await?.batch_execute(sql).await?)
 }
 
-/// Lets the stream take so many more messages and no others: what is under way then stays so for as long as the test likes.
+/// Lets the stream accept only this many more messages, so that later events stay in flight for as long as the test needs.
 async fn room_for(rig: &Rig, more: Option<u64>) -> Result<()> {
     let stored = rig.stored().await?;
     let most = more.map_or(Ok(-1), |more| i64::try_from(stored + more))?;
     edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (most, DiscardPolicy::New)).await
 }
 
-/// A relay that has stored events under load and was killed at it; the load goes on.
+/// A relay that was killed while it stored events under load. The load continues.
 async fn killed(mut rig: Rig, store: &str) -> Result<(Rig, Workload)> {
     rig.set("postgres.on_gap", "catch-up")?;
     rig.set("checkpoint.store", store)?;
@@ -61,7 +61,7 @@ async fn killed(mut rig: Rig, store: &str) -> Result<(Rig, Workload)> {
     stored(&rig, old.try_into()?).await?;
     let workload = load(&rig).await?;
     progress(&rig).await?;
-    // The checkpoint has a snapshot by which the rows are told apart.
+    // The checkpoint has a snapshot that shows which rows are stored.
     let writes = async || Ok::<_, anyhow::Error>(status(&rig).await?["checkpoint"]["writes"].as_u64().unwrap_or(0));
     let before = writes().await?;
     wait_for("checkpoints to be written", LIMIT, async || Ok::<_, anyhow::Error>(writes().await? > before + 2)).await?;
@@ -69,7 +69,7 @@ async fn killed(mut rig: Rig, store: &str) -> Result<(Rig, Workload)> {
     Ok((rig, workload))
 }
 
-/// Stops the load, waits until all is stored, and judges.
+/// Stops the load, waits until all events are stored, and compares them with the committed ones.
 async fn judge(rig: &Rig, workload: Workload) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
@@ -95,12 +95,12 @@ async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
     let log = rig.log();
     let line = log.lines().find(|line| line.contains("catching up from the table")).context("no catch-up")?;
     println!("{line}");
-    // What was stored long before is not even looked at, unless nothing shows that the database is the one of then.
+    // Rows that were stored long before are not even read, unless it is uncertain whether the database is still the same.
     let looked: i64 =
         line.split("\"rows\":").nth(1).and_then(|rest| rest.split(',').next()).context("rows")?.parse()?;
     ensure!(looked >= i64::from(UNSTORED) && (looked < all || store == "nats"), "{looked} of {all}: {line}");
     judge(&rig, workload).await?;
-    // And that was that.
+    // The next start needs no catch-up.
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay()?;
     rig.ready().await?;
@@ -123,7 +123,7 @@ async fn a_relay_that_is_killed_while_it_catches_up_begins_anew_and_doubles_noth
     sql(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
     let mut random = fastrand::Rng::new();
-    // Not all of it finds room, so that it is in the middle whenever it is killed.
+    // The stream has no room for all events, so each kill interrupts the catch-up.
     room_for(&rig, Some(u64::from(UNSTORED * 3))).await?;
     for _ in 0..6 {
         let before = rig.log().matches(BEGUN).count();
@@ -167,7 +167,7 @@ async fn a_catch_up_that_begins_while_the_broker_is_down_doubles_nothing() -> Re
     comparison.check()
 }
 
-/// The turn is a lock of a session, and with that gone another relay may begin.
+/// The catch-up lock belongs to a session. When that session ends, another relay may begin.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catch_up_that_loses_its_turn_begins_anew_and_doubles_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
@@ -230,7 +230,7 @@ async fn of_two_relays_that_find_the_slot_lost_one_makes_up_for_it() -> Result<(
     workload.stop().await;
     rig.settle(LIMIT).await?;
     rig.compare().await?.check()?;
-    // Whichever has it, the other waits for it and does no more.
+    // One relay gets the lock. The other one waits, and does not repeat the catch-up.
     let log = both();
     ensure!(log.matches(CAUGHT_UP).count() == 1, "{log}");
     ensure!(second.ended()?.is_none() && rig.relay()?.ended()?.is_none(), "one has ended: {log}");
@@ -265,7 +265,7 @@ async fn a_table_without_transaction_ids_is_compared_with_the_whole_stream_or_no
     rig.compare().await?.check()?;
     rig.relay()?.terminate(LIMIT)?;
 
-    // A message that is gone could have been any event's.
+    // A deleted message could have been any event.
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(1).await?;
     sql(&rig, DROP_SLOT).await?;
     commit_singly(&connect(&rig.postgres.url()).await?, 1).await?;
@@ -301,7 +301,7 @@ async fn rows_from_before(mut rig: Rig) -> Result<()> {
     let comparison = rig.compare().await?;
     println!("{comparison}");
     comparison.check()?;
-    // A slot that is there has what came since.
+    // An existing slot already has the events that were committed since it was created.
     rig.relay()?.terminate(LIMIT)?;
     let output = rig.waljet(&["init", "--backfill"]).await?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 const FEW: u32 = 2_000;
 const MORE: u32 = 20_000;
 
-/// By how much a count may exceed what it was when it was written down here. Another processor has other ways to copy and to search.
+/// By how much a count may exceed the value recorded here. Other processors use other instructions to copy and to search.
 const MARGIN: f64 = 1.2;
 
 /// What an event of a workload costs at most.
@@ -60,7 +60,7 @@ async fn an_event_costs_no_more_instructions_and_allocations_than_before() -> Re
     Ok(())
 }
 
-/// Returns what an event costs, in up to five tries: on a busy machine less of the work comes together, and each piece costs.
+/// Returns the cost of an event, from up to five tries: on a busy machine batches are smaller, and each batch has a fixed cost.
 async fn least(tool: &str, together: u32, enough: f64) -> Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..5 {
@@ -73,7 +73,7 @@ async fn least(tool: &str, together: u32, enough: f64) -> Result<f64> {
     Ok(least)
 }
 
-/// Counts what a relay needs for a backlog of so many events.
+/// Counts what a relay needs for a backlog of this many events.
 async fn count(tool: &str, events: u32, together: u32) -> Result<f64> {
     let rig = newest().await?;
     rig.init().await?;
@@ -106,7 +106,7 @@ async fn count(tool: &str, events: u32, together: u32) -> Result<f64> {
     stored.await.with_context(|| program.log())?;
     program.terminate(LIMIT)?;
     let log = program.log();
-    counted(&log).with_context(|| format!("valgrind told no count:\n{log}"))
+    counted(&log).with_context(|| format!("valgrind reported no count:\n{log}"))
 }
 
 /// Reads the count at the end of a log: `Collected : 123` or `total heap usage: 1,234 allocs`.

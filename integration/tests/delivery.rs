@@ -1,4 +1,4 @@
-//! The main job: committed rows arrive once, in order, with their headers; and the slot is told.
+//! The main job: committed rows arrive once, in order, with their headers; and their position is confirmed.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use waljet_testbed::{Counters, Pair, Rig, STREAM, Workload, WorkloadOptions, con
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// 20,000 events in transactions of mixed size on 50 keys, a tenth rolled back, a tenth with a savepoint that is.
+/// 20,000 events in transactions of mixed size on 50 keys, a tenth rolled back, a tenth with a savepoint that is rolled back.
 async fn twenty_thousand_events(mut rig: Rig) -> Result<()> {
     rig.up().await?;
     rig.init().await.context("init a second time")?;
@@ -149,7 +149,7 @@ async fn only_inserts_of_the_outbox_are_events_whatever_else_happens_to_it() -> 
     client
         .batch_execute(&format!("{insert}; UPDATE outbox SET payload = '[]'; DELETE FROM outbox; TRUNCATE outbox"))
         .await?;
-    // A table rewrite, and changes of the table in the middle of a transaction, bring nothing and lose nothing.
+    // A table rewrite, and changes of the table in the middle of a transaction, neither add nor lose events.
     client
         .batch_execute(&format!(
             "BEGIN; {insert}; ALTER TABLE outbox ADD COLUMN extra text DEFAULT 'x'; {insert};
@@ -163,7 +163,7 @@ async fn only_inserts_of_the_outbox_are_events_whatever_else_happens_to_it() -> 
     waljet_testbed::wait_for("six messages", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? >= 6)).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(rig.stored().await?, 6);
-    // What a transaction without an event did comes in its own time.
+    // The changes of a transaction without events are counted a little later.
     waljet_testbed::wait_for("all others to be counted", LIMIT, async || {
         let metrics = rig.get("/metrics").await.with_context(|| rig.log())?.body;
         for line in ["{operation=\"update\"} 1", "{operation=\"delete\"} 2", "{operation=\"truncate\"} 1"] {

@@ -35,7 +35,7 @@ fn pages() -> Result<Vec<PathBuf>> {
     for folder in ["docs", "examples", "integration"] {
         pages.extend(files(&root().join(folder), "md")?);
     }
-    // Every other page of the top, whichever there are.
+    // All other pages in the top folder.
     for entry in std::fs::read_dir(root())? {
         let path = entry?.path();
         if path.extension().is_some_and(|ending| ending == "md") {
@@ -192,7 +192,7 @@ fn figures_of_the_readme_are_those_of_the_page_on_performance() -> Result<()> {
     let readme = readme?;
     let (_, section) = readme.split_once("\n## Performance\n").context("README.md has no section Performance")?;
     let section = section.split("\n## ").next().unwrap_or_default();
-    // With a comma or a point: a figure, and no count of cores.
+    // A number with a comma or a point is a measured figure, not a count of cores.
     let figures: Vec<&str> = section
         .split(|c: char| !(c.is_ascii_digit() || ".,".contains(c)))
         .map(|word| word.trim_matches(['.', ',']))

@@ -20,7 +20,7 @@ fn told_seed() -> Result<u64> {
     Ok(seed)
 }
 
-/// Load that leaves the servers room to be killed in the middle of something.
+/// A moderate load, so that a kill hits the servers in the middle of their work.
 async fn load(rig: &Rig, seed: u64) -> Result<Workload> {
     Workload::start(WorkloadOptions { rate: Some(400.0), seed, ..WorkloadOptions::new(rig.postgres.url()) }).await
 }
@@ -79,7 +79,7 @@ async fn a_broker_that_is_killed_twenty_times_loses_and_doubles_nothing_on_the_o
     kill_the_broker(oldest().await?).await
 }
 
-/// Crashes need what a server promises about commits, so this one syncs to disk.
+/// A crash test needs durable commits, so this server syncs to disk.
 async fn kill_postgres(pair: &Pair) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(told_seed()?);
     let mut options = options(pair)?;
@@ -123,9 +123,9 @@ async fn a_stream_that_is_full_holds_all_back_and_goes_on_when_room_is_made() ->
     not_ready_for(&rig, "stream-full").await?;
     let client = waljet_testbed::connect(&rig.postgres.url()).await?;
     let confirmed = "SELECT confirmed_flush_lsn::text FROM pg_replication_slots";
-    // What found room is confirmed, if need be after the stream was read back; then the position stands still.
+    // The events that fit are confirmed, if necessary after a read-back. Then the position stops moving.
     let position = async || Ok::<String, anyhow::Error>(client.query_one(confirmed, &[]).await?.get(0));
-    wait_for("the position to stand still", LIMIT, async || {
+    wait_for("the position to stop moving", LIMIT, async || {
         let before = position().await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
         ensure!(position().await? == before && rig.stored().await? == 200, "it moved on from {before}");
@@ -169,7 +169,7 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     let workload = load(&rig, told_seed()?).await?;
     rig.start_relay()?;
     not_ready_for(&rig, "slot-active").await?;
-    // Seconds are not measured, on a machine that may be busy: it never waits for longer than that before it tries again.
+    // The machine may be busy, so no time is measured. The test checks the longest pause that the relay plans before a retry.
     let mut longest = 0.0_f64;
     wait_for("the second relay to try again and again", LIMIT, async || {
         let fault = status(&rig).await?["source"]["fault"].clone();

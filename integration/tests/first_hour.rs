@@ -21,7 +21,7 @@ fn usual() -> Result<Pair> {
     Ok(if seventeen.join("initdb").is_file() { Pair { postgres: seventeen.to_owned(), ..newest } } else { newest })
 }
 
-/// Returns the remedies that a command printed.
+/// Returns the hints that a command printed.
 fn hints(said: &Said) -> Vec<String> {
     let lines = said.out.lines().chain(said.err.lines());
     lines.filter_map(|line| line.trim_start().strip_prefix("hint: ")).map(str::to_owned).collect()
@@ -32,7 +32,7 @@ fn next(said: &Said) -> &str {
     said.out.lines().last().and_then(|line| line.split_once("; next: ")).map_or("", |(_, next)| next)
 }
 
-/// Types a command as a hint has it: variables, the program's name and arguments, with the password in its place.
+/// Runs a command from a hint: variables, the program's name and arguments, with the real password filled in.
 async fn typed(rig: &Rig, hint: &str) -> Result<Said> {
     let (before, after) = hint.split_once("waljet init").context("there is no command in the hint")?;
     let (name, value) =
@@ -58,7 +58,7 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
     admin.batch_execute("CREATE ROLE waljet LOGIN PASSWORD 'hush'").await?;
     rig.set("postgres.url", &admin_url.replace("postgres:top%20secret@", "waljet:hush@"))?;
 
-    // Whatever is typed first, nothing is changed before it can all be done.
+    // Whichever command comes first, it changes nothing unless it can do everything.
     let refused = said(&rig, &["init"]).await?;
     ensure!(refused.code == 1 && refused.err.starts_with("nothing was created or changed"), "{}", refused.err);
     for code in ["[postgres-wal-level]", "[jetstream-unavailable]", "[postgres-privilege]"] {

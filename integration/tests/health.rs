@@ -1,7 +1,7 @@
-//! A server that stands still is named by readiness, also where nothing waits for it.
+//! Readiness names a frozen server, even if no event waits for it.
 //!
-//! That it takes less than 10 s is a matter of the relay's own limits, and said here, not asserted: the machine may be busy. With events in
-//! flight, `bounds` freezes the broker for longer.
+//! The relay's timeouts keep this below 10 s. The time is printed but not asserted, because the machine may be busy. With events in flight,
+//! `bounds` freezes the broker for longer.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
-//! How far the relay says that it is behind, in every state that it can be in.
+//! The lag that the relay reports, in each of its states.
 //!
-//! What a restart says before its first event is shown in the simulation, where that moment can be held.
+//! The lag between a restart and its first event is tested in the simulation, which can pause at that moment.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use waljet_testbed::{Mode, Proxy, Rig, connect, wait_for};
 /// How long something may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Returns the two lags as the metrics have them; `None` where they are not there.
+/// Returns the two lags as the metrics have them; `None` if they are not there.
 async fn lag(rig: &Rig) -> Result<(Option<f64>, Option<f64>)> {
     let page = rig.get("/metrics").await?.body;
     let value = |name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
@@ -43,8 +43,8 @@ async fn the_lag_is_right_whatever_stands_still() -> Result<()> {
     rig.nats.freeze().await?;
     commit_singly(&client, 3000).await?;
     // More than the window holds, so that most of it is not even received.
-    shows(&rig, "whose broker stands still", |seconds, bytes| seconds > 2.0 && bytes > 3e5).await?;
-    // Received anew, but committed long ago.
+    shows(&rig, "whose broker is frozen", |seconds, bytes| seconds > 2.0 && bytes > 3e5).await?;
+    // Received again just now, but committed long ago.
     rig.relay()?.kill()?;
     rig.start_relay()?;
     wait_for("the next process to have received events", LIMIT, async || {
@@ -59,7 +59,7 @@ async fn the_lag_is_right_whatever_stands_still() -> Result<()> {
     rig.nats.thaw().await?;
     shows(&rig, "that has worked off its backlog", |seconds, bytes| seconds == 0.0 && bytes < 1e4).await?;
 
-    // Nobody knows what is committed now, and everything is.
+    // Without a connection, the relay cannot know which events are committed.
     proxy.set(Mode::Reset)?;
     commit_singly(&client, 10).await?;
     shows(&rig, "that has lost the database", |seconds, _| seconds > 2.0).await?;
@@ -90,7 +90,7 @@ async fn a_catch_up_counts_from_the_last_position_before_the_gap() -> Result<()>
     rig.relay()?.terminate(LIMIT)?;
     client.batch_execute("SELECT pg_drop_replication_slot('waljet')").await?;
     commit_singly(&client, 3000).await?;
-    // So that it does not come to its end while somebody looks.
+    // So that it does not finish while the test reads the lag.
     let discard = jetstream::stream::DiscardPolicy::New;
     edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (20, discard)).await?;
     rig.start_relay()?;

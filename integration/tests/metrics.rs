@@ -1,4 +1,4 @@
-//! Names and labels of metrics: what a real relay tells, the page about it, the alerts and the dashboard have to agree.
+//! Names and labels of metrics: what a real relay reports, the page about it, the alerts and the dashboard have to agree.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ fn documented() -> Result<Families> {
 /// Returns all expressions of the alerts and of the dashboard.
 pub(crate) fn expressions() -> Result<Vec<String>> {
     let rules = read("deploy/prometheus/rules.yml")?;
-    // An expression is what stands deeper than its key, or in the same line.
+    // An expression is on the line of its key, or indented below it.
     let mut found = Vec::new();
     for part in rules.split("\n        expr: ").skip(1) {
         let lines = part.lines().enumerate().take_while(|(at, line)| *at == 0 || line.starts_with("          "));
@@ -58,7 +58,7 @@ pub(crate) fn expressions() -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Says what an expression names that no relay tells, and no rule makes.
+/// Returns the names in an expression that no relay reports and no rule records.
 fn unknown(expression: &str, families: &Families) -> Vec<String> {
     let mut wrong = Vec::new();
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';

@@ -1,4 +1,4 @@
-//! Every publisher mode under every fault of the broker's end, under load: the committed events must equal the stored ones.
+//! Every publisher mode under every fault of the broker, under load: the committed events must equal the stored ones.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use waljet_testbed::{
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Load that leaves the servers room to be killed in the middle of something.
+/// A moderate load, so that a kill hits the servers in the middle of their work.
 async fn load(rig: &Rig) -> Result<Workload> {
     // One message at a time is slow, and more so on a busy machine.
     let rate = if mode(rig).await? == "serial" { 60.0 } else { 400.0 };
@@ -36,14 +36,14 @@ async fn mode(rig: &Rig) -> Result<String> {
     Ok(status(rig).await?["sink"]["mode"].as_str().unwrap_or_default().to_owned())
 }
 
-/// All faults of the broker's end, one after the other, under load.
+/// All faults of the broker, one after the other, under load.
 async fn everything_breaks(name: &str) -> Result<Comparison> {
     let mut rig = newest().await?;
     let proxy = Proxy::start(rig.nats.port())?;
     rig.set("publisher.mode", name)?;
     rig.set("publisher.ack_timeout", "1s")?;
     if matches!(name, "fast" | "chain") {
-        // Late copies are kept out by more than their ids.
+        // Late copies must be refused even after their ids are forgotten.
         rig.set("nats.duplicate_window", "1s")?;
     }
     rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
@@ -110,7 +110,7 @@ async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_breaks() 
     comparison.check_by_key()
 }
 
-/// A stream on three servers, whose leader is killed, frozen and told to step down, under load.
+/// A stream on three servers, whose leader is killed, frozen and asked to step down, under load.
 async fn leaders_die(name: &str) -> Result<()> {
     let pair = Pair::newest()?;
     let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
@@ -215,7 +215,7 @@ async fn fast_mode_waits_for_a_stream_that_allows_batches() -> Result<()> {
     rig.ready().await?;
     let workload = load(&rig).await?;
     progress(&rig).await?;
-    // Taken away again while it runs, it is waited for again.
+    // If the setting is removed while the relay runs, it waits again.
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = false).await?;
     not_ready_for(&rig, "stream-without-batches").await?;
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = true).await?;

@@ -131,7 +131,8 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     service.query_one(&format!("{INSERT_ONE} RETURNING id"), &[]).await?;
     admin.batch_execute(INSERT).await?;
     rig.settle(LIMIT).await?;
-    // Killed in the middle of its work, it also has to read the stream back. It may have told PostgreSQL before it is killed.
+    // If it is killed in the middle of its work, it must also read the stream back. Repeat, because it may have confirmed everything before
+    // the kill.
     while !rig.log().contains("stream read back") {
         let before = rig.stored().await?;
         admin.batch_execute(INSERT).await?;
@@ -162,7 +163,7 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     let id: String = admin.query_one("SELECT id::text FROM outbox ORDER BY seq LIMIT 1", &[]).await?.try_get(0)?;
     succeeds(&rig, &["trace", &id]).await?;
     succeeds(&rig, &["route", "--sample", "1"]).await?;
-    // An older nats-server takes copies beside a relay only where it is told to.
+    // With an older nats-server, a replay next to a running relay needs an explicit setting.
     rig.relay()?.terminate(LIMIT)?;
     succeeds(&rig, &["replay", "--id", &id, "--yes"]).await?;
     all_needed(relay, &heard, in_nats).await?;
@@ -203,9 +204,9 @@ async fn dead_letter(rig: &Rig, admin: &tokio_postgres::Client) -> Result<()> {
     succeeds(rig, &["dead-letters", "retry", "1", "--wait", "60s"]).await
 }
 
-/// Makes sure that each subject of a list was published to, and begins anew.
+/// Checks that each subject of a list was published to, and clears the record.
 async fn all_needed(headings: &[&str], heard: &Mutex<BTreeSet<String>>, in_nats: bool) -> Result<()> {
-    // Letters are removed for good after days only, and buckets are used where they are configured.
+    // Dead letters are purged only after days, and buckets are used only if they are configured.
     let is_rare = |granted: &str| granted.contains("STREAM.PURGE") || (!in_nats && granted.contains("KV_"));
     let granted = subjects(headings);
     wait_for("every privilege to be used", LIMIT, async || {

@@ -77,7 +77,7 @@ async fn a_prometheus_that_scrapes_a_relay_can_evaluate_alerts_and_dashboard() -
     })?;
     let (ask, port) =
         (|port, path: &str| -> Result<Value> { Ok(serde_json::from_str(&http_get(port, path)?.body)?) }, port.port());
-    // Rates need two looks at least.
+    // Rates need at least two scrapes.
     wait_for("Prometheus to have made all of its rules", LIMIT, async || {
         let answer = ask(port, "/api/v1/query?query=count_over_time(slot%3Awaljet_ready%3Amax%5B1m%5D)")?;
         let rules = ask(port, "/api/v1/rules")?.to_string();

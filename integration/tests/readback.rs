@@ -1,8 +1,8 @@
-//! What a stream holds of events that the slot does not know to be stored: it is read back before anything is sent,
-//! and where the stream no longer tells, the relay says so.
+//! Events that are stored but not confirmed: the relay reads them back before it sends anything, and warns if the stream no longer shows
+//! them.
 //!
-//! Each test stores events while nothing reaches PostgreSQL of what the relay confirms, kills the relay, lets the
-//! duplicate window pass, and starts the relay again.
+//! Each test stores events while the relay's confirmations do not reach PostgreSQL, kills the relay, lets the duplicate window pass, and
+//! starts the relay again.
 
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// Events that are stored and not confirmed.
 const EVENTS: u32 = 200;
 
-/// What the log says where the stream no longer tells.
+/// The warning if the stream no longer shows its events.
 const WARNING: &str = "the stream no longer shows which events it had stored; some may be duplicated";
 
-/// What it says of what it skipped.
+/// The log line about skipped events.
 const SKIPPED: &str = "events that the stream held were skipped";
 
-/// A rig with a proxy before PostgreSQL, and a stream as `init` makes it but for `change`.
+/// A rig with a proxy before PostgreSQL, and a stream as `init` makes it, except for `change`.
 async fn rig(pair: &Pair, change: impl FnOnce(&mut Config)) -> Result<(Rig, Proxy)> {
     let mut options = options(pair)?;
-    // The walsender hears nothing for as long as the test likes.
+    // No timeout, so that the test can keep all replies from the walsender.
     options.postgres.settings.push(("wal_sender_timeout".into(), "0".into()));
     let mut rig = Rig::start(options).await?;
     let proxy = Proxy::start(rig.postgres.port())?;
@@ -53,13 +53,13 @@ async fn last_sequence(rig: &Rig) -> Result<u64> {
     Ok(broker(rig).await?.get_stream(STREAM).await?.cached_info().state.last_sequence)
 }
 
-/// Stores events of which PostgreSQL does not hear, and kills the relay.
+/// Stores events whose confirmation does not reach PostgreSQL, and kills the relay.
 async fn store_unconfirmed(rig: &mut Rig, proxy: &Proxy) -> Result<()> {
     rig.start_relay()?;
     rig.ready().await?;
     let client = connect(&rig.postgres.url()).await?;
     proxy.set(Mode::Stall(Direction::ToServer))?;
-    // What was under way by then tells of nothing that comes now.
+    // A confirmation that is still in flight covers none of the following events.
     let end: i64 = client.query_one("SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint", &[]).await?.try_get(0)?;
     let last = last_sequence(rig).await?;
     commit_singly(&client, EVENTS).await?;
@@ -70,8 +70,8 @@ async fn store_unconfirmed(rig: &mut Rig, proxy: &Proxy) -> Result<()> {
     rig.relay()?.kill()?;
     proxy.reset_connections()?;
     proxy.set(Mode::Pass)?;
-    ensure!(confirmed(&client).await? <= end, "PostgreSQL was told");
-    // Whatever the broker still refuses from here on is not for its window.
+    ensure!(confirmed(&client).await? <= end, "the position was confirmed to PostgreSQL");
+    // After this, the duplicate window cannot be the reason why the broker refuses a message.
     tokio::time::sleep(WINDOW * 2).await;
     Ok(())
 }
@@ -105,7 +105,7 @@ async fn warned(rig: &Rig, status: &Value, unsure: u64, why: &str) -> Result<()>
     Ok(())
 }
 
-/// Nothing is warned of, and this many events were skipped.
+/// Checks that there is no warning, and that this many events were skipped.
 fn skipped(rig: &Rig, status: &Value, events: u32) -> Result<()> {
     let log = rig.log();
     ensure!(!log.contains(WARNING), "{log}");
@@ -183,7 +183,7 @@ async fn events_of_a_slot_that_went_back_in_a_crash_are_skipped_beyond_the_dupli
 async fn a_read_back_that_takes_long_says_how_far_it_is_and_the_relay_stays_alive() -> Result<()> {
     let (mut rig, proxy) = rig(&Pair::newest()?, |_| {}).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
-    // Making the consumer and asking it takes longer than the log is silent for.
+    // Creating and reading the consumer takes so long that the log reports the progress.
     let slow = Proxy::start(rig.nats.port())?;
     slow.set(Mode::Delay(Duration::from_secs(1)))?;
     rig.set("nats.url", &rig.nats.url_at(slow.port()))?;
@@ -226,7 +226,7 @@ async fn a_stream_whose_messages_aged_out_is_warned_of_only_where_events_are_sen
     let aged_out = async |rig: &Rig| {
         wait_for("the messages to age out", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 0)).await
     };
-    // Everything is confirmed: that it aged out says nothing.
+    // Everything is confirmed, so it does not matter that the messages have expired.
     rig.start_relay()?;
     rig.ready().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -267,7 +267,7 @@ async fn a_broker_that_was_started_again_after_a_purge_does_not_know_the_ids_any
     warned(&rig, &status, EVENTS.into(), "the stream had messages, and none that is left is from a relay").await
 }
 
-/// A stream that takes no consumer that the relay would read it with.
+/// A stream that refuses the consumer with which the relay would read it.
 async fn without_a_consumer(pair: &Pair, change: impl FnOnce(&mut Config)) -> Result<()> {
     let (mut rig, proxy) = rig(pair, change).await?;
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
@@ -372,7 +372,7 @@ async fn a_single_message_that_was_deleted_is_sent_again_with_a_warning_on_the_o
     one_deleted(&Pair::oldest()?).await
 }
 
-/// Another publisher's messages below the relay's own subjects, more than a first look goes back.
+/// Another publisher's messages below the relay's own subjects, more than the first step of the search reads.
 async fn other_publisher_at_the_end(pair: &Pair, delete_last: bool) -> Result<()> {
     const OF_OTHERS: u64 = 3_000;
     let (mut rig, proxy) = rig(pair, |_| {}).await?;
@@ -389,7 +389,7 @@ async fn other_publisher_at_the_end(pair: &Pair, delete_last: bool) -> Result<()
     let status = go_on(&mut rig).await?;
     let log = rig.log();
     ensure!(status["events"]["skipped"] == EVENTS && log.contains(SKIPPED), "{status:#}\n{log}");
-    // The removed message stands behind the relay's last: nobody can know whose it was.
+    // The removed message came after the relay's last one, so its publisher is unknown.
     ensure!(status["sink"]["read_back"]["missing"].is_null() != delete_last, "{status:#}");
     ensure!(status["sink"]["read_backs"]["unsure"] == 0 && !log.contains(WARNING), "{status:#}\n{log}");
     let client = connect(&rig.postgres.url()).await?;
@@ -463,7 +463,7 @@ async fn events_of_another_version_behind_some_of_ours_are_found_by_their_ids_on
     another_version(&Pair::oldest()?, 50).await
 }
 
-/// Stands between the relay and the API, and answers for a new consumer as a replica does that has none of the messages yet.
+/// A proxy for the API. For a new consumer, it answers like a replica that has none of the messages yet.
 async fn serve_behind(rig: &mut Rig) -> Result<()> {
     rig.set("nats.api_prefix", "BEHIND.API")?;
     let client = async_nats::connect(rig.nats.url()).await?;

@@ -32,7 +32,7 @@ async fn with_window(mut rig: Rig) -> Result<(Rig, Client)> {
     Ok((rig, client))
 }
 
-/// Waits until nothing is lost, and judges. The slot is held back, so that its position says nothing.
+/// Waits until all events are stored, and compares them. The slot is held back, so its position does not show this.
 async fn all_stored(rig: &Rig) -> Result<()> {
     wait_for("every event to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.compare().await?.lost == 0))
         .await?;
@@ -137,7 +137,7 @@ async fn a_relay_that_needs_its_stream_for_itself_is_not_disturbed_by_a_replay()
     rig.relay()?.terminate(LIMIT)?;
     let replayed = rig.waljet(&args).await?;
     ensure!(replayed.status.success() && copied(&rig).await?.len() == 50, "{}", said(&replayed));
-    // The relay sees the copies behind its last event, and goes carefully.
+    // The relay sees the copies after its last event, and takes the other publisher into account.
     rig.start_relay()?;
     rig.ready().await?;
     commit_singly(&client, 50).await?;
@@ -161,14 +161,14 @@ async fn a_replay_that_was_killed_goes_on_and_publishes_nothing_again() -> Resul
     let messages: HashSet<&String> = copies.iter().map(|copy| &copy.id).collect();
     ensure!((copies.len(), messages.len()) == (1000, 1000), "{} copies, {} ids", copies.len(), messages.len());
     ensure!(copies.iter().all(|copy| copy.id == format!("{}:replay:r-1", copy.of)), "{:?}", copies.first());
-    // It is no event that a relay would take for its own: the next start reads on where it was.
+    // A relay does not mistake a copy for its own event: the next start continues at the old position.
     all_stored(&rig).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_of_postgres_is_not_held_up_by_a_replay() -> Result<()> {
     let rig = newest().await?;
-    // One that is held up takes longer than it is waited for.
+    // With this timeout, a blocked shutdown takes longer than the test waits.
     rig.postgres.set(&[("wal_sender_timeout", "10min")]).await?;
     let (rig, client) = with_window(rig).await?;
     let noted = now(&client).await?;
@@ -181,7 +181,7 @@ async fn a_shutdown_of_postgres_is_not_held_up_by_a_replay() -> Result<()> {
     let status = wait_for("the replay to end", LIMIT, async || Ok::<_, anyhow::Error>(replay.ended()?));
     rig.postgres.start_again().await?;
     let status = status.await.with_context(|| replay.log())?;
-    ensure!(status.code() == Some(1) && replay.log().contains("to go on"), "{}", replay.log());
+    ensure!(status.code() == Some(1) && replay.log().contains("to continue"), "{}", replay.log());
     rig.ready().await
 }
 
@@ -190,7 +190,7 @@ async fn a_replay_that_loses_its_connection_ends_and_says_how_to_go_on() -> Resu
     let mut rig = newest().await?;
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
-    // More than the connection holds by itself.
+    // More than the buffers of the connection hold.
     large_transaction(&rig.postgres.url(), 600, 50_000).await?;
     rig.settle(LIMIT).await?;
     let mut replay = start(&rig, &["replay", "--since", "1h", "--rate", "100", "--yes"])?;
@@ -203,7 +203,7 @@ async fn a_replay_that_loses_its_connection_ends_and_says_how_to_go_on() -> Resu
     let log = replay.log();
     println!("{log}");
     ensure!(status.code() == Some(1) && log.contains("[replay-table]"), "{log}");
-    let (_, again) = log.split_once("publishing anything again: waljet ").context("it does not say how to go on")?;
+    let (_, again) = log.split_once("without duplicates: waljet ").context("it does not say how to continue")?;
     let args: Vec<&str> = again.lines().next().unwrap_or_default().split(' ').collect();
     let went_on = rig.waljet(&args).await?;
     ensure!(went_on.status.success(), "{}", said(&went_on));
@@ -305,7 +305,7 @@ async fn a_replay_of_a_time_has_the_events_that_came_from_the_table_then() -> Re
     Ok(())
 }
 
-/// A queue that was worked off but for one old event says nothing about what was committed since.
+/// A work queue in which only one old event is left does not show what was committed since.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_consumers_took_out_of_the_stream_is_replayed_all_the_same() -> Result<()> {
     let mut rig = newest().await?;
@@ -320,7 +320,7 @@ async fn what_consumers_took_out_of_the_stream_is_replayed_all_the_same() -> Res
     let since = "SELECT to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"') FROM outbox ORDER BY seq OFFSET 10 LIMIT 1";
     let since: String = client.query_one(since, &[]).await?.try_get(0)?;
     report(&rig.waljet(&["replay", "--since", &since, "--yes", "--json"]).await?)?;
-    // Whatever a writer took for the time.
+    // A writer may put any time into the row.
     let odd = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', 'b', 'c', 'tomorrow') RETURNING id::text";
     let odd: String = client.query_one(odd, &[]).await?.try_get(0)?;
     report(&rig.waljet(&["replay", "--id", &odd, "--yes", "--json"]).await?)?;
@@ -331,7 +331,7 @@ async fn what_consumers_took_out_of_the_stream_is_replayed_all_the_same() -> Res
     Ok(())
 }
 
-/// Where only the order within a key is kept, a later commit may stand before an earlier one.
+/// If only the order within a key is kept, a later commit may be stored before an earlier one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replay_of_a_time_has_the_events_that_stand_behind_later_ones() -> Result<()> {
     let (mut rig, client) = with_window(newest().await?).await?;
@@ -352,7 +352,7 @@ async fn a_replay_of_a_time_has_the_events_that_stand_behind_later_ones() -> Res
     broker.delete_stream(STREAM).await?;
     broker.create_stream(config).await?;
     for message in messages {
-        // Without what keeps its order in the stream.
+        // Without the headers that control its order in the stream.
         let mut headers = HeaderMap::new();
         for (name, values) in message.headers.iter().filter(|(name, _)| !name.to_string().starts_with("Nats-Expected"))
         {

@@ -1,4 +1,4 @@
-//! Plain answers to where something is: a place in the stream, and one event.
+//! `waljet seek` and `waljet trace`: finding a position in the stream, and one event.
 
 use std::process::Output;
 use std::time::Duration;
@@ -106,7 +106,7 @@ async fn an_event_is_traced_from_its_commit_to_the_stream_and_out_of_it() -> Res
     ensure!(capitals["state"] == "stored", "{capitals}");
     ensure!(found["stream"]["subject"] == "outbox.single.happened" && found["table"]["committed"] == true, "{found}");
 
-    // An open transaction is nobody's business.
+    // The rows of an open transaction are not visible.
     let other = connect(&rig.postgres.url()).await?;
     let insert = "BEGIN; INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type)
                   VALUES ('00000000-0000-0000-0000-000000000001', 'a', 'b', 'c')";
@@ -129,7 +129,7 @@ async fn an_event_is_traced_from_its_commit_to_the_stream_and_out_of_it() -> Res
     let pending = asked(&rig, &["trace", &last_id(&client).await?]).await?;
     ensure!(pending["state"] == "pending" && pending["relay"]["answers"] == false, "{pending}");
 
-    // What the checkpoint knows to be stored is not on its way.
+    // An event that is stored according to the checkpoint is not pending.
     rig.start_relay()?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;

@@ -1,4 +1,4 @@
-//! The status page and what can be done there: by a real browser, and by whoever speaks HTTP.
+//! The status page and its actions, tested with a real browser and with plain HTTP.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     })
     .await?;
 
-    // A restart ends a pause, and so does somebody's word.
+    // A restart ends a pause, and so does the action `resume`.
     rig.relay()?.start_again()?;
     rig.ready().await?;
     act(&rig, "pause", json!({})).await?;
@@ -103,7 +103,7 @@ async fn refused(rig: &Rig, aggregate: u32) -> Result<()> {
     sql_on(rig, &sql).await
 }
 
-/// Waits until so many dead letters wait.
+/// Waits until this many dead letters wait.
 async fn dead(rig: &Rig, letters: u64) -> Result<()> {
     wait_for(&format!("{letters} dead letters"), LIMIT, async || {
         Ok::<_, anyhow::Error>(status(rig).await?["dead_letters"] == letters)
@@ -179,7 +179,7 @@ async fn shows(browser: &mut Browser, id: &str, text: &str) -> Result<()> {
     }
 }
 
-/// Presses the button, says who and with what token where that is asked for, and confirms.
+/// Presses the button, enters a name and the token if they are requested, and confirms.
 async fn press(browser: &mut Browser, token: Option<&str>) -> Result<()> {
     let token = json!(token);
     let script = format!(
@@ -230,7 +230,7 @@ async fn the_page_shows_events_flow_and_takes_the_token_to_act() -> Result<()> {
     rig.ready().await
 }
 
-/// Returns the texts that do not stand out from what is behind them by 4.5 to 1 (WCAG 2, AA), and what is wider than the window.
+/// Returns the texts with a contrast below 4.5 to 1 (WCAG 2, AA), and the elements that are wider than the window.
 const UNREADABLE: &str = "(() => {
     const parts = (colour) => colour.match(/[\\d.]+/g).map(Number);
     const light = ([r, g, b]) => [r, g, b].map((part) => part / 255)
@@ -263,7 +263,7 @@ async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_
     shows(&mut browser, "letters", "header-reserved").await?;
     browser.run("document.getElementById('open-letters').click()").await?;
     press(&mut browser, Some(TOKEN)).await?;
-    // What a row says is shown as it is.
+    // The values of a row are shown as plain text.
     shows(&mut browser, "letters", "order/1 <i>changed</i>").await?;
     for (scheme, width) in [("light", 1200), ("dark", 1200), ("light", 340), ("dark", 340)] {
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });

@@ -40,7 +40,7 @@ pub struct Change {
     pub times: u32,
     /// The part that changed.
     pub part: Part,
-    /// The code of the fault; `None` where nothing is wrong.
+    /// The code of the fault; `None` if nothing is wrong.
     pub code: Option<String>,
     /// The new state.
     pub what: String,

@@ -39,7 +39,7 @@ impl LastCommit {
     /// No transaction: no event counts as stored because of its position, and reading starts at the position of the slot.
     pub const NONE: Self = Self { lsn: Lsn::ZERO, at: Timestamp(0) };
 
-    /// No transaction, but a place: all events before it are stored, and there were none behind it.
+    /// No transaction, but a position: all events before it are stored, and there were none after it.
     #[must_use]
     pub const fn before(end: Lsn) -> Self {
         Self { lsn: Lsn(end.0.saturating_sub(1)), at: Timestamp(i64::MIN) }

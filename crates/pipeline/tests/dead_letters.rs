@@ -41,7 +41,7 @@ async fn the_search_for_a_sent_parked_event_starts_shortly_before_it_was_sent() 
         tokio::time::sleep(Duration::from_secs(200)).await;
         assert_eq!((broker.stored().len(), dead_letters.open()), (2_017, 3));
         let after = dead_letters.sent_after("event-2008").expect("it was on its way");
-        assert!((1_800..=2_000).contains(&after), "looked for behind {after}");
+        assert!((1_800..=2_000).contains(&after), "searched after {after}");
         stop.send_replace(true);
     };
     let (result, ()) = tokio::join!(pipeline.run(stopped), script);

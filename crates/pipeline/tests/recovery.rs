@@ -212,7 +212,7 @@ fn whatever_goes_back_every_committed_event_is_stored_once_or_a_gap_is_reported_
     }
 }
 
-/// The slot goes on behind what came from the tables, and no event has come since. What is written there after the database went back is new.
+/// The slot continues after the events from the tables, and no event has come since. What is written there after the database went back is new.
 async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
     let mut world = World::new(seed);
     world.checkpoints = MemoryCheckpoints::new(0.0, seed);

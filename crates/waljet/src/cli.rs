@@ -1,4 +1,4 @@
-//! The command line: what can be typed, and which function each command is.
+//! The command line: all commands, and the function that runs each.
 
 mod check;
 mod config;
@@ -40,7 +40,7 @@ use crate::telemetry;
 #[derive(Debug, Parser)]
 #[command(name = "waljet", bin_name = "waljet", version, propagate_version = false, after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
-    /// What every command takes.
+    /// The flags of all commands.
     #[command(flatten)]
     pub(crate) global: Global,
     /// What to do.
@@ -48,14 +48,14 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The log of commands that end by themselves, whose faults are printed.
+/// The log level of commands that end by themselves. They print their errors.
 const QUIET: &str = "error";
 
 /// Shown after the help of the program.
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 a check found a fault, \
 4 events may be missing, and a person has to decide.";
 
-/// What every command takes.
+/// The flags of all commands.
 #[derive(Debug, Args)]
 pub(crate) struct Global {
     /// The configuration file; without this flag, `waljet.toml` is read if it exists
@@ -71,9 +71,9 @@ pub(crate) struct Global {
 pub(crate) enum LogFormat {
     /// Text on a terminal, JSON elsewhere
     Auto,
-    /// One line of text an event
+    /// One line of text per log entry
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 
@@ -89,24 +89,24 @@ impl LogFormat {
 }
 
 impl Global {
-    /// Returns what the flags say about the configuration.
+    /// Returns the configuration values that the flags set.
     pub(crate) fn inputs(&self) -> Inputs {
         let format = self.log_format.map(|format| ("log.format", "--log-format", format.word().to_owned()));
         Inputs { file: self.config.clone(), flags: format.into_iter().collect() }
     }
 
-    /// Reads the configuration, whole.
+    /// Reads and checks the configuration.
     fn load(&self) -> Result<Config, Failure> {
         load(&self.inputs()).map_err(Failure::usage)
     }
 
-    /// Reads the configuration for a command that ends: its log has errors only.
+    /// Reads the configuration for a command that ends by itself, and logs only errors.
     fn load_quietly(&self) -> Result<Config, Failure> {
         load_quietly(&self.inputs())
     }
 }
 
-/// The same with further values.
+/// Reads the configuration from `inputs`, and logs only errors.
 fn load_quietly(inputs: &Inputs) -> Result<Config, Failure> {
     let mut config = load(inputs).map_err(Failure::usage)?;
     QUIET.clone_into(&mut config.log.level);
@@ -121,7 +121,7 @@ pub(crate) enum Command {
     Run(run::Run),
     /// Check both servers, then create what is missing: tables, publication, slot and stream
     Init(init::Init),
-    /// Check the configuration against both servers; each fault comes with what fixes it (exit code 3)
+    /// Check the configuration against both servers, and print how to fix each fault; exit code 3 if there is one
     Check(check::Check),
     /// Show whether events flow, and if not, why: lag, events in flight, slot and stream
     Status(status::Status),
@@ -135,7 +135,7 @@ pub(crate) enum Command {
     /// List, show, retry, edit or discard events that cannot be published
     #[command(subcommand)]
     DeadLetters(dead_letters::Command),
-    /// Show which subjects the last events would get, and which stream takes each
+    /// Show which subjects the last events would get, and which stream would store each
     Route(route::RouteSample),
     /// Show which rows the clean-up of the outbox tables would remove, or remove them once
     Retention(retention::Retention),
@@ -157,7 +157,7 @@ pub(crate) enum Command {
     Docs(docs::Command),
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
     match &cli.command {
         Command::Run(args) => run::run(&cli.global, args),
@@ -200,8 +200,8 @@ fn time(text: &str) -> Result<Timestamp, String> {
     Ok(Timestamp(now().0.saturating_sub(i64::try_from(ago.as_micros()).unwrap_or(i64::MAX))))
 }
 
-/// Makes what everything asynchronous runs on: this thread. The relay is one task, and those beside it have little to do; on several
-/// threads, waking each other would cost more than the work.
+/// Creates a runtime on this thread only. The relay is one task, and the other tasks have little to do. With several threads, wake-ups
+/// would cost more than the work.
 fn runtime() -> Result<Runtime, Fault> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
     built.map_err(|error| halt(START, "start the runtime").cause(error))

@@ -1,8 +1,8 @@
-//! Configuration: what is written in a file, the environment and flags becomes what is meant.
+//! Configuration: reads the file, the environment and the flags, and builds checked options from them.
 //!
-//! `keys` is the one table of keys. [`mod@file`] and [`environment`] give values, [`resolve`] chooses one a key
-//! and reads it, [`check`] looks at keys together, and [`Config`] is the result. Nothing here connects to
-//! anything; the only files read are the configuration and those that hold secrets.
+//! `keys` is the one table of keys. [`mod@file`] and [`environment`] give values, [`resolve`] chooses and parses one value for each key,
+//! [`check`] checks combinations of keys, and [`Config`] is the result. Nothing here connects to anything; the only files read are the
+//! configuration and those that hold secrets.
 
 mod build;
 mod check;
@@ -76,7 +76,7 @@ pub(crate) struct Config {
     pub(crate) nats: NatsOptions,
     /// `[nats]`: the stream.
     pub(crate) stream: StreamOptions,
-    /// `[publisher]`, and as much of the window as can be under way.
+    /// `[publisher]`, and how many events of the window can be in flight.
     pub(crate) lane: LaneOptions,
     /// `[window]`.
     pub(crate) window: WindowOptions,
@@ -90,21 +90,21 @@ pub(crate) struct Config {
     pub(crate) retention: Retention,
     /// `[retry]`.
     pub(crate) retry: RetryOptions,
-    /// `[dead_letter]`: what becomes of them.
+    /// `[dead_letter]`: how dead letters are handled.
     pub(crate) dead_letters: DeadLetterOptions,
     /// `[dead_letter]`: where they are kept.
     pub(crate) dead_letter_store: DeadLetterStore,
-    /// `[dead_letter]`: whose values are never shown.
+    /// `[dead_letter]`: the names whose values are never shown.
     pub(crate) redact: Vec<String>,
     /// `[metrics]`.
     pub(crate) labels: LabelOptions,
-    /// `admin.listen`; `None` where it is off.
+    /// `admin.listen`; `None` if it is off.
     pub(crate) admin_listen: Option<String>,
-    /// `admin.token`; without it nobody can do anything over HTTP.
+    /// `admin.token`; without it, the admin endpoint allows no actions.
     pub(crate) admin_token: Option<Secret>,
-    /// `[tracing]`; `None` where it is off.
+    /// `[tracing]`; `None` if it is off.
     pub(crate) tracing: Option<TracingOptions>,
-    /// Variables about traces that are passed over, and why.
+    /// Tracing variables that are ignored, each with the reason.
     pub(crate) ignored: Vec<String>,
     /// `[log]`.
     pub(crate) log: Log,
@@ -118,7 +118,7 @@ impl Config {
         MessageOptions { outbox: self.outbox.clone(), route: self.route.clone(), headers: self.headers.clone() }
     }
 
-    /// Returns the same for SQL: without the columns that only a preset names and a table lacks.
+    /// Returns the configuration for SQL queries: without optional columns that the preset names but the table does not have.
     ///
     /// # Errors
     ///
@@ -157,17 +157,17 @@ impl Config {
 /// How outbox tables are cleaned up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Retention {
-    /// How; `None` for not at all.
+    /// The method; `None` if clean-up is off.
     pub(crate) mode: Option<RetentionMode>,
-    /// How old rows become.
+    /// How long rows are kept.
     pub(crate) keep: Duration,
     /// The pause between two clean-ups.
     pub(crate) interval: Duration,
-    /// The time that a partition is for.
+    /// The time range of one partition.
     pub(crate) partition: Duration,
 }
 
-/// How rows go.
+/// How rows are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetentionMode {
     /// In small batches.
@@ -176,7 +176,7 @@ pub(crate) enum RetentionMode {
     Partitions,
 }
 
-/// How far the relay has come, as it is kept for the next start.
+/// How the relay's position is stored for the next start.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckpointOptions {
     /// Where.
@@ -205,14 +205,14 @@ pub(crate) enum DeadLetterStore {
     Nats,
 }
 
-/// Where traces go, and which there are.
+/// Where traces are sent, and which events are traced.
 #[derive(Clone, Debug)]
 pub(crate) struct TracingOptions {
     /// Where they are sent to.
     pub(crate) endpoint: Uri,
     /// Sent with them; the values are marked as sensitive.
     pub(crate) headers: HeaderMap,
-    /// What they say of the relay.
+    /// The resource attributes that describe the relay.
     pub(crate) resource: BTreeMap<String, String>,
     /// The share of events without a context that are traced.
     pub(crate) sample_ratio: f64,
@@ -237,18 +237,18 @@ pub(crate) struct Log {
 ///
 /// # Errors
 ///
-/// All faults there are.
+/// All faults that were found.
 pub(crate) fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
     let (effective, mut faults) = read(inputs);
     if effective.file == File::Unread {
-        // Whatever seems to be missing may be in it.
+        // Keys that seem to be missing may be in the unreadable file.
         return Err(faults);
     }
     check::check(&effective, &mut faults);
     if faults.is_empty() { Ok(build::build(&effective)) } else { Err(faults) }
 }
 
-/// Reads file and environment into one value a key, with all faults of single keys.
+/// Reads the file and the environment. Returns one value for each key, and all faults that concern a single key.
 pub(crate) fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     let mut faults = Vec::new();
     let (mut given, file) = read_file(inputs.file.as_deref()).unwrap_or_else(|fault| {
@@ -275,7 +275,7 @@ pub(crate) fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     (effective, faults)
 }
 
-/// Reads the file. The default one may be missing: the environment may say everything.
+/// Reads the file. The default file may be missing, because the environment can set everything.
 fn read_file(named: Option<&Path>) -> Result<(Vec<Given>, File), Fault> {
     let path = named.unwrap_or(Path::new(DEFAULT_FILE));
     match read_text(path) {

@@ -16,11 +16,11 @@ pub(crate) const CONFIG_MISSING: Code = Code::halt("config-missing");
 pub(crate) const CONFIG_CONFLICT: Code = Code::halt("config-conflict");
 /// The file that a secret is read from.
 pub(crate) const SECRET_FILE: Code = Code::halt("secret-file");
-/// The admin endpoint's address is taken or not ours.
+/// The admin endpoint's address is in use, or does not belong to this machine.
 pub(crate) const ADMIN_LISTEN: Code = Code::halt("admin-listen");
-/// A request to the admin endpoint that is not what it has to be.
+/// An invalid request to the admin endpoint.
 pub(crate) const ADMIN_REQUEST: Code = Code::halt("admin-request");
-/// Somebody wants to act over HTTP and may not.
+/// An action over HTTP without a valid token.
 pub(crate) const ADMIN_TOKEN: Code = Code::halt("admin-token");
 /// The process could not set itself up.
 pub(crate) const START: Code = Code::halt("start");
@@ -36,7 +36,7 @@ pub(crate) const ABORTED: Code = Code::halt("aborted");
 /// A catch-up cannot tell which events are stored.
 pub(crate) const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
 
-/// A replay that cannot be what was asked for.
+/// A replay that is not possible as requested.
 pub(crate) const REPLAY: Code = Code::halt("replay");
 /// The outbox cannot be cleaned up now.
 pub(crate) const RETENTION: Code = Code::halt("retention");
@@ -50,7 +50,7 @@ pub(crate) const CONSUMER_TEST: Code = Code::halt("consumer-test");
 /// Traces do not get to their collector.
 pub(crate) const TRACE_EXPORT: Code = Code::retry("trace-export");
 
-/// The demo did not come to its end.
+/// The demo did not finish.
 pub(crate) const DEMO: Code = Code::halt("demo-failed");
 
 /// All codes of this crate, with what they mean and what to do.
@@ -114,7 +114,10 @@ pub(crate) const CODES: &[(Code, &str)] = &[
     ),
     (
         CATCH_UP_BLIND,
-        "A catch-up or a backfill compares the ids of the table's rows with those of the stream's messages. The stream no longer has all messages that it received, and the checkpoint does not tell which rows are stored. Some events would be published again, so nothing was done. Compare the table with what consumers have. Publish what is missing with `waljet replay`, then continue with `waljet run --accept-gap`.",
+        "A catch-up or a backfill compares the ids of the table's rows with those of the stream's messages. The \
+         stream no longer has all messages that it received, and the checkpoint does not show which rows are \
+         stored. Some events would be published again, so nothing was done. Compare the table with what consumers \
+         have. Publish what is missing with `waljet replay`, then continue with `waljet run --accept-gap`.",
     ),
     (
         DEAD_LETTER,
@@ -122,7 +125,8 @@ pub(crate) const CODES: &[(Code, &str)] = &[
     ),
     (
         RETENTION,
-        "`waljet retention` cannot do anything now. Either a relay cleans up by itself, or nothing tells which rows are stored. The hint says what helps.",
+        "`waljet retention` cannot do anything now. Either a relay cleans up by itself, or it is not known which \
+         rows are stored. The hint says what helps.",
     ),
     (
         REPLAY,

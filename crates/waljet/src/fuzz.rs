@@ -1,6 +1,6 @@
-//! The fuzz target `config`: any text is a configuration or has faults that say so.
+//! The fuzz target `config`: any text gives either a configuration or errors.
 //!
-//! No part of the program, but of the folder `fuzz`. It stands here because modules are looked for beside the file that names them.
+//! This file belongs to the folder `fuzz`, not to the program. It is here because Rust finds modules next to the file that declares them.
 
 #![no_main]
 #![allow(dead_code, unused_imports, reason = "the binary uses the rest")]
@@ -28,7 +28,7 @@ thread_local! {
 }
 
 fuzz_target!(|input: &[u8]| {
-    // Files of secrets are not to be opened: the fuzzer would find those that never end.
+    // Do not open secret files: the fuzzer would find files that never end.
     if input.windows(5).any(|part| part == b"_file") {
         return;
     }

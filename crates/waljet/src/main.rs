@@ -1,7 +1,6 @@
-//! The binary: reads what was typed and configured, puts source, pipeline and sink together, and says how
-//! it went.
+//! The program: reads the command line and the configuration, connects source, pipeline and sink, and reports the result.
 //!
-//! This crate must not hold a delivery rule; it only wires.
+//! This crate must not contain a delivery rule; it only connects the parts.
 
 #![forbid(unsafe_code)]
 
@@ -31,12 +30,12 @@ fn main() -> ExitCode {
     let cli = match cli::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // Help whose reader has gone away is help that was given.
+            // It is not an error if the reader of the help has closed the pipe.
             let _ = error.print();
             return if error.use_stderr() { Exit::Usage } else { Exit::Done }.into();
         }
     };
-    // Two crates of the tree could each bring a provider; the process has one.
+    // Two dependencies could each bring a crypto provider, so choose one for the process.
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         return outcome(Err(halt(START, "install the TLS provider").into()));
     }

@@ -1,4 +1,4 @@
-//! How far long work is: a bar on a terminal, a line now and then elsewhere, both on standard error.
+//! Shows the progress of long work on standard error: a bar on a terminal, otherwise a line at intervals.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -11,26 +11,26 @@ use crate::stderr;
 /// How often a plain line is written.
 const WRITE: Duration = Duration::from_secs(5);
 
-/// A connection takes a moment.
+/// Waiting is reported only after this time, because connecting always takes a moment.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What is shown of a bar. Without colours, so that there is nothing for `NO_COLOR` to take away.
+/// The layout of the bar. It has no colours, so `NO_COLOR` needs no handling.
 const BAR: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per_sec:0}, {eta} left";
 
-/// Shows how far one piece of work is.
+/// Shows the progress of one piece of work.
 #[derive(Debug)]
 pub(crate) struct Progress {
     what: &'static str,
     /// Writes a line.
     tell: fn(&str, u64, u64),
-    /// Whether lines go to the log, which has what it waits for in its own words.
+    /// Whether lines go to the log, which already reports what the relay waits for.
     logs: bool,
     /// Whether a bar is drawn: where standard error is a terminal.
     draws: bool,
     /// The bar, once there is something to count.
     bar: Option<ProgressBar>,
     written: Instant,
-    /// What it waits for, since when, and whether that was said.
+    /// What it waits for, since when, and whether that was reported.
     waits: Option<(String, Instant, bool)>,
 }
 
@@ -72,7 +72,7 @@ impl Progress {
 
     /// Shows how much of it is done.
     pub(crate) fn show(&mut self, done: u64, of: u64) {
-        // Of nothing, nothing is done: a bar would be full.
+        // With a total of zero, the bar would look full.
         if of == 0 {
             return;
         }
@@ -88,7 +88,7 @@ impl Progress {
         }
     }
 
-    /// Says how much was done in the end; the bar goes.
+    /// Removes the bar, and reports how much was done.
     pub(crate) fn finish(self, done: u64, of: u64) {
         let (tell, what, logs) = (self.tell, self.what, self.logs);
         drop(self);

@@ -1,4 +1,4 @@
-//! The running relay: what is put together for it, and what looks after it.
+//! The running relay: how it is assembled, and the tasks around it.
 
 pub(crate) mod assemble;
 pub(crate) mod catch_up;

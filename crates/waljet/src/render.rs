@@ -10,14 +10,14 @@ use waljet_fault::{Action, Fault};
 use crate::error::{OUTPUT, halt};
 use crate::stderr::Stderr;
 
-/// How the process ends. The numbers are a contract.
+/// The exit code. Scripts rely on the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     /// Done.
     Done = 0,
     /// Failed.
     Failed = 1,
-    /// The command line or the configuration is at fault.
+    /// The command line or the configuration is wrong.
     Usage = 2,
     /// A check found a fault.
     CheckFault = 3,
@@ -36,12 +36,12 @@ impl From<Exit> for ExitCode {
 pub(crate) struct Failure {
     /// How the process ends.
     pub(crate) exit: Exit,
-    /// What is said about it; empty where nobody is left to listen.
+    /// The errors to print; empty if the reader has closed the output.
     pub(crate) faults: Vec<Fault>,
 }
 
 impl Failure {
-    /// The configuration or the command line is at fault.
+    /// The command line or the configuration is wrong.
     pub(crate) fn usage(faults: impl Into<Vec<Fault>>) -> Self {
         Self { exit: Exit::Usage, faults: faults.into() }
     }
@@ -54,7 +54,7 @@ impl From<Fault> for Failure {
     }
 }
 
-/// Writes data to standard output. A reader that has gone away has all that it wanted.
+/// Writes data to standard output. A closed pipe counts as success.
 pub(crate) fn data(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -66,7 +66,8 @@ pub(crate) fn data(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Writes JSON that a person can read, too: members on lines of their own, and of an array each object, or all that is plain, on one.
+/// Formats JSON so that a person can read it, too. Each member and each object in an array has its own line. An array of plain values stays
+/// on one line.
 pub(crate) fn json_text(value: &Value) -> String {
     fn write(value: &Value, indent: usize, text: &mut String) {
         let (open, close, lines): (_, _, Vec<String>) = match value {
@@ -140,17 +141,17 @@ impl Style {
         if stream.is_terminal() && !refused { Self::Colour } else { Self::Plain }
     }
 
-    /// Paints what is wrong.
+    /// Colours an error.
     pub(crate) fn red(self, text: &str) -> String {
         self.paint("1;31", text)
     }
 
-    /// Paints what may surprise.
+    /// Colours a warning.
     pub(crate) fn yellow(self, text: &str) -> String {
         self.paint("1;33", text)
     }
 
-    /// Paints what is good or helps.
+    /// Colours a success or a hint.
     pub(crate) fn green(self, text: &str) -> String {
         self.paint("1;32", text)
     }

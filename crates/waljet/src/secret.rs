@@ -19,7 +19,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// Returns the text, for the one who hands it to a server.
+    /// Returns the text, so that it can be sent to a server.
     pub(crate) fn expose(&self) -> &str {
         &self.0
     }

@@ -1,5 +1,5 @@
-//! SIGTERM, SIGINT and SIGQUIT: the first drains, the second aborts. SIGHUP, SIGUSR1 and SIGUSR2, which whoever rotates logs or renews
-//! certificates sends, end nothing; SIGPIPE is ignored by the standard library.
+//! SIGTERM, SIGINT and SIGQUIT: the first signal drains, the second aborts. SIGHUP, SIGUSR1 and SIGUSR2 do not stop the process, because
+//! tools send them when they rotate logs or renew certificates. The standard library ignores SIGPIPE.
 
 use std::io::{self, IsTerminal};
 
@@ -10,18 +10,18 @@ use waljet_fault::Fault;
 
 use crate::error::{START, halt};
 
-/// How far the process is on its way to its end. It never goes back.
+/// The phase of the shutdown. It never goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// Nobody asked for an end.
+    /// No shutdown was requested.
     Running,
-    /// Nothing new is taken; what is in flight is waited for and confirmed.
+    /// No new events are read. The relay waits for the events in flight, and confirms them.
     Draining,
     /// Nothing is waited for any more. Always safe: what is not acknowledged was not confirmed.
     Aborting,
 }
 
-/// Tells others how far the process is on its way to its end.
+/// Lets tasks wait for a phase of the shutdown.
 #[derive(Clone, Debug)]
 pub(crate) struct Shutdown {
     phase: watch::Receiver<Phase>,
@@ -48,13 +48,13 @@ impl Shutdown {
 
     async fn reached(&mut self, phase: Phase) {
         if self.phase.wait_for(|reached| *reached >= phase).await.is_err() {
-            // Whoever could ask for an end is gone, so nobody ever will.
+            // The trigger was dropped, so no shutdown can be requested any more.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Moves a [`Shutdown`] on.
+/// Advances a [`Shutdown`] to its next phase.
 #[derive(Debug)]
 pub(crate) struct Trigger {
     phase: watch::Sender<Phase>,
@@ -67,7 +67,7 @@ impl Trigger {
         (Self { phase: sender }, Shutdown { phase: receiver })
     }
 
-    /// Takes one request to end and returns the phase that it led to.
+    /// Handles one request to stop, and returns the new phase.
     pub(crate) fn advance(&self) -> Phase {
         let next = match *self.phase.borrow() {
             Phase::Running => Phase::Draining,
@@ -97,7 +97,7 @@ pub(crate) fn listen() -> Result<(Shutdown, JoinHandle<()>), Fault> {
                 _ = terminate.recv() => ("SIGTERM", true),
                 _ = interrupt.recv() => ("SIGINT", true),
                 _ = quit.recv() => ("SIGQUIT", true),
-                // Also sent when a terminal is closed, which nobody sits at any more then.
+                // SIGHUP is also sent when the terminal is closed. Then the user has left, and the process stops.
                 _ = hangup.recv() => ("SIGHUP", had_terminal && !has_terminal()),
                 _ = first.recv() => ("SIGUSR1", false),
                 _ = second.recv() => ("SIGUSR2", false),
@@ -115,11 +115,11 @@ pub(crate) fn listen() -> Result<(Shutdown, JoinHandle<()>), Fault> {
     Ok((shutdown, task))
 }
 
-/// What whoever sends a signal may have wanted, and why there is nothing to do for it.
-const NOTHING_TO_DO: &str = "running on: certificates and files with secrets are read again at each connection, the log goes to standard \
-                             error, and other settings are taken at the next start";
+/// Explains why a signal to reload needs no action.
+const NOTHING_TO_DO: &str = "signal ignored: certificates and files with secrets are read again at each connection, the log goes to standard \
+ error, and other settings need a restart";
 
-/// Returns whether the process is connected to a terminal. One that was closed is none any more.
+/// Returns whether the process is connected to a terminal that is still open.
 fn has_terminal() -> bool {
     io::stdin().is_terminal() || io::stdout().is_terminal() || io::stderr().is_terminal()
 }

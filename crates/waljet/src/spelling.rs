@@ -1,4 +1,4 @@
-//! How far two texts are apart, for names that were mistyped.
+//! The edit distance between two texts, to find mistyped names.
 
 /// Counts the insertions, deletions, replacements and swaps of neighbours between two texts.
 pub(crate) fn distance(a: &str, b: &str) -> usize {

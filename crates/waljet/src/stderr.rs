@@ -1,4 +1,4 @@
-//! Standard error, which lines share with a progress bar.
+//! Standard error, shared by lines of text and a progress bar.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
@@ -8,12 +8,12 @@ use indicatif::{ProgressBar, WeakProgressBar};
 /// The bar that is on the terminal, if there is one.
 static SHOWN: Mutex<Option<WeakProgressBar>> = Mutex::new(None);
 
-/// Has lines make room for a bar, as long as it is there.
+/// Registers a bar, so that lines do not overwrite it while it exists.
 pub(crate) fn share_with(bar: &ProgressBar) {
     *SHOWN.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
 }
 
-/// Standard error, for all that is written there while a bar may be shown: the bar makes room for it.
+/// A writer to standard error that hides the progress bar during each write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stderr;
 

@@ -49,10 +49,11 @@ fn is_json(format: &str, terminal: bool) -> bool {
     }
 }
 
-/// Added where only a level is given: the client tells each connection at length and calls it an error when it gives one up, which the relay does for it, and so do the crates here.
+/// Added if only a level is given. The NATS client logs each connection in detail, and logs an error when it gives up. The relay handles
+/// reconnects itself, and our crates already log them.
 const QUIETER: &str = "async_nats=warn,async_nats::connector=off";
 
-/// Reads the filter; the variable goes before the setting, as with all programs that know it.
+/// Reads the filter. `RUST_LOG` has priority over the setting, as in other programs.
 fn filter(log: &Log, variable: Option<String>) -> Result<EnvFilter, Fault> {
     let variable = variable.filter(|text| !text.trim().is_empty());
     let (name, text) = variable.as_ref().map_or(("log.level", &log.level), |text| ("RUST_LOG", text));
@@ -65,7 +66,7 @@ fn filter(log: &Log, variable: Option<String>) -> Result<EnvFilter, Fault> {
     })
 }
 
-#[expect(clippy::disallowed_methods, reason = "a panic may be on any thread; main cannot be told")]
+#[expect(clippy::disallowed_methods, reason = "a panic may be on any thread, and cannot be reported to main")]
 /// Logs where the panic was and ends the process: a task that is gone would leave a relay that looks alive.
 fn end_on_panic(info: &PanicHookInfo<'_>) {
     let location = info.location().map(ToString::to_string).unwrap_or_default();
@@ -74,15 +75,14 @@ fn end_on_panic(info: &PanicHookInfo<'_>) {
     std::process::exit(Exit::Failed as i32);
 }
 
-/// Returns the panic's message where it is a literal. A formatted one may quote the data of a row and is
-/// shown only to who asks for backtraces.
+/// Returns the panic's message if it is a literal. A formatted message may contain row data, so it is shown only with `RUST_BACKTRACE`.
 fn panic_reason<'a>(info: &'a PanicHookInfo<'_>) -> &'a str {
     let payload = info.payload();
     let formatted = || payload.downcast_ref::<String>().filter(|_| std::env::var_os("RUST_BACKTRACE").is_some());
     let literal = payload.downcast_ref::<&'static str>().copied();
     literal
         .or_else(|| formatted().map(String::as_str))
-        .unwrap_or("withheld, since it may quote data; set RUST_BACKTRACE to see it")
+        .unwrap_or("hidden, because it may contain data; set RUST_BACKTRACE to see it")
 }
 
 /// Milliseconds in UTC: as readable as needed, and comparable between machines.

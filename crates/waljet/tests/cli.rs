@@ -1,4 +1,4 @@
-//! The binary as a script meets it: what it prints where, and how it ends. No server runs.
+//! The program as a script sees it: its output and its exit codes. No server runs.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 
 use std::io::Read;
@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// Ports on which nobody listens. One that the system has just given and taken back may be somebody else's by now, or even be
-/// connected to itself.
+/// Ports on which nothing listens. A port that was just bound and released is not safe: another process may have it by now, or a connection
+/// to it may connect to itself.
 const CLOSED: [u16; 2] = [1, 2];
 
-/// Makes a command in an empty folder, with an environment that says nothing.
+/// Makes a command in an empty folder, with an empty environment.
 fn waljet(args: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_waljet"));
     command.args(args.split_whitespace()).current_dir(env!("CARGO_TARGET_TMPDIR")).env_clear();

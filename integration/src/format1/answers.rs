@@ -14,7 +14,7 @@ use crate::slot_free;
 /// How long something may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Lets whoever has it use all routes.
+/// The token that allows all routes.
 const TOKEN: &str = "0123456789abcdef";
 
 /// An event that is stored.
@@ -23,7 +23,7 @@ const ID: &str = "00000000-0000-0000-0000-000000000001";
 /// Lines such as `waljet status --json: $.slot.active boolean`, `waljet check: exit 3` and `GET /livez: 200`.
 pub type Members = BTreeSet<String>;
 
-/// Returns which recorded lines have nothing that fits them. Where a recorded value was unknown, it may have any type by now.
+/// Returns the recorded lines that have no match. A value that was unknown in the recording may now have any type.
 #[must_use]
 pub fn lacking<'a>(recorded: &'a str, found: &Members) -> Vec<&'a str> {
     let fits = |line: &&str| match line.strip_suffix(" null") {
@@ -101,7 +101,7 @@ impl Script {
         Ok(answer)
     }
 
-    /// Commits events: one that is stored, and three of which the relay sets two aside and parks one.
+    /// Commits four events: one is stored, two become dead letters, and one is parked.
     async fn events(&self) -> Result<()> {
         let client = connect(&self.rig.postgres.url()).await?;
         let columns = "id, aggregate_type, aggregate_id, event_type, payload, headers, tenant_id";
@@ -122,7 +122,7 @@ impl Script {
         .await
     }
 
-    /// What is answered while a relay runs.
+    /// Records the answers while a relay runs.
     async fn beside_a_relay(&mut self) -> Result<()> {
         for request in ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"] {
             self.ask(request, &Value::Null).await?;
@@ -168,7 +168,7 @@ impl Script {
         Ok(())
     }
 
-    /// What is answered about a slot that nobody reads, the last of it after the slot was moved.
+    /// Records the answers about a slot that nobody reads; the last ones after the slot was moved.
     async fn without_a_relay(&mut self) -> Result<()> {
         self.rig.relay()?.terminate(LIMIT)?;
         slot_free(&self.rig).await?;
@@ -180,7 +180,7 @@ impl Script {
         let end: String = client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.try_get(0)?;
         self.run("slot advance --to LSN --json", &["slot", "advance", "--to", &end, "--json"]).await?;
         self.run("slot advance --to LSN --yes --json", &["slot", "advance", "--to", &end, "--yes", "--json"]).await?;
-        // A relay without its slot does not go on by itself.
+        // A relay without its slot does not continue by itself.
         for command in ["slot drop --json", "slot drop --yes --json", "run", "slot create --json", "slot create --json"]
         {
             self.plain(command).await?;
@@ -193,7 +193,7 @@ impl Script {
 ///
 /// # Errors
 ///
-/// A server does not start, or an answer that should be JSON is none.
+/// A server does not start, or an answer that should be JSON is not JSON.
 pub async fn answers(mut rig: Rig) -> Result<Members> {
     rig.set("admin.token", TOKEN)?;
     rig.set("outbox.message_prefix", "outbox")?;

@@ -1,7 +1,7 @@
 //! One history of events: recorded with a program of format 1, and made again on other servers, which then hold what that program left.
 //!
-//! Positions, times and identifiers differ from server to server. So the events are committed anew, and wherever the recording names a
-//! position of theirs, the new one takes its place.
+//! Positions, times and identifiers differ from server to server. So the events are committed again, and their recorded positions are
+//! replaced with the new ones.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -34,11 +34,11 @@ pub fn configure(rig: &mut Rig, store: &str) -> Result<()> {
     rig.set("nats.duplicate_window", "100ms")
 }
 
-/// Commits the events of a file, a paragraph in a transaction.
+/// Commits the events of a file, each paragraph in one transaction.
 ///
 /// # Errors
 ///
-/// The database does not take them.
+/// The database refuses them.
 pub async fn commit(client: &Client, events: &str) -> Result<()> {
     for transaction in recorded(events)?.split("\n\n").filter(|text| !text.starts_with("--")) {
         client.batch_execute(transaction).await.with_context(|| format!("run {transaction}"))?;
@@ -50,7 +50,7 @@ pub async fn commit(client: &Client, events: &str) -> Result<()> {
 ///
 /// # Errors
 ///
-/// A server does not take it.
+/// A server refuses it.
 pub async fn restore(rig: &mut Rig, store: &str) -> Result<()> {
     configure(rig, store)?;
     let client = connect(&rig.postgres.url()).await?;
@@ -94,12 +94,12 @@ pub async fn restore(rig: &mut Rig, store: &str) -> Result<()> {
     Ok(())
 }
 
-/// What takes the place of what.
+/// Pairs of a recorded value and its replacement.
 #[derive(Debug, Default)]
 struct Changes(Vec<(String, String)>);
 
 impl Changes {
-    /// Adds a recorded text or number, and what takes its place.
+    /// Adds a recorded text or number, and its replacement.
     fn add(&mut self, old: &Value, new: String) -> Result<()> {
         let old = old.as_str().map_or_else(|| old.to_string(), str::to_owned);
         ensure!(old != "null", "nothing was recorded where {new} is now");

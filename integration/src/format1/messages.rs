@@ -78,7 +78,7 @@ async fn succeeds(rig: &Rig, command: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the stream has so many messages, and one event is a dead letter.
+/// Waits until the stream has this many messages, and one event is a dead letter.
 async fn set_aside(rig: &Rig, messages: u64) -> Result<()> {
     wait_for("the events to be stored", LIMIT, async || {
         let stored = rig.stored().await?;
@@ -113,7 +113,7 @@ fn written(message: &Message) -> Value {
     json!({ "subject": message.subject.as_str(), "headers": headers, "payload": payload })
 }
 
-/// Returns the headers that are for consumers. How a message was published is not.
+/// Returns the headers for consumers, without those that only control publishing.
 fn steady(headers: &HeaderMap) -> Map<String, Value> {
     let is_copy = headers.get("Waljet-Replay").is_some();
     let mut steady = Map::new();

@@ -54,7 +54,7 @@ pub async fn shape_of_publication(client: &Client) -> Result<String> {
     Ok(client.query_one(sql, &[]).await.context("read the publication")?.try_get(0)?)
 }
 
-/// Returns what SQL finds of the relay's: a line for each column of a table, and for each parameter and result of a function.
+/// Returns the relay's SQL objects: a line for each column of a table, and for each parameter and result of a function.
 ///
 /// # Errors
 ///
@@ -98,12 +98,12 @@ fn pairs((name, values): (&HeaderName, &Vec<HeaderValue>)) -> Vec<(String, Strin
     values.iter().map(|value| (name.to_string(), value.to_string())).collect()
 }
 
-/// Writes a payload as text where it is one, else as a list of its bytes.
+/// Writes a payload as text if it is UTF-8, otherwise as a list of its bytes.
 fn written(payload: &[u8]) -> Value {
     std::str::from_utf8(payload).map_or_else(|_| json!(payload), |text| json!(text))
 }
 
-/// Creates a stream as it was, and returns since when it is there.
+/// Creates a stream as it was recorded, and returns its creation time.
 ///
 /// # Errors
 ///
@@ -123,7 +123,7 @@ pub(super) async fn store_message(jetstream: &JetStream, message: &Value) -> Res
     let (subject, mut headers) = (message["subject"].as_str().context("a message has a subject")?, HeaderMap::new());
     for header in message["headers"].as_array().into_iter().flatten() {
         let (Some(name), Some(value)) = (header[0].as_str(), header[1].as_str()) else { continue };
-        // Keys of buckets that were replaced are no longer there to be expected.
+        // Replaced keys of buckets are not in the recording, so the expected sequences would be wrong.
         if !name.starts_with("Nats-Expected-") {
             headers.append(name, value);
         }

@@ -1,4 +1,4 @@
-//! Every way to get into a NATS server. Requests and events go over connections of their own, and both have to take it.
+//! Every way to log in to a NATS server. Requests and events use separate connections, and both must support it.
 
 use std::path::Path;
 

@@ -24,9 +24,9 @@ async fn acknowledged_events_that_the_broker_lost_are_a_gap_to_a_relay_that_runs
     ensure!(exit.code() == Some(4) && log.contains("stream-went-back"), "{exit}: {log}");
     ensure!(log.contains("its last sequence was 9, now it is 3"), "{log}");
     assert_eq!(rig.stored().await?, 3);
-    // What makes the difference is said beforehand.
+    // `check` warns about this risk in advance.
     found_warning(&rig, "a power failure can destroy acknowledged events", "sync_interval: always").await?;
-    // A restart is not the operator's word.
+    // A restart does not accept the gap; the operator has to.
     rig.start_relay_with(&["run", "--accept-gap"])?;
     stored(&rig, 6).await
 }

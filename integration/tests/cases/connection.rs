@@ -1,4 +1,4 @@
-//! The replication connection: silence, and halves of it.
+//! The replication connection: silence, and connections that work in one direction only.
 
 use std::time::{Duration, Instant};
 

@@ -32,7 +32,7 @@ async fn used_twice(mode: &str) -> Result<()> {
     assert_eq!(rig.stored().await?, 1);
     client.execute("DELETE FROM outbox", &[]).await?;
 
-    // In the middle of others; of the same aggregate it waits behind the first.
+    // Among other events; one of the same aggregate waits for the first.
     client.batch_execute("BEGIN").await?;
     insert_ten(&client, 1).await?;
     with_id(&client, id, 3).await?;
@@ -102,7 +102,7 @@ async fn two_relays_on_two_slots_of_one_table_store_each_event_once() -> Result<
     };
     let workload = waljet_testbed::Workload::start(workload).await?;
     wait_for("events to be stored", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > 200)).await?;
-    // The hand-over: the old one stops in order, the new one goes on.
+    // The handover: the old relay stops cleanly, and the new one continues.
     let exit = rig.relay()?.terminate(LIMIT)?.0;
     ensure!(exit.success(), "{exit}");
     workload.stop().await;
@@ -134,7 +134,7 @@ async fn after_a_clean_stop_another_stream_gets_none_of_the_events_again() -> Re
     rig.up().await?;
     insert(&rig, 6..=8).await?;
     let next = broker(&rig).await?;
-    wait_for("the events behind the stop", LIMIT, async || {
+    wait_for("the events after the stop", LIMIT, async || {
         let messages = next.get_stream("NEXT").await?.cached_info().state.messages;
         ensure!(messages == 3, "{messages}");
         Ok::<_, anyhow::Error>(true)

@@ -1,4 +1,4 @@
-//! A user whose credentials run out, on a server that trusts an operator's signatures.
+//! A user whose credentials expire, on a server that trusts an operator's signatures.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use waljet_testbed::{Operator, Rig, wait_for};
 use super::{CONFIRMED, END, LIMIT, position};
 use crate::wrong_things::{insert, not_ready, rig};
 
-/// Waits until so many events are stored and the relay is ready.
+/// Waits until this many events are stored and the relay is ready.
 pub(super) async fn events(rig: &Rig, stored: u64) -> Result<()> {
     wait_for("events to be stored", LIMIT, async || {
         let status = status(rig).await?;
@@ -39,7 +39,7 @@ async fn credentials_that_expired_are_read_again_until_they_are_good() -> Result
     insert(&rig, 4..=4).await?;
     let pending = position(&rig, END).await?;
     insert(&rig, 5..=6).await?;
-    // Refused again and again, it goes on trying.
+    // It keeps trying although it is refused each time.
     wait_for("further attempts", LIMIT, async || {
         let fault = status(&rig).await?["sink"]["fault"].clone();
         ensure!(fault["attempts"].as_u64() > Some(5), "{fault}");

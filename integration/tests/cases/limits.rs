@@ -21,7 +21,7 @@ async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for()
     rig.up().await?;
     let subjects = |subject: &str| vec![subject.to_owned()];
     let edits = [
-        // One of the subjects is gone, and the events on others behind it wait, too.
+        // One subject is removed from the stream. Later events with other subjects wait, too.
         (Config { subjects: subjects("outbox.other.>"), ..stream_config("") }, "[stream-subjects]", true),
         (Config { no_ack: true, ..stream_config("outbox.>") }, "sends no acknowledgements (no_ack)", false),
     ];
@@ -39,8 +39,8 @@ async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for()
             ensure!(reason.contains("OUTBOX"), "{reason}");
             ensure!(position(&rig, CONFIRMED).await? < pending, "{said}: something was confirmed");
         } else {
-            // What is not acknowledged is stored all the same. The relay reads that and is ready again within moments.
-            wait_for("a word about it", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains(said))).await?;
+            // The events are stored although they are not acknowledged. The relay reads them back, and is soon ready again.
+            wait_for("a log line about it", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains(said))).await?;
         }
         edit_stream(&rig.nats.url(), |config| (config.subjects, config.no_ack) = (subjects("outbox.>"), false)).await?;
         rig.ready().await?;
@@ -82,7 +82,7 @@ async fn a_subject_that_is_full_holds_the_line_until_there_is_room() -> Result<(
     other_event(&rig).await?;
     let reason = not_ready(&rig, "[stream-full]", LIMIT).await?;
     ensure!(reason.contains("per subject"), "{reason}");
-    // Several attempts with both at hand.
+    // Several attempts while both events are in the window.
     wait_for("further attempts", LIMIT, async || {
         let status = status(&rig).await?;
         let attempts = status["sink"]["fault"]["attempts"].as_u64();

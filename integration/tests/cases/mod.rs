@@ -1,4 +1,4 @@
-//! Faults that others have reported of such relays, each made to happen to this one.
+//! Reproduces, with waljet, the situations in which similar relays were reported to fail.
 //!
 //! `integration/tests/README.md` lists the cases, also those that tests elsewhere cover.
 
@@ -24,7 +24,7 @@ use std::time::Duration;
 use anyhow::Result;
 use waljet_testbed::{Rig, connect};
 
-/// How long a relay may take to get somewhere.
+/// How long a relay may take to reach an expected state.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Asks PostgreSQL for one position, in bytes of WAL since the beginning.
@@ -36,5 +36,5 @@ async fn position(rig: &Rig, what: &str) -> Result<i64> {
 /// The end of the WAL.
 const END: &str = "pg_current_wal_lsn()";
 
-/// What the slot was told.
+/// The slot's confirmed position.
 const CONFIRMED: &str = "confirmed_flush_lsn";

@@ -1,4 +1,4 @@
-//! The relay as a process: its end, its connections, its place among the server's standbys, and its clock.
+//! The relay as a process: its end, its connections, how it appears among the server's standbys, and its clock.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -29,7 +29,7 @@ async fn a_stop_under_load_drains_and_a_second_signal_ends_it_at_once() -> Resul
         ensure!(exit.code() == Some(0), "{exit}: {}", rig.log());
         rig.relay()?.start_again()?;
         rig.ready().await?;
-        // At most the part of a transaction that it was in the middle of comes again, and is found stored.
+        // At most a part of the interrupted transaction is sent again, and it is found stored.
         let events = status(&rig).await?["events"].clone();
         ensure!(events["skipped"].as_u64() < Some(50) && events["duplicate"] == 0, "{events}");
     }
@@ -109,7 +109,7 @@ async fn a_relay_has_two_connections_and_a_waiting_one_no_walsender() -> Result<
         .await?;
     let mut most = (0, 0);
     for _ in 0..20 {
-        // A look at what may be there for a moment only.
+        // Sample often: a connection may exist for only a moment.
         tokio::time::sleep(Duration::from_millis(100)).await;
         let found = connections(&rig).await?;
         most = (found.0.max(most.0), found.1.max(most.1));
@@ -172,7 +172,7 @@ async fn a_slot_that_is_about_to_lose_its_wal_is_told_beforehand_and_never_dropp
         Ok::<_, anyhow::Error>(true)
     })
     .await?;
-    // Something is written all the time, so that it does not matter when it looks.
+    // WAL is written all the time, so the moment of the sample does not matter.
     let shown = tokio::select! {
         shown = rig.waljet(&["slot", "show", "--sample", "2s", "--json"]) => shown?,
         failed = write_on(&client) => return failed,
@@ -215,13 +215,13 @@ int clock_gettime(clockid_t id, struct timespec *t) {
 }
 "#;
 
-/// Builds the shim, beside which the file with the offset is.
+/// Builds the shim. The file with the offset is in the same folder.
 fn shim(rig: &Rig) -> Result<(PathBuf, PathBuf)> {
     let folder = rig.config().parent().context("a folder")?.to_owned();
     let (source, library, offset) = (folder.join("clock.c"), folder.join("clock.so"), folder.join("offset"));
     std::fs::write(&source, SHIM)?;
     std::fs::write(&offset, "0")?;
-    // What links the tests is there.
+    // A C compiler exists, because it links the tests.
     let built =
         Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().context("run cc")?;
     ensure!(built.success(), "cc ended with {built}");
@@ -243,7 +243,7 @@ async fn a_wall_clock_that_jumps_by_hours_disturbs_nothing() -> Result<()> {
     let mut versions = 1;
     for hours in [2_i64, -2, 0] {
         std::fs::write(&offset, (hours * 3600).to_string())?;
-        // It did jump, for what is shown of the time.
+        // The times that the relay shows prove that its clock has jumped.
         let clock = "SELECT extract(epoch FROM clock_timestamp())::bigint";
         wait_for("the relay's clock to jump", LIMIT, async || {
             let now: i64 = client.query_one(clock, &[]).await?.get(0);

@@ -14,7 +14,7 @@ async fn a_subscriber_on_the_subject_is_not_taken_for_the_stream() -> Result<()>
     rig.up().await?;
     insert(&rig, 1..=3).await?;
     rig.settle(LIMIT).await?;
-    // With it there, the server does not say that nobody takes the subject.
+    // With this subscriber, the server does not answer "no responders".
     let silent = async_nats::connect(rig.nats.url()).await?;
     let _messages = silent.subscribe("outbox.>").await?;
     silent.flush().await?;
@@ -27,7 +27,7 @@ async fn a_subscriber_on_the_subject_is_not_taken_for_the_stream() -> Result<()>
     wait_for("the log to say so", LIMIT, told).await.with_context(|| rig.log())?;
     ensure!(position(&rig, CONFIRMED).await? < pending, "something was confirmed");
 
-    // What was acknowledged is gone with the old stream, which takes a person to judge.
+    // The acknowledged events were lost with the old stream, so a person has to decide.
     rig.init().await?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4) && rig.log().contains("stream-went-back"), "{exit}: {}", rig.log());
@@ -64,7 +64,7 @@ async fn an_event_that_only_the_broker_refuses_is_overtaken_in_no_mode() -> Resu
         stored(&rig, before + 2).await?;
         ensure!(position(&rig, CONFIRMED).await? < committed, "{mode}: confirmed past it");
         ensure!(!reason.contains("xxx"), "{mode}: {reason}");
-        // It would look again by itself after half a minute.
+        // Otherwise the relay would retry only after half a minute.
         edit_stream(&rig.nats.url(), |config| config.max_message_size = -1).await?;
         rig.relay()?.kill()?;
     }

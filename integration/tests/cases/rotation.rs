@@ -42,7 +42,7 @@ fn replace(path: &Path, content: &[u8]) -> Result<()> {
     std::fs::rename(&new, path).with_context(|| format!("replace {}", path.display()))
 }
 
-/// Gives the relay what it logs in with from now on.
+/// Gives the relay its new credentials.
 fn hand_out(folder: &Path, authority: &Authority, password: &str) -> Result<()> {
     for (name, content) in authority.files(&["ca.crt", "client.crt", "client.key"])? {
         replace(&folder.join(name), &content)?;
@@ -100,7 +100,7 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
         // The broker closes the connections of a user who has changed.
         rig.nats.reload(&broker(password)).await?;
         admin.batch_execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'").await?;
-        // The relay finds all that it has refused, until it is given what is good now.
+        // The relay's old credentials are refused until it gets the new ones.
         rig.not_ready(LIMIT).await?;
         hand_out(&folder, &next, password)?;
         rig.ready().await?;
@@ -137,8 +137,8 @@ async fn credentials_that_live_for_seconds_cost_no_event() -> Result<()> {
     rig.ready().await?;
     let workload = WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) };
     let workload = Workload::start(workload).await?;
-    // The server ends each connection with the credentials that it was made by.
-    wait_for("connections to be made anew", LIMIT, async || {
+    // The server closes each connection when its credentials expire.
+    wait_for("connections to be recreated", LIMIT, async || {
         let metrics = rig.get("/metrics").await?.body;
         let mut lines = metrics.lines().filter_map(|line| line.strip_prefix("waljet_reconnects_total{end=\"nats\"} "));
         let count: u32 = lines.next().context("the metric")?.parse()?;
@@ -150,7 +150,7 @@ async fn credentials_that_live_for_seconds_cost_no_event() -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     let committed: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
     wait_for("every event to be stored", LIMIT, async || {
-        // Ours are no better than the relay's.
+        // The test's own credentials expire, too.
         let options = async_nats::ConnectOptions::with_credentials_file(&path).await?;
         let mut stream = jetstream::new(options.connect(rig.nats.url()).await?).get_stream(STREAM).await?;
         let stored = stream.info().await?.state.messages;

@@ -69,7 +69,7 @@ async fn columns_are_known_by_their_names_whatever_is_done_to_the_table() -> Res
         )
     };
     client.batch_execute(&insert("1")).await?;
-    // The name leads to another column, at another place, in the middle of a transaction.
+    // In the middle of a transaction, the name is given to another column with another number.
     let renamed = "ALTER TABLE outbox RENAME payload TO body; ALTER TABLE outbox ADD COLUMN payload jsonb";
     client.batch_execute(&format!("BEGIN; {}; {renamed}; {}; COMMIT", insert("2"), insert("3"))).await?;
     stored(&rig, 3).await?;

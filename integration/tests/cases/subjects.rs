@@ -8,7 +8,7 @@ use super::LIMIT;
 use crate::delivery::message;
 use crate::wrong_things::{insert, rig, sql_on};
 
-/// Waits until so many events are stored, and so many are dead letters.
+/// Waits until this many events are stored, and this many are dead letters.
 async fn settled(rig: &Rig, stored: u64, dead: u64) -> Result<()> {
     let settled = async || {
         let found = (rig.stored().await?, status(rig).await?["dead_letters"].as_u64());
@@ -102,7 +102,7 @@ async fn an_event_over_a_limit_is_a_dead_letter_and_is_published_once_the_limit_
                  VALUES ('order', '1', 'changed', jsonb_build_object('version', 2, 'text', repeat('x', 100000)))";
     insert(&rig, 1..=1).await?;
     settled(&rig, 1, 0).await?;
-    // The server shrinks its limit under a relay that is connected, and the stream has one of its own.
+    // The server lowers its limit while the relay is connected, and the stream has its own limit.
     rig.nats.reload("max_payload: 64KB").await?;
     edit_stream(&rig.nats.url(), |config| config.max_message_size = 32_000).await?;
     sql_on(&rig, large).await?;

@@ -39,7 +39,7 @@ async fn sessions<const N: usize>(rig: &Rig) -> Result<[Client; N]> {
 async fn large_transactions_that_interleave_arrive_whole_and_in_the_order_of_their_commits() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
-    // Under the relay that runs: from here on the server keeps the rows of a transaction on disk, or would stream them.
+    // Changed while the relay runs: from now on the server spills the rows of a transaction to disk, or would stream them.
     rig.postgres.set(&[("logical_decoding_work_mem", "64kB")]).await?;
     let [first, second, rolled_back, killed] = sessions::<4>(&rig).await?;
     rows(&first, "first", 1, PIECE).await?;
@@ -56,12 +56,12 @@ async fn large_transactions_that_interleave_arrive_whole_and_in_the_order_of_the
     second.batch_execute("COMMIT").await?;
     first.batch_execute("COMMIT").await?;
     rig.settle(LIMIT).await?;
-    // Positions that rise from message to message leave no room for one transaction within another.
+    // If positions rise from message to message, transactions cannot be interleaved.
     let comparison = rig.compare().await?;
     comparison.check()?;
     assert_eq!(comparison.stored, 4 * PIECE as u64);
     assert_eq!((key(&rig, 1).await?, key(&rig, 2 * PIECE as u64 + 1).await?), ("second".into(), "first".into()));
-    // Otherwise the setting was not in force, and nothing was shown.
+    // Otherwise the setting had no effect, and the test proves nothing.
     let spilled = "SELECT coalesce(sum(spill_txns + stream_txns), 0)::bigint FROM pg_stat_replication_slots";
     wait_for("the server to tell that it kept rows on disk", LIMIT, async || {
         Ok::<_, anyhow::Error>(other.query_one(spilled, &[]).await?.get::<_, i64>(0) >= 2)
@@ -109,7 +109,7 @@ async fn savepoints_origins_and_messages_change_nothing_about_the_rows_that_were
     rows(&client, "origin", 1, 1).await?;
     client.batch_execute("COMMIT; SELECT pg_replication_origin_session_reset()").await?;
 
-    // Once more from wherever the slot stands.
+    // Once more, from the slot's current position.
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await?;
     let comparison = rig.compare().await?;
@@ -117,7 +117,7 @@ async fn savepoints_origins_and_messages_change_nothing_about_the_rows_that_were
     assert_eq!(comparison.stored, 2 + 2 + 200 + 2);
     assert_eq!((key(&rig, 1).await?, key(&rig, 2).await?), ("quick".into(), "slow".into()));
 
-    // A row that its own transaction removes is an event all the same.
+    // A row that its own transaction deletes is still an event.
     client.batch_execute("BEGIN").await?;
     rows(&client, "removed", 1, 1).await?;
     client.batch_execute("DELETE FROM outbox WHERE aggregate_id = 'removed'; COMMIT").await?;

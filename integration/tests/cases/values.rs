@@ -8,13 +8,13 @@ use super::LIMIT;
 use crate::delivery::message;
 use crate::wrong_things::sql_on;
 
-/// Waits until so many events are stored.
+/// Waits until this many events are stored.
 async fn stored(rig: &Rig, events: u64) -> Result<()> {
     let stored = async || Ok::<_, anyhow::Error>(rig.stored().await? == events);
     wait_for(&format!("{events} events"), LIMIT, stored).await.with_context(|| rig.log())
 }
 
-/// A table in which everything but the payload is text, in a database whose role would have values written otherwise.
+/// A table in which everything except the payload is text. The role's settings would change the text form of values.
 const TABLE: &str = "CREATE TABLE outbox (seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, id text DEFAULT gen_random_uuid(),
         aggregate_type text DEFAULT 'value', aggregate_id text DEFAULT '1', event_type text DEFAULT 'seen', payload text,
         headers json, tenant_id text, schema_version text);
@@ -59,14 +59,14 @@ async fn a_payload_of_any_type_is_the_text_that_postgresql_has_for_it_whatever_t
         assert_eq!(std::str::from_utf8(&message.payload)?, expected, "{name}");
         ensure!(message.headers.get("Waljet-Payload").is_none(), "{name}");
     }
-    // A value that its type has only since a moment ago.
+    // A value that was just added to its type.
     let next = values.len() as u64 + 1;
     sql_on(&rig, "ALTER TABLE outbox ALTER payload TYPE mood USING NULL; ALTER TYPE mood ADD VALUE 'b'").await?;
     sql_on(&rig, "INSERT INTO outbox (payload) VALUES ('b')").await?;
     stored(&rig, next).await?;
     assert_eq!(message(&rig, next).await?.payload.as_ref(), b"b");
 
-    // The time of the commit is that of the world, whatever zone the server is in.
+    // The commit time is in UTC, whatever the server's time zone.
     let told = message(&rig, next).await?.headers.get("Waljet-Commit-Time").context("no time")?.as_str().to_owned();
     let sql = "SELECT abs(extract(epoch FROM now() - $1::text::timestamptz)) < 60";
     let client = connect(&rig.postgres.url()).await?;
@@ -114,7 +114,7 @@ async fn a_payload_column_that_is_generated_is_found_before_the_start() -> Resul
     let rig = newest().await?;
     let generated = "payload text GENERATED ALWAYS AS ('{\"id\": ' || seq || '}') STORED,";
     sql_on(&rig, &TABLE.replace("payload text,", generated)).await?;
-    // Nothing is made on a table that cannot serve.
+    // Nothing is created for a table that cannot be used.
     let init = rig.waljet(&["init"]).await?;
     let check = rig.waljet(&["check"]).await?;
     let said = [init.stdout, init.stderr, check.stdout].map(|out| String::from_utf8_lossy(&out).into_owned()).concat();
@@ -125,7 +125,7 @@ async fn a_payload_column_that_is_generated_is_found_before_the_start() -> Resul
     Ok(())
 }
 
-/// Databases whose text is not UTF-8, or nothing in particular.
+/// Databases with another encoding than UTF-8, or with no defined encoding.
 #[tokio::test(flavor = "multi_thread")]
 async fn text_of_other_encodings_is_converted_or_passed_on_as_it_is() -> Result<()> {
     for (encoding, letter, body) in [("LATIN1", "chr(233)", "é".as_bytes()), ("SQL_ASCII", "E'\\xe9'", b"\xe9")] {

@@ -105,7 +105,7 @@ async fn what_the_server_writes_in_the_place_of_old_events_is_no_other_publisher
         wait_for("the event and its marker", LIMIT, async || Ok::<_, anyhow::Error>(last(&rig).await? >= before + 2))
             .await?;
     }
-    // One that is started with a marker at the end of the stream, too.
+    // Also a relay that starts while a marker is the stream's last message.
     rig.relay()?.kill()?;
     rig.start_relay()?;
     rig.ready().await?;

@@ -1,7 +1,7 @@
-//! A database or a stream that went back, or was made anew: the relay goes on only in the history that it knows.
+//! A database or a stream that was restored or recreated: the relay continues only in the history that it knows.
 //!
-//! Whoever takes a server's folder back to a copy of an earlier time also takes back what it wrote since. Services write again at once, so
-//! that its numbers soon look as they did.
+//! Restoring a server's folder from an earlier copy loses what it wrote since. Services write again at once, so its positions soon reach
+//! their old values.
 
 use std::path::Path;
 
@@ -42,7 +42,7 @@ async fn durable(pair: &Pair, store: &str) -> Result<Rig> {
     Ok(rig)
 }
 
-/// The relay runs all the time, and sees the database again only once as much was written as was lost.
+/// The relay keeps running. It reaches the database again only after the new WAL is as long as the lost WAL.
 async fn database_goes_back_under_a_relay(pair: &Pair, store: &str) -> Result<()> {
     let mut rig = durable(pair, store).await?;
     let kept = keep_database(&rig).await?;
@@ -58,14 +58,14 @@ async fn database_goes_back_under_a_relay(pair: &Pair, store: &str) -> Result<()
     ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
     Told::find(&rig.log(), "database-changed")?.says(&["went back"]).hints(&["waljet run --catch-up"]);
     slot_free(&rig).await?;
-    // Without a word it does not go on.
+    // It does not continue without the operator's decision.
     run_ends(&mut rig, 4, "gap-pending").await?.hints(&["waljet run --catch-up"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 40).await?;
     insert(&rig, 301..=310).await?;
     complete(&rig, 40).await?;
-    // And from then on it needs no word.
+    // Later starts need no decision.
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
     rig.start_relay()?;
@@ -117,7 +117,7 @@ async fn a_database_that_crashes_is_no_gap_whatever_its_slot_forgets() -> Result
     Ok(())
 }
 
-/// Takes the broker back to a copy of its files, as a power cut does with what was not written yet, and has somebody else publish at once.
+/// Restores the broker from a copy of its files, like a power failure that loses unsynced data. Then another client publishes at once.
 async fn broker_forgets(rig: &Rig, kept: &Path, others: usize) -> Result<()> {
     take_streams_back(rig, kept).await?;
     let context = broker(rig).await?;
@@ -189,7 +189,7 @@ async fn a_stream_that_was_made_anew_gets_every_event_of_the_table() -> Result<(
     rig.compare().await?.check()
 }
 
-/// A table that numbers its events gives the numbers of lost ones again.
+/// A table with numbered events uses the numbers of lost events again.
 const NUMBERED: &str =
     "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregate_type text NOT NULL,
     aggregate_id text NOT NULL, event_type text NOT NULL, payload jsonb, created_at timestamptz NOT NULL DEFAULT now(),

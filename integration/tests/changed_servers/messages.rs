@@ -9,7 +9,7 @@ use waljet_testbed::{Direction, Mode, Pair, Proxy, Rig, STREAM, connect, wait_fo
 
 use crate::wrong_things::{LIMIT, said};
 
-/// An outbox as people have it whose ids are texts, or numbers for each tenant.
+/// A typical outbox whose ids are texts, or numbers that count per tenant.
 const TABLE: &str = "CREATE TABLE outbox (id text NOT NULL, aggregate_type text NOT NULL, aggregate_id text NOT NULL,
     event_type text NOT NULL, payload jsonb, headers jsonb NOT NULL DEFAULT '{}', tenant_id text,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp())";
@@ -43,7 +43,7 @@ async fn prints(rig: &Rig, args: &[&str]) -> Result<Value> {
     serde_json::from_str(&does(rig, &[args, &["--json"]].concat()).await?).with_context(|| format!("read {args:?}"))
 }
 
-/// Waits for so many dead letters.
+/// Waits for this many dead letters.
 async fn letters(rig: &Rig, count: usize) -> Result<Vec<Value>> {
     wait_for(&format!("{count} dead letters"), LIMIT, async || {
         let letters =
@@ -105,7 +105,7 @@ async fn headers_are_ascii_whatever_a_row_holds_in_events_copies_and_dead_letter
 async fn every_byte_of_an_id_counts() -> Result<()> {
     let ids = ["a", "a ", " a", "A", "a\u{a0}", "\u{e9}", "e\u{301}", "=?UTF-8?Q?a_?="];
     let mut old = oldest().await?;
-    // Elsewhere than in batches, a copy could take the place of an event.
+    // In modes without batches, a copy could take the sequence that an event expects.
     old.set("publisher.mode", "lanes")?;
     for mut rig in [newest().await?, old] {
         let client = up(&mut rig).await?;
@@ -134,7 +134,7 @@ async fn count_by_tenant(mut rig: Rig, mode: &str) -> Result<()> {
     }
     let found = letters(&rig, 2).await.with_context(|| mode.to_owned())?;
     ensure!(found.iter().all(|letter| letter["reason"] == "same-id"), "{found:?}");
-    // What is of another aggregate flows, and what is behind a dead letter waits.
+    // Events of other aggregates are published, and later events of a dead letter's aggregate wait.
     insert(&client, &[("acme", "2"), ("dale", "2"), ("bolt", "3"), ("acme", "4")]).await?;
     let found = letters(&rig, 4).await.with_context(|| mode.to_owned())?;
     let mut states: Vec<_> =
@@ -198,7 +198,7 @@ async fn in_a_batch_of_thousands_each_event_that_shares_an_id_is_a_dead_letter()
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_an_earlier_version_stored_under_ids_in_utf_8_are_not_stored_again() -> Result<()> {
     let mut options = options(&Pair::newest()?)?;
-    // The walsender hears nothing for as long as the test likes.
+    // No timeout, so that the test can keep all replies from the walsender.
     options.postgres.settings.push(("wal_sender_timeout".into(), "0".into()));
     let mut rig = Rig::start(options).await?;
     let proxy = Proxy::start(rig.postgres.port())?;
@@ -221,7 +221,7 @@ async fn events_that_an_earlier_version_stored_under_ids_in_utf_8_are_not_stored
         headers.insert("Nats-Expected-Last-Sequence", "");
         broker.publish_with_headers(message.subject, headers, message.payload).await?.await?;
     }
-    // Whatever the broker refuses from here on is not for its window.
+    // After this, the duplicate window cannot be the reason why the broker refuses a message.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     rig.relay()?.start_again()?;
     rig.ready().await?;

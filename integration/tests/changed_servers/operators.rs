@@ -9,7 +9,7 @@ use waljet_testbed::{Program, Rig, connect, http_get, wait_for};
 
 use crate::wrong_things::{LIMIT, Told, insert, sql_on, start_another};
 
-/// An empty folder, which goes with it.
+/// An empty folder that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -52,7 +52,7 @@ fn each_mistake_in_a_configuration_file_is_told_once_with_what_fixes_it() -> Res
         (format!("[postgres]\n{}", url.replace("url", "URL")).into_bytes(), "config-unknown-key", "postgres.url?"),
         (format!("[postgres]\n{}", url.replace("= ", "=\u{a0}")).into_bytes(), "config-syntax", "blank"),
         (format!("[postgres]\n{url}[nats.tls]\nfirst = \"true\"\n").into_bytes(), "config-value", "without quotes"),
-        (format!("[postgres]\n{url}password = \"\"\n").into_bytes(), "config-value", "remove it"),
+        (format!("[postgres]\n{url}password = \"\"\n").into_bytes(), "config-value", "remove the key"),
         (utf16, "config-file", "UTF-8"),
     ] {
         std::fs::write(folder.0.join("waljet.toml"), &file)?;
@@ -188,7 +188,7 @@ async fn a_stop_that_leaves_events_unconfirmed_says_so_and_the_next_start_brings
     Ok(())
 }
 
-/// Exit code 0 says that everything was confirmed, and nobody knows that here.
+/// Exit code 0 would mean that everything was confirmed, which is not known here.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_before_the_database_was_reached_is_not_called_clean() -> Result<()> {
     let mut rig = newest().await?;
@@ -205,7 +205,7 @@ async fn a_stop_before_the_database_was_reached_is_not_called_clean() -> Result<
     ensure!(exit.code() == Some(1), "{exit}: {}", rig.log());
     Told::find(&rig.log(), "not-drained")?.says(&["before the database was reached"]).hints(&["nothing is lost"]);
 
-    // One that waits for its turn has nothing to confirm.
+    // A standby relay has nothing to confirm.
     rig.postgres.start_again().await?;
     rig.start_relay()?;
     rig.ready().await?;

@@ -1,4 +1,4 @@
-//! What rows say is shown in no log and by no endpoint, and files of secrets are read as they were saved.
+//! No log and no endpoint shows the values of rows, and secret files are read as they were saved.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -85,7 +85,7 @@ async fn without_dead_letters_the_remedy_names_no_command_for_them() -> Result<(
     sql_on(&rig, reserved).await?;
     let reason = not_ready(&rig, "[header-reserved]", LIMIT).await?;
     ensure!(reason.contains("dead_letter.order = \"park\"") && !reason.contains("waljet dead-letters"), "{reason}");
-    // What it says helps.
+    // The message is still useful.
     rig.relay()?.terminate(Duration::from_secs(30))?;
     rig.set("dead_letter.order", "park")?;
     rig.start_relay()?;

@@ -46,7 +46,7 @@ const FEW: &str = "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY;
 /// What `check` says of a table whose rows the relay may not all see.
 const HIDES: &str = "row-level security hides rows from role \"relay\"";
 
-/// The stream brings all rows. What reads the table has to see all of them, too, or say why not.
+/// Replication sends all rows. A query of the table must see all of them, too, or report why it cannot.
 async fn hidden_rows(mut rig: Rig, remedy: &str) -> Result<()> {
     let client = as_role(&mut rig).await?;
     client.batch_execute(FEW).await?;
@@ -118,7 +118,7 @@ async fn rows_that_a_policy_hides_keep_a_backfill_from_ending_well() -> Result<(
     Ok(())
 }
 
-/// A clean-up that does not see all rows would take a partition for empty. One that lasts notices policies that are new.
+/// A clean-up that does not see all rows would treat a partition as empty. A running clean-up notices new policies.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_a_policy_hides_keep_a_clean_up_from_going_on() -> Result<()> {
     let mut rig = newest().await?;
@@ -137,7 +137,7 @@ async fn rows_that_a_policy_hides_keep_a_clean_up_from_going_on() -> Result<()> 
         insert(&client, "seen", 2).await?;
         wait_for("the clean-up to say why it ends", LIMIT, async || {
             let told = rig.log().matches("the outbox is not cleaned up").count();
-            ensure!(told == round, "it was told {told} times, expected {round}\n{}", rig.log());
+            ensure!(told == round, "it was reported {told} times, expected {round}\n{}", rig.log());
             Ok::<_, anyhow::Error>(true)
         })
         .await?;
@@ -178,7 +178,7 @@ const DEFAULTS: &str = "
     ALTER ROLE relay SET quote_all_identifiers = on;
     ALTER ROLE relay SET client_encoding = 'LATIN1'";
 
-/// The checkpoint is stored, the slot follows, and the table can be read, whatever sessions begin with.
+/// The checkpoint is stored, the slot follows, and the table can be read, whatever the default settings of sessions are.
 async fn odd_defaults(mut rig: Rig, postgres: u32) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute(DEFAULTS).await?;
@@ -215,7 +215,7 @@ async fn defaults_of_a_role_change_nothing_on_the_oldest_servers() -> Result<()>
     odd_defaults(oldest().await?, Pair::oldest()?.postgres_major()?).await
 }
 
-/// The server is told to take no writes while the relay runs: what it does later is written all the same.
+/// The server becomes read-only by default while the relay runs. The relay's later writes still succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_becomes_read_only_by_default_is_no_standby() -> Result<()> {
     let mut rig = newest().await?;
@@ -230,7 +230,7 @@ async fn a_server_that_becomes_read_only_by_default_is_no_standby() -> Result<()
     Ok(())
 }
 
-/// An option that the server does not know is one of the connection, and nothing to wait for.
+/// An option that the server does not know is an error in the connection settings, so waiting does not help.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_option_that_the_server_refuses_is_named() -> Result<()> {
     let mut rig = newest().await?;
@@ -257,7 +257,7 @@ async fn a_publication_may_have_a_backslash_in_its_name_on_the_oldest_servers() 
     strange_publication(oldest().await?).await
 }
 
-/// From 18 on, a publication can send what the database computes; a catch-up brings the same.
+/// From version 18, a publication can send generated columns. A catch-up publishes the same values.
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_columns_that_are_published_are_sent() -> Result<()> {
     let mut rig = newest().await?;

@@ -1,4 +1,4 @@
-//! What `waljet init` meets on the servers of others, and what `check` says of it.
+//! `waljet init` and `check` on servers that were set up in different ways.
 
 mod checks;
 mod databases;
@@ -19,7 +19,7 @@ async fn init(rig: &Rig) -> Result<String> {
     Ok(said.out)
 }
 
-/// As where several instances of a service begin with it.
+/// As if several instances of a service ran `init` when they start.
 async fn all_succeed_at_once(mut rig: Rig) -> Result<()> {
     let all = try_join_all((0..5).map(|_| init(&rig))).await?;
     let created = all.iter().filter(|out| out.contains("created  table public.outbox")).count();
@@ -36,7 +36,7 @@ async fn several_inits_at_once_all_succeed_on_the_newest_and_the_oldest_servers(
     all_succeed_at_once(oldest().await?).await
 }
 
-/// Makes a role that has what the documentation names, and lets the relay be that.
+/// Creates a role with the documented privileges, and lets the relay use it.
 async fn become_a_plain_role(rig: &mut Rig) -> Result<()> {
     sql_on(
         rig,
@@ -61,7 +61,7 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
     sql_on(&rig, &all).await?;
     init(&rig).await?;
     become_a_plain_role(&mut rig).await?;
-    // What is the application's stays as its owner has it.
+    // The application's own table is not changed.
     let out = good(&rig).await?;
     ensure!(out.contains("row-level security hides rows from role \"relay\""), "{out}");
     ensure!(!out.contains("table waljet."), "{out}");
@@ -75,7 +75,7 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
     })
     .await?;
 
-    // As where they were created by an earlier version: check names it, and init fixes it.
+    // As if they were created by an earlier version: check names it, and init fixes it.
     rig.relay()?.terminate(LIMIT)?;
     sql_on(&rig, "ALTER TABLE waljet.checkpoint ENABLE ROW LEVEL SECURITY").await?;
     let out = said(&rig, &["check"]).await?.out;

@@ -1,4 +1,4 @@
-//! Streams that are deleted, sealed, edited or made anew while the relay idles.
+//! Streams that are deleted, sealed, edited or recreated while the relay idles.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::wrong_things::{LIMIT, Told, confirmed, insert, wal_end};
 /// Events that the old stream holds.
 const EVENTS: u32 = 20;
 
-/// Deletes the stream and creates it again as it was, with so many messages of somebody else.
+/// Deletes the stream and creates it again as it was, with this many messages of somebody else.
 async fn make_anew(rig: &Rig, of_others: usize) -> Result<()> {
     let broker = broker(rig).await?;
     let config = broker.get_stream(STREAM).await?.cached_info().config.clone();
@@ -44,7 +44,7 @@ async fn made_anew(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> 
     Told::find(&rig.log(), "stream-went-back")?.says(&["was recreated"]);
     ensure!(crate::wrong_things::stands_before(&rig, &before).await?, "{what}: confirmed {}", confirmed(&rig).await?);
     let stored = messages(&rig).await?;
-    // Where a message names the sequence that the stream must be at, it can get into one that was brought to that very sequence.
+    // A message with an expected sequence can be stored in a new stream that has reached exactly that sequence.
     let most = if of_others == EVENTS as usize && matches!(mode, "chain" | "auto") && !shared { 5 } else { 0 };
     let ours = stored.iter().filter(|message| message.subject.as_str() != "outbox.other.x").count();
     ensure!(ours <= most, "{what}: {ours} events are in the new stream");

@@ -1,4 +1,4 @@
-//! Events that can never be published as they are: what becomes of them, of those behind them, and what an operator can do.
+//! Events that can never be published as they are: what happens to them and to later events, and what an operator can do.
 
 mod poison;
 
@@ -9,7 +9,7 @@ use waljet_testbed::{Rig, wait_for};
 
 use crate::wrong_things::{LIMIT, insert, not_ready, said, sql_on};
 
-/// Lists letters, in the order of their numbers.
+/// Lists dead letters, in the order of their numbers.
 pub(crate) async fn list(rig: &Rig, args: &[&str]) -> Result<Vec<Value>> {
     let all = [&["dead-letters", "list", "--json", "--limit", "1000000"], args].concat();
     let said = said(rig, &all).await?;
@@ -24,7 +24,7 @@ pub(crate) async fn does(rig: &Rig, args: &[&str]) -> Result<String> {
     Ok(said.out)
 }
 
-/// Waits until so many events are stored.
+/// Waits until this many events are stored.
 async fn stored(rig: &Rig, events: u64) -> Result<()> {
     wait_for(&format!("{events} events to be stored"), LIMIT, async || {
         let stored = rig.stored().await?;
@@ -71,7 +71,7 @@ async fn fix_and_retry(mut rig: Rig) -> Result<()> {
     }
     stored(&rig, 4).await?;
     rig.ready().await?;
-    let letters = wait_for("the letters", LIMIT, async || {
+    let letters = wait_for("the dead letters", LIMIT, async || {
         let letters = list(&rig, &[]).await?;
         ensure!(letters.len() == 4, "{letters:?}");
         Ok::<_, anyhow::Error>(Some(letters))
@@ -93,13 +93,14 @@ async fn fix_and_retry(mut rig: Rig) -> Result<()> {
     rig.settle(LIMIT).await?;
     rig.compare().await?.check_by_key()?;
     // What was parked is noted as stored a moment after it is.
-    wait_for("the end of all letters", LIMIT, async || list(&rig, &[]).await.map(|letters| letters.is_empty())).await?;
+    wait_for("all dead letters to be closed", LIMIT, async || list(&rig, &[]).await.map(|letters| letters.is_empty()))
+        .await?;
     let history = does(&rig, &["show", &number]).await?;
     assert!(history.contains("stored") && history.contains("edit by") && history.contains("a typo"), "{history}");
     Ok(())
 }
 
-/// Waits until so many wait as dead letters and parked events.
+/// Waits for these numbers of dead letters and parked events.
 pub(crate) async fn aside(rig: &Rig, dead: u64, parked: u64) -> Result<()> {
     let found = async || {
         let letters = waljet_integration::status(rig).await?["dead_letter_store"].clone();
@@ -195,7 +196,7 @@ async fn what_is_asked_of_a_letter_in_another_state_is_answered_with_that_state(
 
     let parked = does(&rig, &["retry", "2"]).await?;
     ensure!(parked.contains("waits for an earlier dead letter"), "{parked}");
-    // In vain, and only once however often it is said.
+    // The retry fails, and is done only once however often it is requested.
     let vain = said(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
     ensure!(vain.code == 1 && vain.out.contains("was refused again"), "{}{}", vain.out, vain.err);
     let all = said(&rig, &["dead-letters", "discard", "--all", "--reason", "a test"]).await?;
@@ -224,7 +225,7 @@ async fn whatever_a_producer_writes_has_a_place_in_each_store_and_stops_nobody_e
         rig.up().await?;
         for hostile in [
             r#"SELECT pg_logical_emit_message(true, 'outbox', '{"id": "a\u0000b", "aggregate_type": "a", "aggregate_id": "1"}')"#,
-            // A block whose id is no UTF-8.
+            // A block whose id is not UTF-8.
             r"SELECT pg_logical_emit_message(true, 'outbox', '\x77616c6a65742f310a69643a20ff0a0a'::bytea)",
             "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', repeat('x', 1500000), 'e')",
             "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', E'\\u00a0', 'e')",

@@ -1,4 +1,4 @@
-//! Many events with poison of every kind among them, and a relay that is killed again and again.
+//! Many events, with invalid ones ("poison") of every kind among them, and a relay that is killed again and again.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const POISON: u32 = 100;
 /// Longer than everything takes on two busy cores.
 const LONG: Duration = Duration::from_secs(600);
 
-/// A table as other teams have it, in which every kind of poison finds room.
+/// A table without constraints, which accepts every kind of invalid event.
 const TABLE: &str = "CREATE TABLE outbox (
     seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, id text, aggregate_type text, aggregate_id text, event_type text,
     payload bytea, headers json, tenant_id text, schema_version text)";
@@ -88,7 +88,7 @@ fn kind(poison: u32) -> &'static Kind {
     if poison + 1 == POISON { &KINDS[last] } else { &KINDS[poison as usize % last] }
 }
 
-/// The number of a poisonous event: one in each batch, each of another key.
+/// The number of an invalid event: one in each batch, each with a different key.
 fn bad(poison: u32) -> u32 {
     poison * (EVENTS / POISON) + poison * 9
 }
@@ -128,7 +128,7 @@ async fn kill_until<T>(
     done: impl AsyncFn(&Rig) -> Result<Option<T>>,
 ) -> Result<T> {
     let deadline = tokio::time::Instant::now() + LONG;
-    // On a busy machine the largest event takes a while, so that the lives get longer.
+    // On a busy machine the largest event takes a while, so the time between kills grows.
     for life in 6.. {
         let before = tokio::time::Instant::now();
         while before.elapsed() < Duration::from_secs(life) {
@@ -148,13 +148,13 @@ async fn kill_until<T>(
     unreachable!("the loop has no end")
 }
 
-/// Compares the stream with the table: every event but those that were given up, once, and in the order of its key.
+/// Compares the stream with the table: every event except the discarded ones, once, and in the order of its key.
 async fn of(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> {
     let mut places = HashMap::new();
     for row in client.query("SELECT id, aggregate_id, seq FROM outbox WHERE id IS NOT NULL", &[]).await? {
         places.insert(row.try_get::<_, String>(0)?, (row.try_get::<_, String>(1)?, row.try_get::<_, i64>(2)?));
     }
-    // A row without an id got one from the operator, which tells its place.
+    // The operator gave an id to each row that had none. It shows the row's position.
     let nameless = client.query("SELECT aggregate_id, seq FROM outbox WHERE id IS NULL", &[]).await?;
     for row in nameless {
         let seq: i64 = row.try_get(1)?;
@@ -193,7 +193,7 @@ async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() 
     let started = tokio::time::Instant::now();
     let produced = tokio::spawn(async move { produce(&client).await.map(|()| client) });
 
-    // All others are stored, and those behind the poison are parked.
+    // Later events of the invalid events' keys are parked, and all others are stored.
     let count = async |rig: &Rig| {
         let status = waljet_integration::status(rig).await.unwrap_or_default();
         let aside =
@@ -216,7 +216,7 @@ async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() 
         assert_eq!(letter["reason"], kind(poison).reason, "{letter}");
     }
 
-    // Two thirds are fixed and retried, the others given up, while the relay is killed on.
+    // Two thirds are fixed and retried, and the others are discarded, while the relay is still being killed.
     let mut given_up = Vec::new();
     let good = rig.config().with_file_name("payload");
     std::fs::write(&good, "{\"fixed\": true}")?;
@@ -247,7 +247,7 @@ async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() 
         }
     }
     let settled = async |rig: &Rig| Ok(list(rig, &[]).await?.is_empty().then_some(()));
-    kill_until(&mut rig, &mut random, "the end of all letters", settled).await?;
+    kill_until(&mut rig, &mut random, "all dead letters to be closed", settled).await?;
     let total = u64::from(EVENTS) - given_up.len() as u64;
     wait_for("the last events", LONG, async || Ok::<_, anyhow::Error>(rig.stored().await? == total)).await?;
     balance(&rig, &client, &given_up).await?;

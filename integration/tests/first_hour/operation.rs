@@ -1,4 +1,4 @@
-//! Commands that people type while a relay runs, and what they said wrongly or not at all.
+//! Commands that people type while a relay runs, and what they must report.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -31,7 +31,7 @@ async fn a_replay_can_be_looked_at_while_the_relay_needs_its_stream_for_itself()
         shown.err
     );
     ensure!(
-        shown.err.starts_with("not while the relay runs: ") && shown.err.contains("stop the relay"),
+        shown.err.starts_with("not possible while the relay runs: ") && shown.err.contains("stop the relay"),
         "{}",
         shown.err
     );
@@ -66,7 +66,7 @@ async fn the_clean_up_can_be_looked_at_while_the_relay_does_it() -> Result<()> {
     insert(&rig, 1..=3).await?;
     wait_for("the preview", LIMIT, async || {
         let shown = said(&rig, &["retention"]).await?;
-        // Before the first checkpoint nothing tells what is stored.
+        // Before the first checkpoint, it is not known which rows are stored.
         ensure!(shown.code == 0, "{}", shown.err);
         Ok::<_, anyhow::Error>(shown.out.contains("public.outbox"))
     })
@@ -94,7 +94,7 @@ async fn a_relay_that_may_not_delete_what_it_is_to_clean_up_is_found_by_check() 
     good(&rig).await?;
     rig.set("retention.mode", "delete")?;
     let told = found(&rig, "postgres-privilege").await?.says(&["lacks DELETE on table public.outbox"]);
-    // It relays all the same.
+    // It still publishes events.
     rig.start_relay()?;
     rig.ready().await?;
     told.hints(&["GRANT DELETE ON \"public\".\"outbox\" TO \"relay\";"]);

@@ -19,7 +19,7 @@ async fn is_followed(mut rig: Rig) -> Result<()> {
     rig.up().await?;
     insert(&rig, 1..=12).await?;
     rig.settle(LIMIT).await?;
-    // It begins with the last ten, and goes on with what comes.
+    // It begins with the last ten messages, and continues with new ones.
     let options = rig.program_options(&["tail", "--json"]);
     let log = options.dir.join("tail.log");
     let mut tail = Program::start(ProgramOptions { log, ..options })?;
@@ -88,7 +88,7 @@ async fn events_are_shown_as_they_arrive_on_the_oldest_servers() -> Result<()> {
     is_followed(oldest().await?).await
 }
 
-/// There, a consumer would take the events from those that they are for.
+/// In such a stream, `tail` would take the events away from the real consumers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_removes_what_was_consumed_is_followed_without_a_consumer() -> Result<()> {
     let mut rig = newest().await?;

@@ -1,4 +1,4 @@
-//! Scripts and dashboards that read what waljet answers go on working: commands, exit codes, JSON, error codes, metrics.
+//! Scripts and dashboards that read what waljet answers keep working: commands, exit codes, JSON, error codes, metrics.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use waljet_integration::format1::{answers, has_all, lacking, published, recorded};
 use waljet_integration::{all_metrics, newest, program};
 
-/// Fails with the lines that nothing fits.
+/// Fails with the lines that have no match.
 fn complete(lines: &[&str]) -> Result<()> {
     ensure!(lines.is_empty(), "these are gone, or changed:\n{}", lines.join("\n"));
     Ok(())
@@ -17,7 +17,7 @@ fn complete(lines: &[&str]) -> Result<()> {
 fn every_command_line_is_accepted() -> Result<()> {
     let program = program()?;
     for line in recorded("commands.txt")?.lines() {
-        // What stands before `--help` is read, and nothing is done.
+        // The arguments before `--help` are parsed, and nothing is done.
         let output = Command::new(&program).args(line.split(' ').skip(1)).arg("--help").output()?;
         ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }

@@ -1,4 +1,4 @@
-//! A configuration goes on meaning what it meant, as a file and as environment variables.
+//! A configuration keeps its meaning, as a file and as environment variables.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! A relay goes on from what one of format 1 left when it was killed: checkpoint, dead letters, and positions in the stream.
+//! A relay continues from what one of format 1 left when it was killed: checkpoint, dead letters, and positions in the stream.
 
 use anyhow::{Result, ensure};
 use waljet_integration::format1::{STORES, WAITING, commit, restore};
@@ -8,15 +8,15 @@ use waljet_testbed::{Rig, connect, stored_ids, wait_for};
 use crate::dead_letters::{does, list};
 use crate::wrong_things::{LIMIT, insert};
 
-/// Returns the numbers of the letters in a state.
+/// Returns the numbers of the dead letters in a state.
 async fn letters(rig: &Rig, state: &str) -> Result<Vec<u64>> {
     let letters = list(rig, &["--all", "--state", state]).await?;
     Ok(letters.iter().filter_map(|letter| letter["letter"].as_u64()).collect())
 }
 
-/// Waits until these letters are dead, and these parked.
+/// Waits until the dead letters with these numbers are in the states dead and parked.
 async fn set_aside(rig: &Rig, dead: &[u64], parked: &[u64]) -> Result<()> {
-    wait_for("the letters", LIMIT, async || {
+    wait_for("the dead letters", LIMIT, async || {
         let found = (letters(rig, "dead").await?, letters(rig, "parked").await?);
         ensure!(found == (dead.to_vec(), parked.to_vec()), "{found:?}\n{}", rig.log());
         Ok::<_, anyhow::Error>(true)
@@ -30,7 +30,7 @@ async fn goes_on(mut rig: Rig, store: &str) -> Result<()> {
     commit(&connect(&rig.postgres.url()).await?, WAITING).await?;
     rig.start_relay()?;
     rig.ready().await?;
-    // The dead letter that was not confirmed is not set aside twice.
+    // The dead letter that was not confirmed is not stored twice.
     set_aside(&rig, &[1, 5], &[2, 6]).await?;
     ensure!((letters(&rig, "discarded").await?, letters(&rig, "stored").await?) == (vec![3], vec![4]));
 

@@ -68,7 +68,7 @@ async fn in_one_piece_they_are_what_the_schema_and_the_sdk_expect() -> Result<()
     assert_eq!((read[2].subject(), read[2].datacontenttype()), (Some("ü 7"), Some("image/png")));
     assert_eq!((read[3].data(), read[3].datacontenttype()), (None, None));
 
-    // What is no JSON and says so by its type is set aside whole, and can be given another type.
+    // A payload that is not JSON although its content type says so becomes a dead letter, and can get another type.
     aside(&rig, 1, 0).await?;
     let letters = said(&rig, &["dead-letters", "list"]).await?.out;
     ensure!(letters.contains("payload-invalid"), "{letters}");
@@ -92,7 +92,7 @@ async fn with_their_attributes_in_headers_the_payload_stays_as_it_is() -> Result
         (header(&messages[2], "ce-datacontenttype"), messages[2].payload.as_ref()),
         (Some("image/png"), &[0, 0xff][..])
     );
-    // The binding for HTTP has the same headers, but for the content type.
+    // The binding for HTTP has the same headers, except for the content type.
     for message in &messages {
         let mut http = http::HeaderMap::new();
         for (name, values) in message.headers.as_ref().context("no headers")?.iter() {

@@ -63,7 +63,7 @@ async fn a_table_of_any_layout_needs_nothing_but_the_names_of_its_columns() -> R
     let checked = good(&rig).await?;
     ensure!(checked.contains("has no headers, tenant_id, schema_version"), "{checked}");
 
-    // All else goes without the columns that only tables of our own have.
+    // The other commands work without the columns that only waljet's own tables have.
     for args in [&["trace", "1"][..], &["route", "--sample", "5"], &["replay", "--from", "table", "--id", "1", "--yes"]]
     {
         let said = said(&rig, args).await?;
@@ -161,7 +161,7 @@ async fn tables_that_number_their_events_share_a_stream() -> Result<()> {
     };
     assert_eq!(ids(&events(&rig, 6).await?), [of(1), of(2)].concat());
 
-    // An event is found by its own id as by that of its row.
+    // An event is found both by its own id and by its row's id.
     let traced = said(&rig, &["trace", "billing.outbox:2", "--json"]).await?;
     ensure!(traced.code == 0 && traced.out.contains("\"sequence\": 5"), "{}{}", traced.out, traced.err);
     let replayed = said(&rig, &["replay", "--from", "table", "--id", "billing.outbox:2", "--yes"]).await?;
@@ -227,7 +227,7 @@ async fn columns_come_go_and_move_while_the_relay_streams() -> Result<()> {
         "ALTER TABLE outbox ADD extra text DEFAULT 'x'",
         "ALTER TABLE outbox DROP extra, DROP tenant_id",
         "ALTER TABLE outbox ADD tenant_id text",
-        // Moves it behind all others.
+        // Makes it the last column.
         "ALTER TABLE outbox ADD moved jsonb; UPDATE outbox SET moved = payload; ALTER TABLE outbox DROP payload; \
          ALTER TABLE outbox RENAME moved TO payload",
         "ALTER TABLE outbox ALTER payload TYPE text",

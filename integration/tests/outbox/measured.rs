@@ -1,6 +1,6 @@
 //! What each way to keep the outbox small costs: the size that is left, and how long a producer waits meanwhile.
 //!
-//! `WALJET_RETENTION_EVENTS=1000000` measures all ways with so many events; by default a few events are only compared with the stream.
+//! `WALJET_RETENTION_EVENTS=1000000` measures all ways with this many events; by default a few events are only compared with the stream.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 use waljet_integration::options;
 use waljet_testbed::{Durability, JetStream, Pair, Rig, STREAM, connect, stored_ids, wait_for};
 
-/// How long all may take to come to rest.
+/// How long it may take until everything is finished.
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// Events of a statement of the load.
@@ -21,10 +21,10 @@ const BATCH: u32 = 500;
 /// What an emptied table may still take, in bytes, its indexes included.
 const SMALL: i64 = 20_000_000;
 
-/// How rows go.
+/// How rows are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
-    /// They do not.
+    /// They are kept.
     Kept,
     Delete,
     Partitions,
@@ -65,12 +65,12 @@ impl Way {
     }
 }
 
-/// What one way came to.
+/// The results of one method.
 struct Figures {
     /// Bytes of the table and its indexes, at their most and at the end.
     most: i64,
     left: i64,
-    /// How long a producer's transaction took: the median, and what one in a hundred exceeds.
+    /// How long a producer's transaction took: the median, and the 99th percentile.
     median: Duration,
     slowest: Duration,
     seconds: f64,
@@ -88,7 +88,7 @@ async fn measure(way: Way, events: u32) -> Result<Figures> {
     options.postgres.durability = Durability::Durable;
     let mut rig = Rig::start(options).await?;
     rig.set("outbox.message_prefix", "outbox")?;
-    // The partition that all goes to is due once this is taken away.
+    // The partition with all rows can be dropped as soon as this setting is lowered.
     rig.set("retention.keep", if way == Way::Partitions { "3650d" } else { "0s" })?;
     rig.set("retention.interval", "1s")?;
     rig.set("retention.partition", "1h")?;
@@ -145,7 +145,7 @@ async fn measure(way: Way, events: u32) -> Result<Figures> {
         rig.start_relay()?;
     }
     if matches!(way, Way::Delete | Way::Partitions) {
-        // Room is given back a moment after the last row went.
+        // Space is freed a moment after the last row was removed.
         let small = async || {
             let left = size(&client).await?;
             ensure!(left < SMALL, "{left} bytes are left");
@@ -153,7 +153,7 @@ async fn measure(way: Way, events: u32) -> Result<Figures> {
         };
         wait_for("the table to be small", LIMIT, small).await.with_context(|| rig.log())?;
     }
-    // Reading them all takes longer than all else where there are many.
+    // With many events, reading them all would take longer than the rest of the test.
     if way == Way::Delete && events <= 1_000_000 {
         let ids = stored_ids(&rig.nats.url(), STREAM).await?;
         let different = ids.iter().collect::<std::collections::HashSet<_>>().len() as u64;

@@ -83,11 +83,11 @@ async fn without_any_table_messages_are_events_of_their_own() -> Result<()> {
         (Some("null"), Some("image/png"))
     );
 
-    // Messages alone let the slot go on, and what is none of ours is a dead letter that shows what it was.
+    // Messages alone advance the slot. A message in an unknown format becomes a dead letter that shows its content.
     let client = connect(&rig.postgres.url()).await?;
     let end: String = client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.get(0);
     sql_on(&rig, "SELECT pg_logical_emit_message(true, 'shop''s', 'hello')").await?;
-    wait_for("the letter", LIMIT, async || {
+    wait_for("the dead letter", LIMIT, async || {
         let letters = status(&rig).await?["dead_letters"].clone();
         ensure!(letters == 1, "{letters}");
         Ok::<_, anyhow::Error>(true)
@@ -95,7 +95,7 @@ async fn without_any_table_messages_are_events_of_their_own() -> Result<()> {
     .await?;
     let shown = crate::wrong_things::said(&rig, &["dead-letters", "show", "1", "--payload"]).await?.out;
     ensure!(shown.contains("message-unreadable") && shown.contains("neither a JSON object"), "{shown}");
-    wait_for("the slot to go on", LIMIT, async || {
+    wait_for("the slot to advance", LIMIT, async || {
         let sql = "SELECT confirmed_flush_lsn >= $1::text::pg_lsn FROM pg_replication_slots";
         Ok::<_, anyhow::Error>(client.query_one(sql, &[&end]).await?.get::<_, bool>(0))
     })
@@ -105,7 +105,7 @@ async fn without_any_table_messages_are_events_of_their_own() -> Result<()> {
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
     fails(&rig, &["run", "--catch-up"], 4, "catch-up-unfinished")
         .await?
-        .says(&["nowhere but in the WAL"])
+        .says(&["exist only in the WAL"])
         .hints(&["--accept-gap"]);
     Ok(())
 }
@@ -140,7 +140,7 @@ async fn what_could_not_be_published_fails_in_the_producers_transaction() -> Res
             );
         }
     }
-    // Another prefix than the functions write would be passed over.
+    // With another prefix, the relay would ignore the messages that the functions write.
     rig.set("outbox.message_prefix", "other")?;
     let told = fails(&rig, &["init"], 1, "message-prefix").await?.says(&["\"outbox\"", "\"other\""]);
     told.fix(&rig).await?;

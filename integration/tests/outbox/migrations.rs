@@ -20,7 +20,7 @@ async fn there_and_back(rig: &Rig) -> Result<()> {
     names.sort();
     ensure!(names.len() >= 5, "{names:?}");
     let client = connect(&rig.postgres.url()).await?;
-    // The second takes the place of the first.
+    // The second is an alternative to the first.
     for without in [names[1].clone(), names[0].clone()] {
         let chosen: Vec<&String> = names.iter().filter(|name| **name != without).collect();
         for _ in 0..2 {

@@ -17,7 +17,7 @@ use waljet_testbed::{Rig, wait_for};
 
 use crate::wrong_things::LIMIT;
 
-/// Waits until so many events are stored, and returns them.
+/// Waits until this many events are stored, and returns them.
 async fn events(rig: &Rig, count: usize) -> Result<Vec<Message>> {
     let what = format!("{count} events to be stored");
     let stored = wait_for(&what, LIMIT, async || {

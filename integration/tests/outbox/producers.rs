@@ -29,7 +29,7 @@ async fn shop() -> Result<Rig> {
     Ok(rig)
 }
 
-/// Makes sure that the order was paid so many times, and that each has its event.
+/// Makes sure that the order was paid this many times, and that each has its event.
 async fn paid(rig: &Rig, times: usize) -> Result<()> {
     let messages = events(rig, times).await?;
     ensure!(subjects(&messages).iter().all(|subject| *subject == "outbox.order.paid"));

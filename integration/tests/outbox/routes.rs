@@ -1,4 +1,4 @@
-//! Subjects by rules, and the look at where events would go.
+//! Subjects chosen by rules, and their preview with `waljet route`.
 
 use std::collections::HashSet;
 
@@ -96,7 +96,7 @@ async fn messages_state_their_type_unless_the_row_does() -> Result<()> {
     Ok(())
 }
 
-/// Several streams: the broker hands each its part, and keeps to once and in order as the relay does.
+/// Several streams: the broker copies each stream's part to it, once and in order like the relay.
 async fn streams_that_source_the_relays_get_their_part(mut rig: Rig) -> Result<()> {
     rig.set("route.subject", "outbox.{tenant_id}.{event_type}")?;
     rig.up().await?;
@@ -153,7 +153,7 @@ async fn streams_that_source_the_relays_get_their_part_of_it_with_the_newest_ser
     Ok(())
 }
 
-/// Before 2.10.14 the broker holds copies to the sequence that the relay expected of its own stream.
+/// Before 2.10.14, the broker checks the relay's expected sequence on the copies, too, although it was meant for the first stream.
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_source_the_relays_get_their_part_of_it_with_the_oldest_servers() -> Result<()> {
     let mut rig = oldest().await?;

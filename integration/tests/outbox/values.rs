@@ -16,14 +16,14 @@ use super::{events, header};
 /// Values of each type, and arrays of it.
 const VALUES: usize = 8;
 
-/// All that a table can have a column of, but for what only the server itself makes.
+/// All column types, except those whose values only the server creates.
 const TYPES: &str = "SELECT typname::text, typarray <> 0, typcategory = 'A' FROM pg_type
     WHERE typnamespace = 'pg_catalog'::regnamespace AND typtype IN ('b', 'r', 'm') AND typcategory <> 'A' AND typisdefined
     AND typname NOT IN ('gtsvector', 'pg_node_tree', 'pg_ndistinct', 'pg_dependencies', 'pg_mcv_list',
                         'pg_brin_bloom_summary', 'pg_brin_minmax_multi_summary')
     ORDER BY typname";
 
-/// The settings that the relay has its texts in.
+/// The settings with which the relay reads values as text.
 const PINNED: &str = "SET DateStyle = 'ISO'; SET IntervalStyle = 'postgres'; SET TimeZone = 'UTC'; SET extra_float_digits = 3; SET bytea_output = 'hex'";
 
 /// Returns a value of a type as text that PostgreSQL reads.
@@ -168,7 +168,7 @@ fn array(random: &mut Rng, name: &str) -> Option<String> {
     for at in 0..random.usize(..4) {
         let element = value(random, name)?;
         let quoted = element.replace('\\', "\\\\").replace('"', "\\\"");
-        // A box is separated by other signs than all the rest.
+        // Arrays of boxes have another separator than all other arrays.
         let separator = if at == 0 {
             ""
         } else if name == "box" {
@@ -182,7 +182,7 @@ fn array(random: &mut Rng, name: &str) -> Option<String> {
     Some(text + "}")
 }
 
-/// Writes a value, and returns the id of its event and what it is as text. `None` where it is not one after all.
+/// Writes a value, and returns the id of its event and what it is as text. `None` if the value is invalid.
 async fn write(client: &Client, column: &str, value: &str) -> Result<Option<(String, String)>> {
     let sql = format!(
         "INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES ('value', '1', 'seen', E'{}'::{column})
@@ -191,7 +191,7 @@ async fn write(client: &Client, column: &str, value: &str) -> Result<Option<(Str
     );
     match client.query_one(&sql, &[]).await {
         Ok(row) => Ok(Some((row.get(0), row.get(1)))),
-        // A range that is upside down, an encoding that the type does not take: not what this is about.
+        // Reversed bounds of a range, or an encoding that the type refuses: this test is not about those.
         Err(error) if error.code().is_some_and(|code| code.code().starts_with("22")) => Ok(None),
         Err(error) => Err(error).with_context(|| format!("write {value:?} as {column}")),
     }

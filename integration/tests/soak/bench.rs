@@ -39,14 +39,14 @@ pub(super) const ALL: &str = "publish: [\">\"]";
 
 impl Bench {
     pub(super) async fn start(mode: &str, window: Duration, seed: u64) -> Result<Self> {
-        // What is over a limit for a while has to wait for its end: nobody is there to retry it.
+        // An event above a temporary limit must wait until the limit is gone: no operator would retry a dead letter here.
         Self::start_with(mode, window, seed, &[("dead_letter.order", "halt")]).await
     }
 
     /// As [`start`](Self::start), with more in the relay's configuration.
     pub(super) async fn start_with(mode: &str, window: Duration, seed: u64, settings: &[(&str, &str)]) -> Result<Self> {
         let mut options = options(&Pair::newest()?)?;
-        // Crashes need what a server promises about commits.
+        // A crash test needs durable commits.
         options.postgres.durability = Durability::Durable;
         options.postgres.settings.push(("wal_sender_timeout".into(), "3s".into()));
         options.nats.extra = users(ALL, "");
@@ -58,7 +58,7 @@ impl Bench {
         for (key, value) in settings {
             rig.set(key, value)?;
         }
-        // As somebody who may all, and who is not asked who he is.
+        // As the user who has all permissions and needs no login.
         rig.init().await?;
         rig.set("nats.user", "relay")?;
         rig.set("nats.password", "relay")?;
@@ -78,14 +78,14 @@ impl Bench {
 
     /// Kills the relay, after asking it what it has done.
     pub(super) async fn kill_relay(&mut self) -> Result<()> {
-        // One that cannot answer now does not tell.
+        // The counts of a relay that cannot answer now are omitted.
         if let Ok(status) = status(&self.rig).await {
             self.tally.take(&status);
         }
         self.rig.relay()?.kill()
     }
 
-    /// Starts a second relay, and waits until it waits.
+    /// Starts a second relay, and waits until it stands by.
     pub(super) async fn standby(&mut self) -> Result<Standby> {
         let program = self.rig.second_relay()?;
         let standby = Standby { from: program.log().len(), program };

@@ -15,8 +15,8 @@ use super::{LIMIT, say};
 
 /// A nats-server whose streams are on a small disk, as a script that stands in for the program.
 ///
-/// It runs in the server's folder, where the test finds and leaves files: `refused` where there is no such disk, `grow`
-/// to make the disk larger, `grown` when that is done.
+/// It runs in the server's folder, where the test finds and leaves files: `refused` if there is no such disk, `grow` to make the disk
+/// larger, `grown` when that is done.
 fn script(nats: &Path) -> String {
     format!(
         r#"#!/bin/sh
@@ -86,8 +86,8 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     say(&format!("full disk: {}", reason.trim()));
     let full = async || Ok::<_, anyhow::Error>(rig.nats.log().contains("no space left on device"));
     wait_for("the broker to say that its disk is full", LIMIT, full).await?;
-    // What was stored without an acknowledgement is found once more, which is progress. From then on it stays not ready: the relay does not
-    // take for stored what is not.
+    // Events that were stored without an acknowledgement are found, which counts as progress. Then the relay stays not ready: it does not
+    // treat other events as stored.
     let mut not_ready = 0;
     wait_for("the relay to stay not ready", LIMIT, async || {
         not_ready = if rig.get("/readyz").await?.status == 503 { not_ready + 1 } else { 0 };

@@ -37,7 +37,7 @@ pub(super) enum Fault {
     HalfOpen(Link),
     Fill,
     Permission,
-    /// The broker takes only messages smaller than any event. The relay looks again after 30 s.
+    /// The broker takes only messages smaller than any event. The relay retries after 30 s.
     Payload,
     Takeover,
     /// The relay is frozen until another one has taken over, and wakes up.
@@ -77,7 +77,7 @@ pub(super) fn all(soak: bool, outage: Duration) -> Vec<Fault> {
         all.extend([Cut(link), Reset(link), Refuse(link), Delay(link), Stall(link), HalfOpen(link)]);
     }
     if soak {
-        // These take their time.
+        // These take long.
         all.extend([Payload, Outage(outage)]);
     }
     all
@@ -211,7 +211,7 @@ async fn database(fault: Fault, bench: &mut Bench, random: &mut fastrand::Rng) -
             return bench.rig.postgres.thaw().await;
         }
         Publication => {
-            // One that starts in between would end with what it finds.
+            // A relay that started in between would fail its checks and exit.
             bench.rig.ready().await?;
             let client = connect(&bench.rig.postgres.url()).await?;
             client.batch_execute("ALTER PUBLICATION waljet DROP TABLE outbox").await?;

@@ -1,6 +1,6 @@
-//! A random run in which a server goes back to an earlier time, or the stream is made anew, while services write on.
+//! A random run in which a server goes back to an earlier time, or the stream is recreated, while services keep writing.
 //!
-//! Each time, the relay either goes on with nothing missing, or ends with exit code 4 and one command repairs the stream.
+//! Each time, the relay either continues with nothing missing, or ends with exit code 4 and one command repairs the stream.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use super::bench::Bench;
 use super::schedule::Schedule;
 use super::{LIMIT, length, say, told_seed, turn};
 
-/// Copies are sent again within the time in which the broker knows ids, and after it.
+/// Copies are sent both within the duplicate window and after it.
 const WINDOW: Duration = Duration::from_secs(2);
 
 /// What goes back, and whether the relay dies before and another one finds it.
@@ -37,7 +37,7 @@ impl Fault {
         match self {
             Database { .. } => "database taken back",
             Streams { .. } => "broker taken back",
-            StreamAnew { .. } => "stream made anew",
+            StreamAnew { .. } => "stream recreated",
         }
     }
 
@@ -75,8 +75,8 @@ async fn make_anew(rig: &Rig) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the relay has confirmed what was committed by now, and gives it the one command where it ends with a gap. Returns
-/// how often it did.
+/// Waits until the relay has confirmed all that is committed by now. If it exits with a gap, runs the command that repairs it. Returns how
+/// often that happened.
 async fn repaired(rig: &mut Rig) -> Result<u32> {
     let client = connect(&rig.postgres.url()).await?;
     let end: i64 = client.query_one("SELECT (pg_current_wal_lsn() - '0/0')::bigint", &[]).await?.try_get(0)?;

@@ -6,9 +6,8 @@
 //! - [`tally`]: what was done, counted.
 //! - [`runs`]: one run for each publisher mode; [`poison`]: events among them that are refused; [`history`]: servers that go back to an earlier time; [`cluster`]: three brokers; [`disk`]: a disk that fills up.
 //!
-//! The seed is printed, and `WALJET_SEED=7` repeats the schedule (what the servers do in between is theirs).
-//! `WALJET_SOAK_MINUTES`, set by `./test --soak`, is divided among the random runs, which then go one after the other,
-//! so that together they take about that long.
+//! The seed is printed, and `WALJET_SEED=7` repeats the schedule (but not the timing of the servers). `WALJET_SOAK_MINUTES`, set by `./test
+//! --soak`, is divided among the random runs, which then go one after the other, so that together they take about that long.
 
 mod bench;
 mod cluster;
@@ -24,19 +23,19 @@ mod tally;
 use std::io::Write;
 use std::time::Duration;
 
-/// How long a run may take to come to rest after the last fault.
+/// How long a run may take to finish after the last fault.
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The random runs that share the minutes: five modes on one broker, two with poison, two on three brokers, two with servers that go back.
 const RUNS: u32 = 11;
 
-/// How long a run goes on unless minutes are given.
+/// How long a run lasts unless minutes are given.
 const SHORT: Duration = Duration::from_secs(12);
 
-/// Only one run at a time has the minutes.
+/// In a soak, only one run is active at a time.
 static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// How long one run goes on, and whether that is a soak.
+/// How long one run lasts, and whether it is a soak.
 fn length() -> (Duration, bool) {
     match std::env::var("WALJET_SOAK_MINUTES") {
         Ok(text) => (Duration::from_secs(text.parse::<u64>().unwrap() * 60) / RUNS, true),
@@ -44,14 +43,14 @@ fn length() -> (Duration, bool) {
     }
 }
 
-/// Waits for the turn of a run, where runs take turns.
+/// In a soak, waits until no other run is active.
 async fn turn(soak: bool) -> Option<tokio::sync::MutexGuard<'static, ()>> {
     if soak { Some(TURN.lock().await) } else { None }
 }
 
-/// Says something that is seen although the test passes: the test harness keeps what is printed by `println!`.
+/// Prints a line that is visible even if the test passes. The test harness would hide `println!`.
 fn say(text: &str) {
-    // Nobody is left to tell.
+    // A failure to write cannot be reported anywhere.
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 

@@ -13,7 +13,7 @@ use super::schedule::Schedule;
 use super::{LIMIT, length, say, told_seed, turn};
 use crate::wrong_things::said;
 
-/// As for the modes that rest on the broker's memory of ids: a message that hung comes in within this time.
+/// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
 const WINDOW: Duration = Duration::from_secs(20);
 
 /// Commits an event of an order of the load, with a header that only the relay may set.
@@ -23,7 +23,7 @@ const REFUSED: &str = "
     SELECT 'order', $1::text, 'changed', jsonb_build_object('order', $1, 'version', version), '{\"Nats-Rollup\": \"all\"}'
     FROM changed";
 
-/// Commits some, where the database is there: whether a commit took place, its table tells.
+/// Commits some invalid events if the database is available. The table shows later which commits succeeded.
 async fn poison(rig: &Rig, random: &mut fastrand::Rng) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     for _ in 0..random.usize(1..5) {
@@ -32,7 +32,7 @@ async fn poison(rig: &Rig, random: &mut fastrand::Rng) -> Result<()> {
     Ok(())
 }
 
-/// Takes the word of an operator about each dead letter, and returns how many were fixed, and how many still wait.
+/// Fixes each dead letter as an operator would. Returns how many were fixed, and how many are still open.
 async fn fix(rig: &Rig) -> Result<(usize, usize)> {
     let listed = said(rig, &["dead-letters", "list", "--json", "--limit", "100000"]).await?;
     ensure!(listed.code == 0, "{}", listed.err);
@@ -55,7 +55,7 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     let mut schedule = Schedule::new(&[], all(soak, WINDOW + Duration::from_secs(4)));
     let (end, mut fixed) = (Instant::now() + length, 0);
     while Instant::now() < end {
-        // Either may meet a server that is away.
+        // Each of these may fail because a server is unavailable.
         poison(&bench.rig, &mut random).await.ok();
         pause(&mut random, 1_500).await;
         let Some(fault) = schedule.next(&mut random) else { break };
@@ -67,17 +67,17 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     // A relay may be in a long pause by now.
     wait_for("the relay to be ready", LIMIT, async || bench.rig.ready().await.map(|()| true)).await?;
     poison(&bench.rig, &mut random).await?;
-    // What comes last is behind all that can be refused.
+    // The last event comes after all events that can be refused.
     let seen = async || Ok::<_, anyhow::Error>(fix(&bench.rig).await?.0 > 0);
     wait_for("the last of them to be set aside", LIMIT, seen).await.with_context(|| bench.rig.log())?;
-    // Letters of an order that gets events all the time leave one batch after the other, which takes as long as the load does.
+    // The parked events of a busy aggregate are published batch by batch. That does not end before the load stops.
     bench.stop_load().await;
     let settled = async || {
         let (fixed, waiting) = fix(&bench.rig).await?;
         ensure!(waiting == 0, "{waiting} wait, of which {fixed} were fixed now");
         Ok::<_, anyhow::Error>(true)
     };
-    wait_for("all letters to be settled", LIMIT, settled).await.with_context(|| bench.rig.log())?;
+    wait_for("all dead letters to be closed", LIMIT, settled).await.with_context(|| bench.rig.log())?;
     say(&format!("poison, {mode}, {store}: {fixed} dead letters were fixed under faults"));
     bench.end().await
 }

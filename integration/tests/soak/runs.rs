@@ -1,10 +1,9 @@
 //! A random run for each publisher mode, on one broker.
 //!
-//! `fast`, `chain` and `atomic` have a duplicate window of 1 s: nothing there rests on the broker's memory of ids, beside that a
-//! late copy is refused for its place. `lanes` and `serial` do rest on it: a message that hangs in a connection that was
-//! given up, or in a frozen relay, carries nothing but its id, and comes in when that thaws. So their window is
-//! [`LONGEST_HANG`], which no fault of the schedule lasts for but the outages, in which the relay is killed and nothing
-//! hangs: there, as in the other modes, reading back alone keeps doubles out.
+//! `fast`, `chain` and `atomic` have a duplicate window of 1 s. They do not depend on it, because the broker refuses a late copy for its
+//! wrong position. `lanes` and `serial` do depend on it: a message that is stuck in an old connection or in a frozen relay arrives late,
+//! and only its id shows that it is a copy. So their window is [`LONGEST_HANG`]. Only outages last longer. In those, the relay is killed
+//! and no message is stuck, so the read-back alone prevents duplicates, as in the other modes.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +17,7 @@ use super::schedule::Schedule;
 use super::tally::read_backs;
 use super::{LIMIT, length, told_seed, turn};
 
-/// How long a message may hang before it comes in: a relay frozen until another one takes over is the longest.
+/// The longest delay of a message. It occurs when a relay is frozen until another one takes over.
 const LONGEST_HANG: Duration = Duration::from_secs(20);
 
 /// How long the duplicate window is in this mode.
@@ -70,8 +69,8 @@ async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_happens()
     whatever_happens("lanes").await?.check_by_key()
 }
 
-/// The relay is killed at work and PostgreSQL forgets what was confirmed since its last checkpoint; when both are back,
-/// the broker has forgotten the ids. In every mode the stream itself keeps doubles out.
+/// The relay is killed at work and PostgreSQL forgets what was confirmed since its last checkpoint; when both are back, the broker has
+/// forgotten the ids. In every mode the stream itself prevents duplicates.
 async fn outage(mode: &str) -> Result<Comparison> {
     let mut bench = Bench::start(mode, Duration::from_secs(1), told_seed(mode)?).await?;
     for _ in 0..2 {

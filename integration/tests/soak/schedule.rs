@@ -1,4 +1,4 @@
-//! When which fault comes: a pack of all faults is shuffled, dealt, and shuffled again.
+//! The order of faults: the list of all faults is shuffled, used up, and shuffled again.
 //!
 //! So even a short run meets many different ones, and a long one meets each equally often.
 
@@ -10,12 +10,12 @@ pub(super) struct Schedule<F> {
 }
 
 impl<F: Copy> Schedule<F> {
-    /// Makes a schedule that starts with `first` and goes on with a pack of `faults`.
+    /// Makes a schedule that starts with `first` and continues with a pack of `faults`.
     pub(super) fn new(first: &[F], faults: Vec<F>) -> Self {
         Self { pack: first.iter().rev().copied().collect(), faults }
     }
 
-    /// Deals the next one.
+    /// Returns the next fault.
     pub(super) fn next(&mut self, random: &mut fastrand::Rng) -> Option<F> {
         if self.pack.is_empty() {
             self.pack.clone_from(&self.faults);

@@ -12,7 +12,7 @@ pub(super) struct Tally {
     faults: BTreeMap<&'static str, u32>,
     /// Events that were skipped because the stream held them, over all relays that could still be asked.
     skipped: u64,
-    /// From `/status`, over the same; none where it does not tell.
+    /// From `/status` of the same relays; `None` if it does not report this.
     told: Option<u64>,
 }
 
@@ -39,7 +39,7 @@ impl Tally {
         }
     }
 
-    /// Puts it into words, with what the logs say of the stream being read back.
+    /// Formats the counts, together with the read-backs from the logs.
     pub(super) fn report(&self, log: &str, comparison: &dyn fmt::Display) -> String {
         let faults: Vec<String> = self.faults.iter().map(|(what, count)| format!("{what} {count}")).collect();
         let (times, events) = read_backs(log);

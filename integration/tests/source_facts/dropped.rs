@@ -1,8 +1,8 @@
 //! Publications that are dropped and made again.
 //!
-//! The server looks the publication up as it was at each place in the WAL. What was written while there was none cannot be
-//! decoded, by anybody and whatever table it is of, and what follows can only be reached past it. Events in there whose rows are
-//! deleted by now are gone with it, so going on needs the operator's word.
+//! The server uses the publication as it was at each position in the WAL. Changes that were written while it did not exist cannot be
+//! decoded, for any table. To reach later changes, they must be skipped. Skipped events whose rows are deleted by now are lost, so the
+//! operator has to decide.
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
@@ -31,7 +31,7 @@ async fn dropped_at_rest(rig: &Rig, client: &Client) -> Result<()> {
     not_ready(rig, &DROPPED).await
 }
 
-/// Nothing was written while it was gone: nothing is in doubt but the time.
+/// Nothing was written while it was missing, so no event can be lost.
 async fn dropped_and_made_again(rig: Rig) -> Result<()> {
     let (rig, client) = relayed(rig).await?;
     dropped_at_rest(&rig, &client).await?;
@@ -56,7 +56,7 @@ async fn a_publication_that_was_dropped_and_made_again_costs_nothing_on_the_olde
     dropped_and_made_again(oldest().await?).await
 }
 
-/// What the relay comes to first.
+/// What the relay notices first.
 #[derive(Clone, Copy)]
 enum First {
     /// The rows, or the publication that is gone: whichever it is.
@@ -65,17 +65,17 @@ enum First {
     Publication,
 }
 
-/// How an operator goes on.
+/// How an operator continues.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WayOut {
-    /// Past the place in the WAL, without the rows.
+    /// Skip that part of the WAL, and lose the rows.
     Advance,
     /// With the rows from the table.
     CatchUp,
 }
 
-/// Rows were written while it was gone. No server can send them, and none gets past their place without being told:
-/// 15 and older refuse, newer ones skip them with a warning.
+/// Rows were written while the publication was missing. No server can send them, and the relay never skips them by itself. Versions 15 and
+/// older refuse; newer ones skip them with a warning.
 async fn rows_while_it_was_dropped(mut rig: Rig, first: First, way_out: WayOut) -> Result<()> {
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -91,7 +91,7 @@ async fn rows_while_it_was_dropped(mut rig: Rig, first: First, way_out: WayOut) 
     }
     let dropped = wal_end(&client).await?;
     commit_singly(&client, 1).await?;
-    // Does not help at that place in the WAL.
+    // This does not help at that position in the WAL.
     client.batch_execute(DROPPED.fix).await?;
     for _ in 0..2 {
         let exit = rig.relay()?.wait(LIMIT)?;
@@ -144,7 +144,7 @@ async fn rows_after_the_relay_saw_that_the_publication_is_gone_are_a_gap_on_the_
     rows_while_it_was_dropped(oldest().await?, First::Publication, WayOut::Advance).await
 }
 
-/// Runs until it says that the WAL cannot be decoded, then with the operator's word.
+/// Runs the relay until it reports that the WAL cannot be decoded, then again with the operator's decision.
 async fn goes_on_with_the_word(rig: &mut Rig) -> Result<()> {
     rig.start_relay()?;
     let exit = rig.relay()?.wait(LIMIT)?;
@@ -180,7 +180,7 @@ async fn dropped_while_no_relay_runs(mut rig: Rig) -> Result<()> {
     stored(&rig, 41).await.with_context(|| rig.log())?;
     let found = stored_ids(&rig.nats.url(), STREAM).await?;
     ensure!(found.iter().position(|id| *id == gone) == Some(20), "{gone} is not where it was committed: {found:#?}");
-    // Nothing is left in the way of the next start.
+    // Nothing blocks the next start.
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay()?;
     rig.ready().await?;

@@ -62,12 +62,12 @@ async fn primary_and_standby_of(init: &[&str]) -> Result<(Rig, Postgres)> {
 async fn primary_and_copy() -> Result<(Rig, Postgres)> {
     let (rig, standby) = primary_and_standby().await?;
     let client = connect(&rig.postgres.url()).await?;
-    // Not before there is a slot: while there is none, the standby looks ever more seldom.
+    // Only after the slot exists: without one, the standby checks less and less often.
     standby.set(&[("sync_replication_slots", "on")]).await?;
     let copy = connect(&standby.url()).await?;
     let sql = "SELECT synced AND NOT temporary FROM pg_replication_slots WHERE slot_name = $1";
     wait_for("the standby's copy of the slot", LIMIT, async || {
-        // The copy is kept once the slot has come to a place that the standby can decode from.
+        // The copy is kept once the slot has reached a position that the standby can decode from.
         client.execute("SELECT pg_log_standby_snapshot()", &[]).await?;
         let row = copy.query_opt(sql, &[&SLOT]).await?.context("there is no copy yet")?;
         Ok::<_, anyhow::Error>(row.get::<_, bool>(0))
@@ -122,11 +122,11 @@ async fn on_an_idle_primary_heartbeats_make_a_standby_keep_its_copy_of_the_slot(
     all_once(&rig, &standby, 100).await
 }
 
-/// The server sends nothing that the standby does not have: that is no silence, and keeps nobody from stopping the server.
+/// The server sends nothing that the standby does not have. That does not count as silence, and does not block the server's shutdown.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_events_wait_for_is_named_and_holds_up_no_shutdown() -> Result<()> {
     let (rig, standby) = primary_and_copy().await?;
-    // One that is held up takes longer than it is waited for.
+    // With this timeout, a blocked shutdown takes longer than the test waits.
     rig.postgres.set(&[("synchronized_standby_slots", "standby"), ("wal_sender_timeout", "10min")]).await?;
     standby.stop_fast().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -150,7 +150,7 @@ async fn replayed(standby: &Client, end: &String) -> Result<()> {
     wait_for("the standby to replay", LIMIT, caught_up).await
 }
 
-/// Loses the primary for good and makes the standby one.
+/// Ends the primary permanently, and promotes the standby.
 async fn fail_over(rig: &Rig, standby: &Postgres) -> Result<Client> {
     rig.postgres.kill().await?;
     let client = connect(&standby.url()).await?;
@@ -173,7 +173,7 @@ async fn the_relay_goes_on_at_a_promoted_standby_from_its_copy_of_the_slot() -> 
     let client = fail_over(&rig, &standby).await?;
     commit_singly(&client, 50).await?;
     all_once(&rig, &standby, 100).await?;
-    // Slot and checkpoint go on there, too.
+    // The slot and the checkpoint advance there, too.
     let sql = "SELECT (pg_current_wal_lsn() - '0/0')::bigint";
     let end: i64 = client.query_one(sql, &[]).await?.try_get(0)?;
     wait_for("the slot to follow on the new timeline", LIMIT, async || {
@@ -185,7 +185,7 @@ async fn the_relay_goes_on_at_a_promoted_standby_from_its_copy_of_the_slot() -> 
     Ok(())
 }
 
-/// The standby copies the slot apart from the WAL, in which the row of the checkpoint is.
+/// The standby copies the slot separately from the WAL, which contains the checkpoint's row.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_that_did_not_reach_the_promoted_standby_is_no_gap() -> Result<()> {
     let (mut rig, standby) = primary_and_copy().await?;
@@ -226,7 +226,7 @@ async fn a_relay_that_reads_a_standby_does_not_take_the_primarys_checkpoint_for_
         created = create => created.context("create the standby's slot")?,
         () = snapshots => 0,
     };
-    // Of these, the primary's relay knows that they are in its stream, and the row of it comes to the standby.
+    // The primary's relay stores these in its own stream, and its checkpoint row is replicated to the standby.
     commit_singly(&primary, 50).await?;
     stored(&rig, 100).await?;
     rig.settle(LIMIT).await?;
@@ -275,7 +275,7 @@ async fn a_primary_that_dies_under_load_leaves_nothing_behind_in_the_stream() ->
     })
     .await?;
     let workload = load(standby.url()).await?;
-    wait_for("the relay to go on there", LIMIT, async || {
+    wait_for("the relay to continue there", LIMIT, async || {
         Ok::<_, anyhow::Error>(rig.stored().await? > u64::try_from(before)? + 50)
     })
     .await
@@ -305,11 +305,11 @@ async fn events_that_the_new_primary_never_had_are_a_gap_that_is_named() -> Resu
     ensure!(exit.code() == Some(4) && log.contains("[wal-behind]"), "{exit}: {log}");
     let error = log.lines().rfind(|line| line.starts_with("error: ")).context("an error")?;
     ensure!(error.contains("on timeline 1") && error.contains("on timeline 2"), "{error}");
-    // A restart does not pass over it.
+    // A restart does not accept the gap.
     rig.start_relay()?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4) && rig.stored().await? == 70, "{exit}: {}", rig.log());
-    // The operator's word does, here in the configuration.
+    // The operator's decision does, here in the configuration.
     rig.set("postgres.on_gap", "catch-up")?;
     rig.start_relay()?;
     rig.ready().await?;

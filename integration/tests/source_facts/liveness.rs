@@ -1,4 +1,4 @@
-//! Peers that are gone without a word.
+//! Peers that disappear without closing the connection.
 
 use anyhow::{Result, ensure};
 use waljet_integration::{commit_singly, newest, options, walsender};
@@ -6,7 +6,7 @@ use waljet_testbed::{Direction, Mode, Pair, Proxy, Rig, connect, wait_for};
 
 use super::LIMIT;
 
-/// Starts a rig whose server gives silent clients up after two seconds, which makes the relay as impatient.
+/// Starts a rig whose server drops silent clients after two seconds. The relay derives its own timeout from that.
 async fn impatient() -> Result<Rig> {
     let mut options = options(&Pair::newest()?)?;
     options.postgres.settings.push(("wal_sender_timeout".into(), "2s".into()));

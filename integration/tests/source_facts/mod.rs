@@ -3,13 +3,13 @@
 //! | fact | where |
 //! | --- | --- |
 //! | the walsender sends one message for one change: a backlog is many small ones | [`positions`] |
-//! | a publication that changes loses rows without a word | [`publication`] |
+//! | a publication that changes loses rows silently | [`publication`] |
 //! | what was written without a publication cannot be decoded | [`dropped`] |
 //! | a start position past the end of the WAL is accepted | [`positions`] |
 //! | a server that stops waits for its WAL to be confirmed | [`shutdown`] |
 //! | confirmed positions do not survive a crash | [`positions`] |
 //! | rows of a transaction share LSNs | [`positions`] |
-//! | the last position is lost unless it is told at the end | [`shutdown`] |
+//! | the last position is lost unless it is reported at the end | [`shutdown`] |
 //! | a dead peer looks like a silent one | [`liveness`] |
 //! | `verify-ca` and `verify-full` are two things | [`tls`] |
 //! | a failover slot is only copied while it moves | [`failover`] |

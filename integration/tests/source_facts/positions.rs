@@ -57,7 +57,7 @@ async fn a_crash_of_postgres_brings_nothing_twice_on_the_oldest_servers() -> Res
     forgotten_confirmations_of_a_running_relay(oldest().await?).await
 }
 
-/// Both have forgotten: PostgreSQL what was confirmed, the broker the ids. The stream itself is left.
+/// PostgreSQL has forgotten what was confirmed, and the broker has forgotten the ids. Only the stream's messages show what is stored.
 async fn forgotten_confirmations_of_a_new_relay(mut rig: Rig) -> Result<()> {
     save_no_slot(&rig).await?;
     rig.set("nats.duplicate_window", "1s")?;
@@ -92,7 +92,7 @@ async fn a_crash_of_both_beyond_the_duplicate_window_brings_nothing_twice_on_the
     forgotten_confirmations_of_a_new_relay(oldest().await?).await
 }
 
-/// Puts an older copy of the data folder behind the address, with `confirmed` far ahead of it.
+/// Restores an older copy of the data folder at the same address, so that `confirmed` is far ahead of it.
 async fn restored(rig: &Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     commit_singly(&client, 5).await?;
@@ -109,7 +109,7 @@ async fn restored(rig: &Rig) -> Result<()> {
     Ok(())
 }
 
-/// The relay's words about a gap hold two positions at least: what it had, and what the server has.
+/// The relay's message about a gap names at least two positions: its own, and the server's.
 fn names_both_positions(log: &str) -> Result<()> {
     let line = log.lines().rfind(|line| line.starts_with("error:")).with_context(|| format!("no error in {log}"))?;
     let is_lsn = |word: &&str| word.split_once('/').is_some_and(|(high, low)| is_hex(high) && is_hex(low));
@@ -148,7 +148,7 @@ async fn a_new_relay_stops_at_a_server_that_was_restored_from_an_older_copy() ->
     nothing_confirmed(&rig).await
 }
 
-/// The slot stands where a restored server has WAL, and the server never got a position past its own end.
+/// The slot is within the restored server's WAL: no position past its end was ever confirmed.
 async fn nothing_confirmed(rig: &Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     let end: i64 = client.query_one("SELECT (pg_current_wal_lsn() - '0/0')::bigint", &[]).await?.get(0);
@@ -171,7 +171,7 @@ async fn rows_that_share_an_lsn_have_positions_of_their_own() -> Result<()> {
     sink.send(bytes::Bytes::from(rows)).await?;
     sink.as_mut().finish().await?;
 
-    // First that they do: otherwise this shows nothing.
+    // First check that the rows really share LSNs. Otherwise this test proves nothing.
     let look = "SELECT count(*), count(DISTINCT lsn) FROM pg_logical_slot_get_binary_changes('look', NULL, NULL,
                 'proto_version', '1', 'publication_names', 'waljet') WHERE get_byte(data, 0) = ascii('I')";
     let row = client.query_one(look, &[]).await?;

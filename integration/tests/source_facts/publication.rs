@@ -1,7 +1,7 @@
 //! Publications that change under a running relay.
 //!
-//! The server skips rows that the publication does not hold at their place in the WAL, and says nothing. The relay is not ready,
-//! and takes them from the table once the publication is fixed.
+//! The server skips rows that the publication does not hold at their position in the WAL, without a warning. The relay is not ready, and
+//! takes them from the table once the publication is fixed.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use waljet_testbed::{Rig, STREAM, connect, large_transaction, stored_ids, wait_f
 
 use super::{LIMIT, relayed, stored};
 
-/// One way to break a publication, and what the relay is to say.
+/// One way to break a publication, and what the relay must report.
 pub(super) struct Break {
     /// The statement that breaks it.
     pub(super) sql: &'static str,
     /// The code.
     pub(super) code: &'static str,
-    /// What the reason has to hold besides: names, and the statement that fixes it.
+    /// What else the reason must contain: names, and the statement that fixes it.
     pub(super) says: &'static [&'static str],
     /// The statement that fixes it.
     pub(super) fix: &'static str,
@@ -83,7 +83,7 @@ async fn committed(client: &Client) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Waits until the stream holds so many events, which are all, once and in order.
+/// Waits until the stream holds this many events, which are all, once and in order.
 pub(super) async fn all_in_order(rig: &Rig, client: &Client, events: usize) -> Result<()> {
     stored(rig, events as u64).await.with_context(|| rig.log())?;
     let (found, expected) = (stored_ids(&rig.nats.url(), STREAM).await?, committed(client).await?);
@@ -102,7 +102,7 @@ async fn broken_and_fixed(rig: Rig, broken: &Break) -> Result<()> {
     let skipped_from = wal_end(&client).await?;
     commit_singly(&client, 10).await?;
     not_ready(&rig, broken).await?;
-    // It stands where the proof ends, for as long as nobody fixes it.
+    // Until somebody fixes the publication, the slot stays at the last position at which it was known to be correct.
     let held = confirmed(&client).await?;
     ensure!((good..=skipped_from).contains(&held), "confirmed {held}, broken at {skipped_from}");
     unrelated_wal(&client, 1).await?;
@@ -166,7 +166,7 @@ async fn a_relay_that_connects_again_while_the_publication_is_broken_waits_for_i
     let (rig, client) = relayed(newest().await?).await?;
     client.batch_execute(TABLE_DROPPED.sql).await?;
     not_ready(&rig, &TABLE_DROPPED).await?;
-    // It leaves by itself, so that nothing overtakes what is skipped, and whatever else ends connections changes nothing.
+    // The relay disconnects by itself, so that no event overtakes the skipped ones. Ending its connection from outside changes nothing.
     client.execute("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots", &[]).await?;
     let waiting = async || {
         let source = status(&rig).await?["source"].clone();
@@ -210,7 +210,7 @@ async fn broken_while_no_relay_runs(mut rig: Rig, broken: &Break) -> Result<()> 
     ensure!(found.contains(&gone), "the event whose row was deleted is lost");
     found.retain(|id| *id != gone);
     ensure!(found == expected, "{found:#?}\ninstead of\n{expected:#?}\n{}", rig.log());
-    // And that was that.
+    // The next start needs no catch-up.
     rig.relay()?.start_again()?;
     rig.ready().await?;
     commit_singly(&client, 1).await?;
@@ -227,7 +227,7 @@ async fn what_a_replaced_table_was_not_published_for_comes_from_it_on_the_oldest
     broken_while_no_relay_runs(oldest().await?, &TABLE_REPLACED).await
 }
 
-/// Most changes leave nothing out. Then nothing comes from the table: also rows that are deleted by now keep their places.
+/// Most changes skip no rows. Then nothing is read from the table, and even events whose rows are deleted by now keep their order.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_of_the_publication_that_leaves_nothing_out_changes_no_order() -> Result<()> {
     let (mut rig, client) = relayed(newest().await?).await?;
@@ -348,7 +348,7 @@ async fn a_role_that_may_not_read_the_table_is_told_what_to_grant_and_goes_on_th
     all_in_order(&rig, &client, 20).await
 }
 
-/// The relay that sees it does not live to see the end, and the next one finds everything as it was before.
+/// The relay that notices the change ends before it is undone, and the next relay finds everything as it was before.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_were_skipped_are_not_forgotten_with_the_process_that_saw_it() -> Result<()> {
     let mut rig = newest().await?;
@@ -393,7 +393,7 @@ async fn a_row_filter_beside_the_tables_schema_filters_nothing() -> Result<()> {
     all_in_order(&rig, &client, 30).await
 }
 
-/// What came from the table stands elsewhere in the stream than where the slot's events are looked for.
+/// Events from the table are not in the part of the stream that is searched for the slot's events.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_is_killed_while_it_brings_skipped_rows_doubles_none() -> Result<()> {
     const EACH: u32 = 10_000;
@@ -405,7 +405,7 @@ async fn a_relay_that_is_killed_while_it_brings_skipped_rows_doubles_none() -> R
     large_transaction(&rig.postgres.url(), EACH, 10).await?;
     client.batch_execute(TABLE_DROPPED.fix).await?;
     large_transaction(&rig.postgres.url(), EACH, 10).await?;
-    // The rest finds no room, so that it is in the middle when it is killed.
+    // The stream has no room for the rest, so the kill interrupts the catch-up.
     let limit = |most| move |config: &mut Config| (config.max_messages, config.discard) = (most, DiscardPolicy::New);
     edit_stream(&rig.nats.url(), limit(i64::from(EACH) + 1_000)).await?;
     rig.start_relay()?;

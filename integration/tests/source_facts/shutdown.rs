@@ -7,7 +7,7 @@ use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{LIMIT, stored};
 
-/// A shutdown that is held up takes longer than it is waited for.
+/// With this timeout, a blocked shutdown takes longer than the test waits.
 async fn prompt_shutdowns(mut rig: Rig) -> Result<()> {
     rig.postgres.set(&[("wal_sender_timeout", "10min")]).await?;
     rig.up().await?;
@@ -53,7 +53,7 @@ async fn the_last_position(mut rig: Rig) -> Result<()> {
     stored(&rig, 100).await?;
     let (exit, _) = rig.relay()?.terminate(LIMIT)?;
     ensure!(exit.success(), "{exit}: {}", rig.log());
-    ensure!(confirmed(&client).await? >= end, "the slot was not told the last position");
+    ensure!(confirmed(&client).await? >= end, "the last position was not confirmed");
 
     rig.relay()?.start_again()?;
     commit_singly(&client, 1).await?;

@@ -1,4 +1,4 @@
-//! TLS and passwords. Only servers built with TLS can show this; the newest of the two that was is taken.
+//! TLS and passwords. These tests need a server that was built with TLS, and use the newest such server.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ async fn with_tls(authority: &Authority) -> Result<Rig> {
     Ok(rig)
 }
 
-/// Sets how the relay reaches the server: by which name, how far verified, by whose word.
+/// Sets how the relay connects: the host name, the verification mode and the trusted authority.
 fn reach(rig: &mut Rig, host: &str, mode: &str, authority: &Path) -> Result<()> {
     let port = rig.postgres.port();
     // The address is given, so that no name has to be looked up.

@@ -1,4 +1,4 @@
-//! A collector that takes OTLP over HTTP, or does something else.
+//! A collector for OTLP over HTTP that can also misbehave.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) enum Manner {
     Takes,
     /// Answers with a status and an empty body.
     Refuses(u16),
-    /// Answers with what is no HTTP.
+    /// Answers with bytes that are not HTTP.
     Babbles,
     /// Never answers.
     Hangs,
@@ -106,7 +106,7 @@ impl Collector {
         self.state.lock().unwrap().refused
     }
 
-    /// Waits until more requests were not taken than these.
+    /// Waits until more than `before` requests were refused.
     pub(crate) async fn refuses_more_than(&self, before: usize) -> Result<()> {
         wait_for("a request that is not taken", LIMIT, async || self.refused() > before).await.map(drop)
     }

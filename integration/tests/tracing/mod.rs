@@ -71,7 +71,7 @@ async fn a_trace_goes_from_the_producer_through_the_relay_to_the_consumer() -> R
         published.iter().find(|message| message.subject.as_str() == "outbox.order.paid").context("the event")?;
     let header =
         |name: &str| message.headers.as_ref().and_then(|headers| headers.get(name)).map(|value| value.as_str());
-    // The consumer goes on where the producer was, as the relay does: one trace.
+    // The consumer and the relay both continue the producer's trace.
     assert_eq!((header("traceparent"), header("tracestate")), (Some(sampled.as_str()), Some("shop=1")));
     for (attribute, of_message) in [
         ("messaging.message.id", "Nats-Msg-Id"),
@@ -123,7 +123,7 @@ async fn a_collector_that_hangs_babbles_or_refuses_holds_up_no_event_and_no_end(
     ensure!((1..4000).contains(&dropped), "{dropped} spans were dropped");
     for manner in [Manner::Babbles, Manner::Refuses(503)] {
         collector.behave(manner);
-        // One may have been under way.
+        // One may have been in flight.
         collector.refuses_more_than(collector.refused() + 1).await?;
     }
     assert_eq!(rig.log().matches("trace-export").count(), 1, "{}", rig.log());
@@ -153,7 +153,7 @@ async fn a_collector_that_hangs_babbles_or_refuses_holds_up_no_event_and_no_end(
     rig.settle(LIMIT).await?;
     let (exit, _) = rig.relay()?.terminate(Duration::from_secs(30))?;
     ensure!(exit.success(), "{exit}: {}", rig.log());
-    ensure!(rig.log().contains("ended before the collector had taken the last traces"), "{}", rig.log());
+    ensure!(rig.log().contains("exiting before the collector has accepted the last traces"), "{}", rig.log());
     Ok(())
 }
 

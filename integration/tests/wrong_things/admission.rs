@@ -25,7 +25,7 @@ async fn with_user_on(pair: &Pair, permissions: &str) -> Result<Rig> {
     let mut options = waljet_integration::options(pair)?;
     options.nats.extra = users(permissions);
     let mut rig = Rig::start(options).await?;
-    // The stream and all else, as somebody who may.
+    // Create the stream and everything else as a user who has the permissions.
     rig.init().await?;
     rig.set("nats.user", "relay")?;
     rig.set("nats.password", "right-secret")?;

@@ -1,4 +1,4 @@
-//! The way to NATS, JetStream, and the events that a broker does not take in for now.
+//! The connection to NATS, JetStream, and events that a broker refuses temporarily.
 
 use anyhow::{Result, ensure};
 use waljet_integration::{broker, newest};
@@ -46,7 +46,7 @@ async fn a_stream_that_is_missing_is_waited_for_and_then_gets_everything_in_orde
     not_ready(&rig, "[stream-missing]", LIMIT).await?;
     let end = wal_end(&rig).await?;
     insert(&rig, 1..=50).await?;
-    // It has tried again with the events in hand, and confirmed nothing.
+    // It has tried again with the events in its window, and confirmed nothing.
     waljet_testbed::wait_for("events in the window", LIMIT, async || {
         let status = waljet_integration::status(&rig).await?;
         ensure!(status["window"]["events"] == 50, "{}", status["window"]);
@@ -60,7 +60,7 @@ async fn a_stream_that_is_missing_is_waited_for_and_then_gets_everything_in_orde
     let comparison = rig.compare().await?;
     comparison.check()?;
     ensure!(comparison.stored == 50, "{comparison}");
-    // While it runs, its own slot is what a check finds taken.
+    // While the relay runs, `check` would report that its slot is in use.
     rig.relay()?.terminate(LIMIT)?;
     good(&rig).await?;
     Ok(())

@@ -13,7 +13,7 @@ const NEW_SLOT: &str = "SELECT pg_drop_replication_slot('waljet');
 
 const SLOT_STANDS: &str = "SELECT confirmed_flush_lsn::text FROM pg_replication_slots WHERE slot_name = 'waljet'";
 
-/// Delivers three events and stops in order.
+/// Delivers three events and stops cleanly.
 async fn delivered(mut rig: Rig, store: &str) -> Result<Rig> {
     rig.set("checkpoint.store", store)?;
     rig.up().await?;
@@ -24,15 +24,15 @@ async fn delivered(mut rig: Rig, store: &str) -> Result<Rig> {
     Ok(rig)
 }
 
-/// Returns where the checkpoint stands, in whichever store. The slot may stand past it by the WAL that storing it made.
+/// Returns the position of the checkpoint, from either store. The slot may be past it by the WAL that the checkpoint's write caused.
 async fn stored_position(rig: &Rig) -> Result<String> {
     let out = said(rig, &["check"]).await?.out;
     let line = out.lines().find(|line| line.contains("  checkpoint  ")).with_context(|| out.clone())?;
-    let (_, lsn) = line.split_once("stands at ").with_context(|| out.clone())?;
+    let (_, lsn) = line.split_once("position ").with_context(|| out.clone())?;
     Ok(lsn.to_owned())
 }
 
-/// A slot that is not the one that was read from is a gap, again and again, until the operator says to go on.
+/// A recreated slot is a gap at every start, until the operator accepts it.
 async fn new_slot(rig: Rig, store: &str) -> Result<()> {
     let mut rig = delivered(rig, store).await?;
     let before = stored_position(&rig).await?;
@@ -52,7 +52,7 @@ async fn new_slot(rig: Rig, store: &str) -> Result<()> {
     insert(&rig, 7..=9).await?;
     wait_for("what came after the gap", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 6)).await?;
     rig.relay()?.terminate(LIMIT)?;
-    // The word was for that gap alone, and it is over.
+    // The decision applied only to that gap, which is now closed.
     rig.start_relay()?;
     rig.ready().await
 }
@@ -102,7 +102,7 @@ async fn a_stream_that_was_made_anew_while_no_relay_ran_is_a_gap() -> Result<()>
     context.create_stream(config).await?;
     insert(&rig, 4..=6).await?;
     run_ends(&mut rig, 4, "stream-went-back").await?.says(&["stream \"OUTBOX\" was recreated"]);
-    // Noted, so that a restart does not pass over it, and told before the stream is looked at.
+    // The gap is stored, so that a restart does not skip it. It is reported before the stream is checked.
     run_ends(&mut rig, 4, "gap-pending").await?.says(&["was recreated"]).hints(&["waljet run --accept-gap"]);
     found(&rig, "gap-pending").await?.says(&["was recreated", "stream-went-back"]);
     ensure!(rig.stored().await? == 0, "published over a gap");
@@ -140,7 +140,7 @@ async fn a_database_that_forgets_what_it_was_told_sends_nothing_twice_after_a_ch
 async fn another_cluster_is_a_gap_until_the_address_is_corrected() -> Result<()> {
     let mut rig = delivered(newest().await?, "nats").await?;
     let right = rig.postgres.url();
-    // Of one version, the servers of tests are copies of one cluster.
+    // Test servers of the same version are copies of one cluster.
     let other = Postgres::start(PostgresOptions::new(&Pair::oldest()?)).await?;
     rig.set("postgres.url", &other.url())?;
     rig.init().await?;
@@ -176,7 +176,7 @@ async fn the_checkpoint_is_written_at_most_once_in_an_interval_and_not_when_idle
     let most = 2 + started.elapsed().as_millis() / 500;
     let made = writes(&rig).await? - before;
     ensure!(made > 0 && u128::from(made) <= most, "{made} writes, at most {most} expected");
-    // One that wrote all the time would do so ten times. Once or twice more what the server writes by itself is worth it.
+    // A relay that wrote at every interval would write ten times. The server's own WAL may cause one or two writes.
     let before = writes(&rig).await?;
     nap(5_000).await;
     let made = writes(&rig).await? - before;
@@ -200,7 +200,7 @@ async fn a_role_that_may_not_write_is_told_what_to_grant_and_the_events_flow() -
     ensure!(checkpoint["fault"]["code"] == "checkpoint-missing", "{checkpoint}");
     ensure!(rig.log().contains("continuing without a stored checkpoint"), "{}", rig.log());
 
-    // What the remedy says is all that is missing.
+    // The hint names all missing privileges.
     let checkpoint = warned.lines().filter(|line| line.contains("waljet.checkpoint"));
     let grants = checkpoint.filter_map(|line| line.trim().strip_prefix("hint: GRANT")).next().context("no GRANT")?;
     sql_on(&rig, &format!("GRANT{grants}")).await?;
@@ -244,7 +244,7 @@ async fn a_slot_that_is_gone_is_named_with_the_last_checkpoint() -> Result<()> {
     Ok(())
 }
 
-/// Two relays may be at it: what one has found is not for the other to forget.
+/// With two relays, one must not overwrite a gap that the other has found.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_that_another_relay_has_noted_stays_until_it_is_closed() -> Result<()> {
     let mut rig = newest().await?;

@@ -1,4 +1,4 @@
-//! Configuration: every mistake is told, all at once, before anything is connected to.
+//! Configuration: all mistakes are reported at once, before any connection is opened.
 
 use anyhow::{Result, ensure};
 use waljet_integration::newest;

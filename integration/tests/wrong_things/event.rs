@@ -1,5 +1,4 @@
-//! Events that cannot be stored, where no dead letters are wanted: the relay stands at them, says so, and stores nothing behind
-//! them.
+//! Events that cannot be stored, with dead letters disabled: the relay waits at such an event, reports it, and stores no later event.
 
 use std::time::Duration;
 
@@ -13,10 +12,10 @@ use super::{LIMIT, insert, not_ready, rig, said, sql_on, stands_before, stream_c
 /// A refused event is tried again every 30 s.
 const LOOKED_AT_AGAIN: Duration = Duration::from_secs(150);
 
-/// Asserts that the relay stands: nothing more is stored, nothing is confirmed past the end that the WAL had before the event, and it
+/// Asserts that the relay is blocked: nothing more is stored, nothing is confirmed past the end that the WAL had before the event, and it
 /// does not end.
 async fn stands(rig: &mut Rig, stored: u64, end: &str) -> Result<()> {
-    wait_for("the events behind to be received", LIMIT, async || {
+    wait_for("the later events to be received", LIMIT, async || {
         let status = waljet_integration::status(rig).await?;
         ensure!(status["window"]["events"].as_u64() >= Some(4), "{}", status["window"]);
         Ok::<_, anyhow::Error>(true)
@@ -51,7 +50,7 @@ async fn an_event_that_is_too_large_holds_the_line_until_the_limit_is_raised() -
     assert!(!reason.contains("xxx") && !rig.log().contains("xxx"), "the payload is shown");
     stands(&mut rig, 3, &end).await?;
 
-    // Neither limit is told to a client that is connected.
+    // The broker announces neither limit to a connected client.
     rig.nats.reload("max_payload: 1MB").await?;
     broker(&rig).await?.update_stream(stream(1_000_000)).await?;
     rig.settle(LOOKED_AT_AGAIN).await?;
@@ -93,7 +92,7 @@ async fn a_row_with_a_header_that_is_not_for_rows_holds_the_line_until_it_is_gon
         assert!(!reason.contains("all") || row.contains("Nats-Rollup\": "), "{reason}");
         stands(&mut rig, stored, &end).await?;
 
-        // The way past it, as docs/errors.md has it.
+        // Skip the event as docs/errors.md describes.
         rig.relay()?.terminate(LIMIT)?;
         slot_free(&rig).await?;
         let done = said(&rig, &["slot", "advance", "--to", &past, "--yes"]).await?;
@@ -101,12 +100,12 @@ async fn a_row_with_a_header_that_is_not_for_rows_holds_the_line_until_it_is_gon
         rig.relay()?.start_again()?;
         rig.ready().await?;
         stored += 3;
-        wait_for("the events behind", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == stored)).await?;
+        wait_for("the later events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == stored)).await?;
     }
     Ok(())
 }
 
-/// What a row says is nobody's business but its consumers'.
+/// Only consumers may see the values of a row.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_that_a_row_says_is_in_logs_reports_or_metrics() -> Result<()> {
     const SECRET: &str = "s3cret";
@@ -137,7 +136,7 @@ async fn nothing_that_a_row_says_is_in_logs_reports_or_metrics() -> Result<()> {
             Ok::<_, anyhow::Error>(waljet_integration::status(&rig).await?["dead_letter_store"]["reasons"].clone())
         };
         wait_for("the dead letter", LIMIT, async || Ok::<_, anyhow::Error>(reasons().await?[code].is_object())).await?;
-        // Once more, and in vain.
+        // A retry, which fails, too.
         let retried = said(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
         ensure!(retried.code == 1 && retried.out.contains("refused again"), "{}{}", retried.out, retried.err);
         let mut shown = rig.log();

@@ -1,4 +1,4 @@
-//! Gaps: what ends the relay with 4, and what the operator's word does.
+//! Gaps: what ends the relay with exit code 4, and how the operator's decision lets it continue.
 
 use anyhow::{Result, ensure};
 use waljet_integration::{newest, slot_free, stored};
@@ -6,7 +6,7 @@ use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, connect};
 
 use super::{LIMIT, confirmed, fails, found, good, insert, run_ends, said, sql_on};
 
-/// Starts everything, delivers events and stops in order.
+/// Starts everything, delivers events and stops cleanly.
 async fn delivered(events: u32) -> Result<Rig> {
     let mut rig = newest().await?;
     rig.up().await?;
@@ -22,13 +22,13 @@ async fn a_slot_that_was_dropped_after_events_were_stored_is_a_gap() -> Result<(
     let mut rig = delivered(3).await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
     insert(&rig, 4..=6).await?;
-    let message = ["slot \"waljet\" does not exist; the last event in stream \"OUTBOX\" is at ", "is in no slot"];
+    let message = ["slot \"waljet\" does not exist; the last event in stream \"OUTBOX\" is at ", "are in no slot"];
     let hint = ["Nats-Msg-Id", "waljet slot create, and waljet run --accept-gap"];
     run_ends(&mut rig, 4, "slot-missing").await?.says(&message).hints(&hint);
     found(&rig, "slot-missing").await?.says(&message).hints(&hint);
     stored(&rig, 3).await?;
 
-    // What init makes anew is not passed off as the old one.
+    // A slot that `init` recreates is not treated as the old one.
     let told = said(&rig, &["init"]).await?;
     ensure!(told.code == 0 && told.err.starts_with("warning: slot \"waljet\" is new, and the last event in stream"));
     rig.start_relay_with(&["run", "--accept-gap"])?;
@@ -47,7 +47,7 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
     let new: String = connect(&other.url()).await?.query_one(system, &[]).await?.try_get(0)?;
     ensure!(old != new, "both databases are {old}");
     rig.set("postgres.url", &other.url())?;
-    // Before there is a slot, it is the missing slot that says so.
+    // Before there is a slot, the gap is reported as a missing slot.
     let position = format!("{old}:1:");
     run_ends(&mut rig, 4, "slot-missing").await?.says(&[&position]);
     rig.init().await?;

@@ -1,4 +1,4 @@
-//! The way to PostgreSQL, and who is let in.
+//! The connection to PostgreSQL, and the login.
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::newest;

@@ -22,10 +22,10 @@ use waljet_testbed::{Rig, RigOptions, connect, wait_for};
 
 pub(crate) use slot::start_another;
 
-/// How long a relay may take to say what it stands at, and to go on once that is fixed, on a busy machine.
+/// How long a relay may take on a busy machine to report what blocks it, and to continue after that is fixed.
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 
-/// What a command said.
+/// The exit code and the output of a command.
 pub(crate) struct Said {
     pub(crate) code: i32,
     pub(crate) out: String,
@@ -42,7 +42,7 @@ pub(crate) async fn said_with(rig: &Rig, env: &[(&str, &str)], args: &[&str]) ->
     Ok(Said { code, out: String::from_utf8(stdout)?, err: String::from_utf8(stderr)? })
 }
 
-/// What a command says about one fault.
+/// One fault as a command printed it.
 #[derive(Debug)]
 pub(crate) struct Told {
     pub(crate) message: String,
@@ -51,7 +51,7 @@ pub(crate) struct Told {
 }
 
 impl Told {
-    /// Finds the fault of a code, with what stands below it.
+    /// Finds the fault with this code, and the causes and the hint below it.
     pub(crate) fn find(text: &str, code: &str) -> Result<Self> {
         let mut lines = text.lines().skip_while(|line| !line.ends_with(&format!("[{code}]")));
         let message = lines.next().with_context(|| format!("expected a fault of code {code}, found\n{text}"))?;
@@ -76,7 +76,7 @@ impl Told {
         self
     }
 
-    /// Asserts what the remedy holds.
+    /// Asserts what the hint holds.
     pub(crate) fn hints(self, parts: &[&str]) -> Self {
         for part in parts {
             assert!(self.hint.contains(part), "{part:?} is missing in the hint of {self:?}");
@@ -84,14 +84,14 @@ impl Told {
         self
     }
 
-    /// Returns the first statement of the remedy.
+    /// Returns the first statement of the hint.
     pub(crate) fn sql(&self) -> Result<&str> {
         let start = ["ALTER ", "CREATE ", "SELECT "].iter().filter_map(|verb| self.hint.find(verb)).min();
         let statement = start.and_then(|start| self.hint.get(start..)).and_then(|text| text.split(';').next());
         statement.with_context(|| format!("there is no statement in the hint of {self:?}"))
     }
 
-    /// Does what the remedy says.
+    /// Does what the hint says.
     pub(crate) async fn fix(&self, rig: &Rig) -> Result<()> {
         let sql = self.sql()?;
         sql_on(rig, sql).await.with_context(|| format!("do what the hint says: {sql}"))
@@ -186,7 +186,7 @@ pub(crate) async fn wal_end(rig: &Rig) -> Result<String> {
     Ok(connect(&rig.postgres.url()).await?.query_one(sql, &[]).await?.try_get(0)?)
 }
 
-/// Returns whether the slot was told of nothing past this position. Up to there it may follow the WAL of others at any time.
+/// Returns whether nothing past this position was confirmed. Up to there, the slot may advance at any time because of unrelated WAL.
 pub(crate) async fn stands_before(rig: &Rig, end: &str) -> Result<bool> {
     let sql = "SELECT confirmed_flush_lsn <= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = 'waljet'";
     Ok(connect(&rig.postgres.url()).await?.query_one(sql, &[&end]).await?.try_get(0)?)
@@ -202,14 +202,14 @@ pub(crate) fn stream_config(subject: &str) -> jetstream::stream::Config {
     }
 }
 
-/// Runs `check`, which must give this warning with a remedy that holds `hint`, whatever else it finds.
+/// Runs `check`, which must give this warning with a hint that holds `hint`, whatever else it finds.
 pub(crate) async fn found_warning(rig: &Rig, warning: &str, hint: &str) -> Result<()> {
     let remedy = remedy(rig, warning).await?;
     ensure!(remedy.contains(hint), "expected {hint:?} in {remedy:?}");
     Ok(())
 }
 
-/// Runs `check`, which must give this warning, and returns the remedy.
+/// Runs `check`, which must give this warning, and returns the hint.
 pub(crate) async fn remedy(rig: &Rig, warning: &str) -> Result<String> {
     let out = said(rig, &["check"]).await?.out;
     let mut lines = out.lines().skip_while(|line| !line.contains(warning));

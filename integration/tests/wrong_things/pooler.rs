@@ -11,7 +11,7 @@ use waljet_integration::newest;
 enum Replication {
     /// Refuses them, as those before 1.23.
     Refused,
-    /// Passes them on, but for messages of the extended protocol, which it cannot follow there.
+    /// Passes them on, except for messages of the extended protocol, which it cannot follow there.
     Simple,
 }
 
@@ -27,7 +27,7 @@ async fn pooler(upstream: u16, replication: Replication) -> Result<(u16, JoinHan
     let task = tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(async move {
-                // A client that goes away is none of the test's business.
+                // A client that disconnects does not fail the test.
                 let _ = serve(client, upstream, replication).await;
             });
         }

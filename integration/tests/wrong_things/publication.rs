@@ -126,7 +126,7 @@ async fn a_table_or_column_that_is_missing_is_named_beside_what_is_there() -> Re
     run_ends(&mut rig, 3, "table-missing").await?.says(&[message]);
     rig.set("outbox.table", "public.events")?;
     good(&rig).await?;
-    // The other remedy: a new table, which the publication does not hold yet.
+    // The other hint: a new table, which the publication does not hold yet.
     rig.set("outbox.table", "public.outbox")?;
     fails(&rig, &["init"], 1, "publication-table").await?.fix(&rig).await?;
     rig.init().await?;
@@ -142,7 +142,7 @@ async fn rows_that_do_not_reach_the_wal_are_found_before_the_first_is_written() 
     let told = fails(&rig, &["init"], 1, "table-kind").await?.says(&[message]);
     told.hints(&["ALTER TABLE \"public\".\"outbox\" SET LOGGED;"]).fix(&rig).await?;
     rig.init().await?;
-    // It is logged now; what else it lacks is told.
+    // The table is logged now, and its other faults are reported.
     let said = said(&rig, &["check"]).await?;
     Told::find(&said.out, "column-missing")?.says(&["table public.outbox lacks aggregate_type, aggregate_id"]);
     Ok(())

@@ -1,4 +1,4 @@
-//! The slot, and the room for it.
+//! The slot, and the server's limits for it.
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{newest, oldest};
@@ -20,7 +20,7 @@ fn owned((name, value): &(&str, &str)) -> (std::ffi::OsString, std::ffi::OsStrin
     ((*name).into(), (*value).into())
 }
 
-/// Waits until the relay behind another admin endpoint is ready.
+/// Waits until the relay at another admin endpoint is ready.
 async fn another_ready(admin: &PortLease) -> Result<()> {
     let port = admin.port();
     waljet_testbed::wait_for("the other relay to be ready", LIMIT, async || {

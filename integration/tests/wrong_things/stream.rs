@@ -1,4 +1,4 @@
-//! Streams that cannot be what the relay publishes to, or only with a warning.
+//! Streams that the relay cannot publish to, or only with a warning.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ async fn each_stream(mut rig: Rig) -> Result<()> {
     run_ends(&mut rig, 3, "stream-sealed").await?.says(&[message]);
     found(&rig, "stream-sealed").await?.says(&[message]).hints(&["create another stream and set nats.stream"]);
 
-    // The remedy, and that two streams cannot have the same subjects.
+    // The hint, and that two streams cannot have the same subjects.
     rig.set("nats.stream", "OTHER")?;
     let message = "subjects of \"outbox.>\" belong to stream OUTBOX";
     found(&rig, "stream-overlap").await?.says(&[message]).hints(&["nats stream edit OUTBOX", "route.subject"]);

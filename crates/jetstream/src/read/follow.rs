@@ -1,7 +1,7 @@
 //! Following a stream: its messages as they arrive, whole.
 //!
-//! An ephemeral consumer without acknowledgements reads them, so that nothing on the server changes: it goes by itself. A stream that removes what
-//! was consumed takes no such consumer, or would count it among those that have to consume. There, each message is asked for.
+//! An ephemeral consumer without acknowledgements reads them, so that nothing on the server changes: the server removes it. A stream that removes what
+//! was consumed refuses such a consumer, or counts it as a real one. There, each message is requested separately.
 
 use std::time::Duration;
 
@@ -27,9 +27,9 @@ const BATCH: usize = 64;
 const EXPIRES: Duration = Duration::from_secs(5);
 /// How much later its answer may come.
 const LATE: Duration = Duration::from_secs(2);
-/// A consumer that nobody asks is gone after this.
+/// The server removes an unused consumer after this time.
 const CONSUMER_LIFE: Duration = Duration::from_secs(60);
-/// How often it is looked for a new message where there is no consumer, and how soon a lost consumer is made anew.
+/// The polling interval if there is no consumer, and the pause before a lost consumer is recreated.
 const AGAIN: Duration = Duration::from_millis(200);
 /// The answers to a request that found nothing in its time.
 const NOTHING_YET: [u16; 2] = [404, 408];
@@ -37,7 +37,7 @@ const NOTHING_YET: [u16; 2] = [404, 408];
 /// Where to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begin {
-    /// With so many of the messages that are there already.
+    /// With the last messages that the stream already has: this many.
     Last(u64),
     /// With the first event that was committed at this time or later.
     Since(Timestamp),
@@ -56,7 +56,7 @@ pub struct Arrived {
     pub payload: Bytes,
 }
 
-/// Reads a stream from some place on, without end.
+/// Reads a stream from a given start, without end.
 #[derive(Debug)]
 pub struct Follower {
     /// Whether the stream held nothing when this began.
@@ -74,7 +74,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Finds the place to begin at. `filter` is what the subjects have to be like, `space` is where the relay's events are.
+    /// Finds the first sequence to read. `filter` selects the subjects, and `space` is the subject filter of the relay's events.
     ///
     /// # Errors
     ///
@@ -113,11 +113,11 @@ impl Follower {
     ///
     /// # Errors
     ///
-    /// Any fault of a request. It may be called again, and goes on behind the last message that it returned.
+    /// Any fault of a request. It may be called again, and continues after the last message that it returned.
     ///
     /// # Cancel safety
     ///
-    /// A message may be lost where it is cancelled.
+    /// A message may be lost if it is cancelled.
     pub async fn next(&mut self) -> Result<Arrived, Fault> {
         loop {
             let arrived = if self.consumes { self.take_next().await? } else { self.ask_for_next().await? };
@@ -132,7 +132,7 @@ impl Follower {
         }
     }
 
-    /// Takes the next message of the consumer, which is created where there is none. `None` where it has to be asked again.
+    /// Takes the next message of the consumer, which is created if there is none. `None` if the request has to be repeated.
     async fn take_next(&mut self) -> Result<Option<Arrived>, Fault> {
         let Some(consumer) = self.consumer.clone() else {
             return self.consume().await.map(|()| None);
@@ -154,7 +154,7 @@ impl Follower {
         }
         let Some((sequence, _)) = message.reply.as_deref().and_then(place) else { return Ok(None) };
         self.batch = Some((answers, left - 1));
-        // A consumer that was made anew begins where the last one stood.
+        // A consumer that was recreated starts at the position of the previous one.
         if sequence < self.next {
             return Ok(None);
         }
@@ -184,7 +184,7 @@ impl Follower {
         }
         match self.api.create_consumer(&self.stream, &config).await {
             Ok((consumer, _)) => self.consumer = Some(consumer),
-            // The stream has as many consumers as it may have, or is gone: asking for the message tells which it is.
+            // The stream has as many consumers as it may have, or is gone: asking for the message shows which of the two.
             Err(ApiError::Broker { err_code, description }) => {
                 tracing::debug!(
                     stream = self.stream,
@@ -199,7 +199,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Asks for the next message. `None` where there is none yet.
+    /// Asks for the next message. `None` if there is none yet.
     async fn ask_for_next(&mut self) -> Result<Option<Arrived>, Fault> {
         let mut first: Option<Message> = None;
         for filter in &self.filters {
@@ -216,7 +216,7 @@ impl Follower {
         Ok(Some(Arrived { sequence: found.seq, subject: found.subject, headers, payload: payload.into() }))
     }
 
-    /// Removes the consumer; left behind, it would go by itself after a while.
+    /// Removes the consumer. Otherwise the server would remove it after a while.
     pub async fn close(self) {
         if let Some(consumer) = &self.consumer {
             let _ = self.api.delete_consumer(&self.stream, consumer).await;

@@ -293,7 +293,7 @@ impl OpenLetters {
         }
     }
 
-    /// Returns whether letters are in the lane.
+    /// Returns whether dead letters are in the lane.
     pub(crate) fn in_lane(&self) -> bool {
         self.in_lane > 0
     }

@@ -14,7 +14,7 @@ pub struct DeadLetterRecord {
     pub number: u64,
     /// The event, and why it became a dead letter.
     pub letter: DeadLetter,
-    /// The size of the payload; `None` where that is SQL NULL.
+    /// The size of the payload; `None` if that is SQL NULL.
     pub payload_bytes: Option<u64>,
     /// When it was last changed.
     pub last_at: Timestamp,

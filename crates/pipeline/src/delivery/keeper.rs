@@ -101,7 +101,7 @@ struct State {
     /// Whether the database has the history that the positions belong to. Before this is proven, no position may replace one that a
     /// restored database still knows.
     proven: bool,
-    /// How many connections the lane was told about. Until it knows the last one, its position may belong to a history that no longer
+    /// How many connections were reported to the lane. Until it knows the last one, its position may belong to a history that no longer
     /// exists.
     connections: u64,
     /// Whether a gap was detected. No position is stored after that.
@@ -180,7 +180,12 @@ impl<C: Checkpoints> Keeper<C> {
         self.horizon_changed.notify_one();
     }
 
-    /// Notes that the lane was told about a connection.
+    /// Returns whether the current connection has proven the known history.
+    pub(crate) fn is_proven(&self) -> bool {
+        self.lock().proven
+    }
+
+    /// Notes that a connection was reported to the lane.
     pub(crate) fn connected(&self) {
         self.lock().connections += 1;
     }

@@ -200,7 +200,7 @@ impl Window {
         self.left
     }
 
-    /// Removes the marks after a position that have no event behind them, when a connection starts there. The server sends these
+    /// Removes the marks after a position that have no event after them, when a connection starts there. The server sends these
     /// positions again if it still has them. If it does not, it may have gone back to an earlier time.
     pub(crate) fn forget_marks(&mut self, from: Lsn) {
         let newest =

@@ -3,7 +3,7 @@
 //! | attribute | is |
 //! | --- | --- |
 //! | `id`, `subject` | the event id, the aggregate id |
-//! | `type` | the event type behind the configured prefix |
+//! | `type` | the event type after the configured prefix |
 //! | `source` | configured |
 //! | `time` | when the transaction was committed |
 //! | `datacontenttype` | the row's `Content-Type`, or the configured one, or `application/json` |

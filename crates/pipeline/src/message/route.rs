@@ -247,7 +247,7 @@ impl Template {
         }
     }
 
-    /// Writes the subject of an event behind what `text` holds.
+    /// Appends the subject of an event to `text`.
     fn write(&self, event: &OutboxEvent<'_>, unsafe_token: UnsafeToken, text: &mut String) -> Result<(), RouteError> {
         let begin = text.len();
         // The literal parts were found to make a subject with any tokens in between, and these are tokens.

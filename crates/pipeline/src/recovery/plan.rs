@@ -315,7 +315,7 @@ mod tests {
         };
         assert_eq!(planned(None, &checkpoint(2900, None), true), "tables and a new slot, rows known: true");
         assert_eq!(planned(Some(2900), &checkpoint(2900, None), true), "slot from 0/B54, rows known: true");
-        // The checkpoint is past the place where the timelines part.
+        // The checkpoint is past the position where the timelines split.
         assert_eq!(planned(Some(2900), &checkpoint(3600, None), false), "slot from 0/B54, rows known: false");
     }
 
@@ -352,7 +352,7 @@ mod tests {
         assert!(!closes(&[], Policy::Any) && !closes(&[gap(SLOT_MOVED), gap(OTHER_CLUSTER)], Policy::Any));
         // A slot that was never read from is missing, and init makes it.
         assert!(!closes(&[Fault::new(SLOT_MISSING, "what")], Policy::Any));
-        assert!(closes(&[pending_gap("slot \"w\" stands elsewhere [slot-moved]")], Policy::Any));
+        assert!(closes(&[pending_gap("slot \"w\" was moved [slot-moved]")], Policy::Any));
         let publication = [gap(PUBLICATION_CHANGED), pending_gap("rows may be missing [publication-changed]")];
         assert!(closes(&publication, Policy::Publication) && closes(&publication, Policy::Any));
         assert!(!closes(&[gap(SLOT_MISSING)], Policy::Publication));

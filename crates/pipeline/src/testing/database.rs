@@ -325,7 +325,7 @@ impl Source for ScriptedSource {
             let Identity { slot_confirmed, .. } = identity;
             let moved = slot_confirmed.bytes_since(resume.confirmed.lsn) > resume.own_wal;
             if moved || !identity.includes(resume.confirmed) {
-                let message = format!("the slot stands at {slot_confirmed}, and {:?} was confirmed", resume.confirmed);
+                let message = format!("the slot is at {slot_confirmed}, and {:?} was confirmed", resume.confirmed);
                 return Err(Fault::new(if moved { SLOT_MOVED } else { WAL_BEHIND }, message));
             }
         }

@@ -40,7 +40,7 @@ pub async fn check(options: &SourceOptions) -> Vec<Check> {
             return checks;
         }
     };
-    // The role's check has said so already, where that is what it lacks.
+    // If the role lacks this, its own check has already reported it.
     let denied = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == PRIVILEGE);
     let connection = replication_connection(&control, options).await;
     if !denied(&connection) || !checks.iter().any(denied) {

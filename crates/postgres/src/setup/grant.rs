@@ -70,7 +70,7 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
 }
 
 /// Returns what the role of a service needs to write events. `ids` are the outbox tables with their columns of the event id, which the service
-/// may read: it is what `INSERT … RETURNING id` and `ON CONFLICT (id)` take.
+/// may read: `INSERT … RETURNING id` and `ON CONFLICT (id)` need that.
 #[must_use]
 pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) -> Vec<Grant> {
     let mut all = Grants::default();
@@ -103,7 +103,7 @@ impl Grants {
 }
 
 impl Grant {
-    /// Makes the expression that tells whether a role has a privilege; `role` is SQL, too.
+    /// Makes the expression that checks whether a role has a privilege; `role` is SQL, too.
     fn has(&self, role: &str, privilege: &str) -> String {
         match &self.object {
             Object::Database => format!("has_database_privilege({role}, current_database(), '{privilege}')"),
@@ -185,7 +185,7 @@ pub async fn grant(connect: &ConnectOptions, role: &str, grants: &[Grant]) -> Re
             Err(fault) if fault.code == PRIVILEGE => return Err(refused().cause(fault)),
             Err(fault) => return Err(fault),
         }
-        // Whoever has some privilege, but may not pass it on, gets no more than a warning.
+        // If a role has a privilege but may not grant it, PostgreSQL only warns.
         if missing.lacking(&control, &name).await?.is_some() {
             return Err(refused());
         }
@@ -194,7 +194,7 @@ pub async fn grant(connect: &ConnectOptions, role: &str, grants: &[Grant]) -> Re
     Ok(granted)
 }
 
-/// Says what keeps a role from being a relay's: it is not there, or cannot log in, or may not read the WAL. `REPLICATION` is granted where that is
+/// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is granted if that is
 /// possible; returns whether it was missing.
 pub(crate) async fn attributes(control: &Control, role: &str, relay: bool) -> Result<bool, Fault> {
     let managed =
@@ -242,7 +242,7 @@ pub async fn let_replicate(connect: &ConnectOptions, role: &str) -> Result<bool,
     Ok(lacks)
 }
 
-/// Looks whether a role may clean up the outbox tables; without one, the role that is connected. `None` where nothing is cleaned up.
+/// Checks that a role may clean up the outbox tables; the default is the connected role. `None` if clean-up is off.
 pub async fn check_clean_up(
     connect: &ConnectOptions,
     role: Option<&str>,

@@ -109,9 +109,7 @@ impl CheckpointTable {
     /// Checks that the checkpoint can be read and written.
     pub async fn check(&self) -> Check {
         match self.read_and_check().await {
-            Ok(Some(found)) => {
-                Check::good("checkpoint", format!("{CHECKPOINT_TABLE} stands at {}", found.confirmed.lsn))
-            }
+            Ok(Some(found)) => Check::good("checkpoint", format!("{CHECKPOINT_TABLE} is at {}", found.confirmed.lsn)),
             Ok(None) => Check::good("checkpoint", format!("{CHECKPOINT_TABLE} has none for slot {:?} yet", self.slot)),
             Err(fault) if fault.code == CHECKPOINT_MISSING => {
                 Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())

@@ -1,4 +1,4 @@
-//! `waljet check`: looks at both servers and says what to fix.
+//! `waljet check`: checks both servers and says what to fix.
 
 use std::io;
 
@@ -17,7 +17,7 @@ pub(crate) struct Check {
     json: bool,
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let (preflight, runs) = runtime()?.block_on(async {

@@ -1,4 +1,4 @@
-//! `waljet config`: what is in force, whether it is right, what there is.
+//! `waljet config`: shows the values in use, validates them, or lists all keys.
 
 use clap::Subcommand;
 
@@ -11,7 +11,7 @@ use crate::render::{Exit, Failure, data, note};
 pub(crate) enum Command {
     /// Print the value of every key and where it comes from, without secrets
     Show {
-        /// Print JSON: an object of path to value and origin
+        /// Print JSON: an object with the value and the origin of each key
         #[arg(long)]
         json: bool,
     },
@@ -21,13 +21,13 @@ pub(crate) enum Command {
     Reference,
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Show { json } => {
             let (effective, _) = read(&global.inputs());
             data(&if *json { show_json(&effective) } else { show(&effective) })?;
-            // What is faulty is shown as if it were not there, so it has to be said.
+            // An invalid value is shown as if it were not set, so its error must be reported, too.
             global.load()?;
         }
         Command::Validate => {

@@ -1,4 +1,4 @@
-//! `waljet docs`: whatever is made from the program, so that it cannot differ from it: pages of `docs/`, man pages, completions.
+//! `waljet docs`: pages of `docs/`, man pages and completions. They are generated from the program, so they always match it.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ pub(crate) enum Command {
     Cli,
     /// Print docs/errors.md
     Errors {
-        /// Print only the section of this code. It stands in brackets after an error, and as `code` in the log
+        /// Print only the section of this code. You find the code in brackets after an error, and as `code` in the log
         code: Option<String>,
     },
     /// Write a man page for each command: waljet.1, waljet-run.1 and so on
@@ -33,7 +33,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Cli => data(&cli_page())?,
@@ -45,11 +45,12 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Returns what is said of one code.
+/// Returns the explanation of one code.
 fn meaning(name: &str) -> Result<String, Failure> {
     let name = name.trim_matches(['[', ']']);
     let known = codes().into_iter().flat_map(|(_, codes)| codes).find(|(code, _)| code.name() == name);
-    let unknown = || halt(CONFIG_VALUE, format!("{name:?} is no code")).hint("waljet docs errors prints them all");
+    let unknown =
+        || halt(CONFIG_VALUE, format!("{name:?} is not an error code")).hint("waljet docs errors lists all codes");
     let text = |(code, meaning): &(Code, &str)| {
         let effect = effect(*code).map(|effect| format!("\n{effect}\n")).unwrap_or_default();
         format!("{meaning}\n{effect}")
@@ -103,7 +104,7 @@ fn errors_page() -> String {
     text
 }
 
-/// Says what a running relay does about a fault, and for which errors of JetStream it has this code; nothing where no relay has it.
+/// Returns what a running relay does about this code, and which JetStream errors belong to it. `None` for this crate's own codes.
 fn effect(code: Code) -> Option<String> {
     if CODES.iter().any(|(own, _)| *own == code) {
         return None;
@@ -155,13 +156,13 @@ fn section(text: &mut String, command: &clap::Command, parent: &str, level: usiz
     }
 }
 
-/// Returns what a command says about itself, the long form where there is one, ending in a full stop.
+/// Returns the description of a command with a full stop at its end: the long form if there is one.
 fn about(command: &clap::Command) -> String {
     let text = command.get_long_about().or_else(|| command.get_about()).map(ToString::to_string).unwrap_or_default();
     sentence(&text)
 }
 
-/// Writes arguments as a table; nothing where there are none.
+/// Writes arguments as a table; nothing if there are none.
 fn arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let rows: Vec<String> = arguments.filter(|arg| !arg.is_hide_set()).map(row).collect();
     if rows.is_empty() {
@@ -187,7 +188,7 @@ fn row(arg: &Arg) -> String {
     };
     let words = if words.is_empty() { String::new() } else { format!(" One of {}.", words.join(", ")) };
     let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-    // What is no constant stands in the help.
+    // A default that is not a constant is written at the end of the help text.
     let (help, said) = match help.strip_suffix(']').and_then(|help| help.rsplit_once(" [default: ")) {
         Some((help, said)) => (help, said.to_owned()),
         None => (help.as_str(), String::new()),

@@ -1,4 +1,4 @@
-//! `waljet init`: looks whether everything can be created, then creates what is missing, in the order that keeps rows from being skipped.
+//! `waljet init`: checks that everything can be created, then creates what is missing, in an order in which no row is skipped.
 
 mod roles;
 
@@ -48,7 +48,7 @@ pub(crate) struct Init {
     roles: Roles,
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     if args.consumer.wanted {
         return args.consumer.run(global, args.print);
@@ -75,7 +75,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     })
 }
 
-/// Returns what is to be there in the database.
+/// Returns what must exist in the database.
 fn options(config: &Config, args: &Init) -> ProvisionOptions {
     let source = &config.source;
     let form = if args.partitioned { TableForm::Partitioned } else { TableForm::Plain };
@@ -96,14 +96,15 @@ fn options(config: &Config, args: &Init) -> ProvisionOptions {
     }
 }
 
-/// Looks whether everything can be created, then creates it. Each step is reported as soon as it is done.
+/// Checks that everything can be created, then creates it. Each step is reported as soon as it is done.
 async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result<(), Failure> {
     let unsent = check(config, options, roles).await?;
     let mut new_slot = false;
     let created = create_all(config, options, roles, &mut new_slot).await;
     if created.as_ref().is_err_and(|failure| !failure.faults.is_empty()) {
         note(
-            "stopped: the steps above are done; fix the error below, then repeat the command, which goes on from here",
+            "stopped: the steps above are done; fix the error below, then repeat the command, which continues \
+             from here",
         );
     }
     created?;
@@ -112,8 +113,8 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles) -> R
     }
     if let Some(last) = gap::last_stored(config).await {
         note(&format!(
-            "warning: slot {:?} is new, and the last event in stream {:?} is at {last}: what was committed in between \
-             is in no slot; compare the ids in the table with Nats-Msg-Id in the stream",
+            "warning: slot {:?} is new, and the last event in stream {:?} is at {last}: events that were \
+             committed in between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream",
             options.slot, config.stream.stream
         ));
     } else {
@@ -129,7 +130,7 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles) -> R
     Ok(())
 }
 
-/// Looks whether everything can be created, and changes nothing. Returns the tables with rows that a new slot will not send.
+/// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not send.
 async fn check(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result<Vec<(TableName, u64)>, Failure> {
     let (postgres, nats) = tokio::join!(
         Box::pin(waljet_postgres::check_init(options, roles.grantees())),
@@ -167,7 +168,7 @@ async fn create_all(
     }
     let mut written = Ok(());
     let each = |done: &Done| {
-        // The slot comes last: rows that were written before table and publication exist would be skipped in it.
+        // The slot is created last. Otherwise it would skip rows that were written before both the table and the publication exist.
         *new_slot = options.create_slot && done.outcome == Outcome::Created;
         if written.is_ok() {
             written = match done.outcome {
@@ -221,7 +222,7 @@ fn say(created: bool, what: &str) -> Result<(), Failure> {
     data(&format!("{}  {what}\n", if created { "created" } else { "exists " }))
 }
 
-/// Writes all steps as SQL; the stream's settings are comments, so that the whole can be given to psql.
+/// Writes all steps as SQL. The stream's settings are comments, so that psql can run the whole text.
 fn printed(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result<String, Fault> {
     let mut text = String::new();
     for statement in waljet_postgres::plan(options) {
@@ -232,7 +233,7 @@ fn printed(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result
     let settings =
         serde_json::to_value(&settings).map_err(|error| halt(OUTPUT, "write the stream's settings").cause(error))?;
     let name = &config.stream.stream;
-    text.push_str(&format!("-- stream {}, as nats stream add {name} --config FILE takes it:\n", json!(name)));
+    text.push_str(&format!("-- stream {}, as a file for nats stream add {name} --config FILE:\n", json!(name)));
     for line in format!("{settings:#}").lines() {
         text.push_str(&format!("-- {line}\n"));
     }

@@ -7,7 +7,7 @@ use clap::CommandFactory;
 use super::Cli;
 use crate::config::keys::KEYS;
 
-/// Words that follow the program's name in sentences. Whatever else follows it is taken for a command.
+/// Words that follow the program's name in sentences. Any other word after it counts as a command.
 const SENTENCES: [&str; 41] = [
     "and",
     "answers",
@@ -52,7 +52,7 @@ const SENTENCES: [&str; 41] = [
     "would",
 ];
 
-/// Sections whose keys are looked at; the others are also words of subjects and of code.
+/// Sections whose keys are checked. The names of the other sections also occur in subjects and in code.
 const SECTIONS: [&str; 9] =
     ["postgres", "route", "nats", "publisher", "window", "retry", "admin", "shutdown", "dead_letter"];
 
@@ -180,7 +180,7 @@ fn unknown_commands(text: &str) -> Vec<String> {
         let words = line.split_whitespace().map(|word| word.trim_matches(|c: char| ",;:.()'\"".contains(c)));
         let mut command = &root;
         let mut flags = false;
-        // What follows two dashes is another program's.
+        // Arguments after `--` belong to another program.
         for word in words.skip_while(|word| *word == "--").take_while(|word| *word != "--") {
             if let Some(found) = command.find_subcommand(word) {
                 command = found;
@@ -208,7 +208,7 @@ fn is_word(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
 }
 
-/// Returns what looks like a key of one of the sections and is none.
+/// Returns the words that look like keys of these sections, but are not keys.
 fn unknown_keys(text: &str) -> Vec<String> {
     let inside = |c: char| c.is_ascii_alphanumeric() || "._".contains(c);
     let words = text.split(|c: char| !inside(c)).map(|word| word.trim_end_matches('.'));

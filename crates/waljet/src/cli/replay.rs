@@ -22,22 +22,22 @@ use crate::signal;
 #[command(group = ArgGroup::new("range").required(true).multiple(true)
     .args(["from_lsn", "to_lsn", "since", "until", "ids", "aggregates"]))]
 pub(crate) struct Replay {
-    /// Take events committed at this LSN or later
+    /// Select events committed at this LSN or later
     #[arg(long, value_name = "LSN")]
     from_lsn: Option<Lsn>,
-    /// Take events committed before this LSN
+    /// Select events committed before this LSN
     #[arg(long, value_name = "LSN")]
     to_lsn: Option<Lsn>,
-    /// Take events committed at this time or later (from the table: rows written then): RFC 3339, or how long ago, such as 10m
+    /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. For the table, the time in the row counts
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Take events committed before this time (from the table: rows written before)
+    /// Select events committed before this time. For the table, the time in the row counts
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
-    /// Take the event of this id; may be given several times
+    /// Select the event with this id; may be given several times
     #[arg(long = "id", value_name = "ID")]
     ids: Vec<String>,
-    /// Take the events of this ordering key, as aggregate type and aggregate id; may be given several times
+    /// Select the events of this aggregate, such as order/42; may be given several times
     #[arg(long = "aggregate", value_name = "TYPE/ID", value_parser = aggregate)]
     aggregates: Vec<(String, String)>,
     /// Read from the WAL that the slot holds, or from the outbox table
@@ -46,7 +46,7 @@ pub(crate) struct Replay {
     /// Publish to subjects of this template instead of `route.subject`
     #[arg(long, value_name = "TEMPLATE")]
     subject: Option<String>,
-    /// Fail unless this stream takes the subjects of `--subject`
+    /// Fail unless the subjects of `--subject` belong to this stream
     #[arg(long, value_name = "NAME", requires = "subject")]
     stream: Option<String>,
     /// Publish at most this many events a second
@@ -55,7 +55,7 @@ pub(crate) struct Replay {
     /// Continue a replay that ended early, with the range that it printed: nothing is published twice
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
-    /// Publish the events; without it, only their number is shown
+    /// Publish the events; without this flag, only their number is shown
     #[arg(long)]
     yes: bool,
     /// Print JSON
@@ -69,7 +69,7 @@ fn aggregate(text: &str) -> Result<(String, String), String> {
     Ok((kind.to_owned(), id.to_owned()))
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let asked = Asked {
@@ -112,7 +112,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
             }
             if let Some(fault) = &prepared.hindrance {
                 note(&format!(
-                    "not while the relay runs: {}; {}",
+                    "not possible while the relay runs: {}; {}",
                     fault.message,
                     fault.hint.as_deref().unwrap_or_default()
                 ));
@@ -129,7 +129,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
             progress.show(views.settled().min(events), events);
             progress.waits_for(views.reason());
         }));
-        let goes_on = || note(&format!("to go on, without publishing anything again: waljet replay {again} --yes"));
+        let goes_on = || note(&format!("to continue without duplicates: waljet replay {again} --yes"));
         let (ended, views) = match published.await {
             Ok(published) => published,
             Err(failure) => {
@@ -165,7 +165,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     })
 }
 
-/// Returns what was found as an object; the keys are a contract.
+/// Returns the result as JSON. Scripts rely on the member names.
 fn report(prepared: &Prepared) -> Value {
     let Survey { events, bytes, first, last, refused } = &prepared.survey;
     let (stream, subjects) = prepared.destination();
@@ -182,7 +182,7 @@ fn report(prepared: &Prepared) -> Value {
         "last": place(last),
         "again": prepared.again(),
         "refused": refused,
-        // About as many events of the range are in the stream, and their rows are gone.
+        // The estimated number of events in the range that only the stream has, because their rows were removed.
         "removed": prepared.removed,
         "hindrance": prepared.hindrance.as_ref().map(|fault| &fault.message),
         "stream": stream,
@@ -191,7 +191,7 @@ fn report(prepared: &Prepared) -> Value {
     })
 }
 
-/// Writes what was found for a person.
+/// Formats the result as text.
 fn text(prepared: &Prepared) -> String {
     let survey = &prepared.survey;
     let (stream, subjects) = prepared.destination();

@@ -14,7 +14,7 @@ use crate::render::{Exit, Failure, data, note, table};
 /// Show which subjects the last events would get, and which stream takes each.
 #[derive(Debug, Args)]
 pub(crate) struct RouteSample {
-    /// How many rows of each outbox table
+    /// The number of rows to read from each outbox table
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     sample: u32,
     /// Print JSON
@@ -22,7 +22,7 @@ pub(crate) struct RouteSample {
     json: bool,
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &RouteSample) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     runtime()?.block_on(async {
@@ -66,7 +66,7 @@ pub(crate) fn run(global: &Global, args: &RouteSample) -> Result<Exit, Failure> 
     })
 }
 
-/// Returns what becomes of one event; the keys are a contract.
+/// Returns the outcome for one event as JSON. Scripts rely on the member names.
 fn report(found: Found<'_>) -> Value {
     match found {
         Found::Event(message) => json!({

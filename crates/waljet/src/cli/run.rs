@@ -48,7 +48,7 @@ pub(crate) struct Run {
     catch_up: bool,
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
     let config = global.load()?;
     telemetry::start(&config.log).map_err(|fault| Failure::usage([fault]))?;
@@ -72,7 +72,7 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
                 gap = Gap::Refuse;
                 let what: Vec<String> = failure.faults.iter().map(Fault::summary).collect();
                 if closed.as_ref() == Some(&what) {
-                    // It would go on for ever.
+                    // The same gap again: more catch-ups would be an endless loop.
                     return Err(failure);
                 }
                 let caught_up = Box::pin(caught_up(&config, policy, &process, failure.faults, &mut shutdown)).await?;
@@ -92,9 +92,9 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
         }
         ended
     });
-    // A look-up of a name that hangs must not hold up the end.
+    // A DNS lookup that hangs must not delay the exit.
     runtime.shutdown_background();
-    // A person reads it below; a program that reads the log looks for a line like the others.
+    // The error is printed as text later. A program that reads the log needs it as a log line, too.
     if let Err(failure) = &result
         && telemetry::is_for_machines(&config.log)
     {
@@ -105,7 +105,7 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
     result
 }
 
-/// Begins to export traces, where that is configured. Nothing that is wrong with them keeps events from flowing.
+/// Starts the export of traces if it is configured. A problem with traces never stops the publishing of events.
 fn start_traces(config: &Config) -> Option<Traces> {
     for why in &config.ignored {
         warn!("{why}");
@@ -114,7 +114,7 @@ fn start_traces(config: &Config) -> Option<Traces> {
     started.inspect_err(|fault| warn!(code = %fault.code, error = fault.summary(), "traces are not exported")).ok()
 }
 
-/// Says that the process is alive while something else is awaited, such as a server that does not answer.
+/// Reports that the process is alive while it waits for `other`, such as a server that does not answer.
 async fn turning<F: Future>(views: &Views, other: F) -> F::Output {
     let mut ticks = tokio::time::interval(Duration::from_secs(1));
     tokio::pin!(other);
@@ -144,7 +144,7 @@ async fn count_lost(views: &Views) -> Infallible {
 /// The reason that is shown while missing events are looked for.
 const PREPARING: &str = "finding out which events are missing, and waiting for older transactions to end";
 
-/// How long after a catch-up that failed the next one begins.
+/// The pause between a failed catch-up and the next one.
 const CATCH_UP_AGAIN: Duration = Duration::from_secs(2);
 
 /// How a catch-up ended.
@@ -158,7 +158,7 @@ enum CaughtUp {
     Stopped,
 }
 
-/// Publishes from the table what the slot lost, for as often as it takes.
+/// Publishes the events that the slot lost from the table, and retries as often as necessary.
 async fn caught_up(
     config: &Config,
     policy: Policy,
@@ -206,12 +206,12 @@ async fn caught_up(
         let again =
             |fault: &Fault| fault.action == Action::Retry || fault.code == CATCH_UP && fault.action == Action::Gap;
         if failure.faults.is_empty() || !failure.faults.iter().all(again) {
-            // What was lost stays lost, and why it does.
+            // Report both the gap and why the catch-up could not close it.
             lost.extend(failure.faults);
             return Err(Failure { exit: Exit::Gap, faults: lost });
         }
         for fault in &failure.faults {
-            // Some take a person: once is enough to say so.
+            // Some faults last until a person fixes them, so do not repeat the warning.
             if told.replace(fault.code) != Some(fault.code) {
                 let hint = fault.hint.as_deref();
                 warn!(code = %fault.code, error = fault.summary(), hint, "the catch-up starts again");
@@ -268,7 +268,7 @@ async fn relay(
 async fn end_admin(admin: Serving) {
     if let Some((end, task)) = admin.answering {
         drop(end);
-        // Whoever still reads an answer has had the time to.
+        // Clients that still read a response after this time are not waited for.
         let _ = tokio::time::timeout(ADMIN_GRACE, task).await;
     }
 }
@@ -277,7 +277,7 @@ async fn end_admin(admin: Serving) {
 struct Serving {
     /// An admin endpoint that answers until the sender is dropped.
     answering: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
-    /// Tells systemd until it is dropped.
+    /// Reports to systemd until it is dropped.
     _telling: JoinSet<()>,
 }
 
@@ -323,7 +323,7 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
     Ok(Serving { answering: Some((sender, task)), _telling: telling })
 }
 
-/// Checks both servers. The pipeline waits for what may be temporary; everything else ends the start.
+/// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the start.
 async fn checked(config: &Config) -> Result<(), Failure> {
     let preflight = Preflight::make(config).await;
     for (end, check) in preflight.checks() {
@@ -352,7 +352,7 @@ async fn pipeline(
     shutdown: &mut Shutdown,
 ) -> Result<Stopped, Failure> {
     let (stop, stopped) = watch::channel(false);
-    // As a task of its own: what wakes it then looks at nothing else that this process waits for.
+    // A separate task, so that its wake-ups do not poll the other futures of this process.
     let mut running = JoinSet::new();
     running.spawn(pipeline.run(stopped));
     let mut aborting = shutdown.clone();
@@ -361,8 +361,8 @@ async fn pipeline(
             biased;
             // 1. Nothing may keep the second signal waiting.
             () = aborting.aborting() => {
-                let fault = halt(ABORTED, "aborted by a second signal before all was acknowledged");
-                return Err(fault.hint("nothing is lost: what was not confirmed is read again at the next start").into());
+                let fault = halt(ABORTED, "aborted by a second signal before all events were acknowledged");
+                return Err(fault.hint("nothing is lost: events that were not confirmed are read again at the next start").into());
             }
             // 2. The first signal is passed on once.
             () = shutdown.draining(), if !*stop.borrow() => drop(stop.send_replace(true)),
@@ -375,11 +375,11 @@ async fn pipeline(
     }
 }
 
-/// Says how a stop went. Only where everything is confirmed may stream or subjects be changed before the next start.
+/// Returns the result of a stop. The stream or the subjects may be changed before the next start only if everything is confirmed.
 fn confirmed(stopped: Stopped, views: &Views) -> Result<Exit, Failure> {
     let Snapshot { status, standby, .. } = views.snapshot();
     if stopped.drained {
-        // Where another relay has the slot, that one knows.
+        // If another relay has the slot, that relay is responsible for confirming.
         let knows = standby || !status["source"]["history"].is_null();
         return if knows { Ok(Exit::Done) } else { Err(unreached()) };
     }
@@ -392,10 +392,11 @@ fn confirmed(stopped: Stopped, views: &Views) -> Result<Exit, Failure> {
     Err(fault.hint(NOTHING_LOST).into())
 }
 
-/// What holds after a stop that was not clean.
-const NOTHING_LOST: &str = "nothing is lost: the next start looks them up in the stream and publishes what is missing; until then, leave nats.stream and route.subject as they are";
+/// The hint after a stop with unconfirmed events.
+const NOTHING_LOST: &str = "nothing is lost: the next start looks them up in the stream and publishes what is missing; until then, do not \
+ change nats.stream or route.subject";
 
-/// Says that the relay was stopped before it has read from the database how far an earlier run came.
+/// The error for a relay that was stopped before it read the position of the previous run from the database.
 fn unreached() -> Failure {
     let what = "stopped before the database was reached: an earlier run may have left events unconfirmed";
     Fault::new(NOT_DRAINED, what).hint(NOTHING_LOST).into()

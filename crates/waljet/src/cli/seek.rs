@@ -1,4 +1,4 @@
-//! `waljet seek`: where in the stream a place in the WAL or in time is, and a consumer that begins there.
+//! `waljet seek`: finds the stream sequence for an LSN or a time, and lets a consumer start there.
 
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use waljet_jetstream::{Found, SeekTarget};
 use super::{Global, confirmed, runtime, time};
 use crate::render::{Exit, Failure, data, table};
 
-/// Find the first event past a place.
+/// Find the first event at or after an LSN or a time.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("place").required(true).args(["lsn", "time"]))]
 pub(crate) struct Seek {
@@ -21,7 +21,7 @@ pub(crate) struct Seek {
     /// Let this durable consumer begin there: it is created, or moved with `--yes`
     #[arg(long, value_name = "NAME", value_parser = consumer_name)]
     consumer: Option<String>,
-    /// Move a consumer that exists: it gets messages again, or never gets some
+    /// Move a consumer that exists: it then receives some messages again, or skips some
     #[arg(long, requires = "consumer")]
     yes: bool,
     /// Print JSON
@@ -38,11 +38,11 @@ fn consumer_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let place = args.lsn.map(SeekTarget::Lsn).or(args.time.map(SeekTarget::Time));
-    // clap has made sure of it.
+    // clap requires one of the two flags.
     let place = place.unwrap_or(SeekTarget::Lsn(Lsn::ZERO));
     runtime()?.block_on(async {
         let (stream, space) = (config.stream.stream.as_str(), config.stream.subject_space.as_str());
@@ -67,10 +67,7 @@ pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
             } else {
                 format!("would never get the messages between sequence {at} and {to}")
             };
-            confirmed(
-                args.yes,
-                &format!("consumer {name:?} {what}, and whoever reads from it would have to bind again"),
-            )?;
+            confirmed(args.yes, &format!("consumer {name:?} {what}, and its clients would have to bind again"))?;
         }
         let place = (stream, space);
         waljet_jetstream::place_consumer(&client, &config.nats, place, name, before.as_ref(), found.sequence).await?;
@@ -80,7 +77,7 @@ pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     })
 }
 
-/// Returns what was found as an object; the keys are a contract.
+/// Returns the result as JSON. Scripts rely on the member names.
 fn report(stream: &str, found: &Found) -> Value {
     json!({
         "stream": stream,

@@ -21,7 +21,7 @@ use crate::render::{Exit, Failure, data, note, table};
 pub(crate) enum Command {
     /// Print the slot's state, how much WAL the server keeps for it, how fast that grows, and for how long it is safe
     Show {
-        /// Look for so long how fast it grows; 0s for not at all
+        /// Measure the growth for this long; 0s: do not measure
         #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1s")]
         sample: Duration,
         /// Print all slots of the server
@@ -31,7 +31,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Create the slot; events that are committed from then on are in it
+    /// Create the slot; it sends the events that are committed afterwards
     Create {
         /// Let standbys copy the slot (PostgreSQL 17 and later)
         #[arg(long)]
@@ -42,7 +42,7 @@ pub(crate) enum Command {
     },
     /// Drop the slot: events that were not confirmed can never be read from it again
     Drop {
-        /// Drop it, rather than only show what would be lost
+        /// Drop the slot; without this flag, only show what would be lost
         #[arg(long)]
         yes: bool,
         /// Print JSON
@@ -54,7 +54,7 @@ pub(crate) enum Command {
         /// The new position, such as 16/B374D848
         #[arg(long, value_name = "LSN")]
         to: Lsn,
-        /// Move it, rather than only show what would be lost
+        /// Move the slot; without this flag, only show what would be lost
         #[arg(long)]
         yes: bool,
         /// Print JSON
@@ -63,7 +63,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let (connect, name) = (&config.source.connect, config.source.slot.as_str());
@@ -120,14 +120,14 @@ fn duration(text: &str) -> Result<Duration, String> {
 struct Growth {
     /// WAL that the server writes, in bytes per second.
     wal_bytes_per_second: u64,
-    /// By how much more is kept each second; less than nothing where the relay catches up.
+    /// The growth of the retained WAL per second; negative while the relay catches up.
     retained_bytes_per_second: i64,
-    /// When the slot is in danger, should it go on like that; `None` where it does not grow, or has no limit.
+    /// The time until the slot reaches its limit at this rate; `None` if it does not grow or has no limit.
     seconds_to_limit: Option<u64>,
 }
 
 impl Growth {
-    /// Compares two looks; `None` where a position is not known, or there was no time between them.
+    /// Compares two samples; `None` if a position is unknown, or no time passed between them.
     fn between(before: &SlotState, now: &SlotState, time: Duration) -> Option<Self> {
         let millis = i64::try_from(time.as_millis()).ok().filter(|millis| *millis > 0)?;
         let retained = |slot: &SlotState| i64::try_from(slot.retained_bytes?).ok();
@@ -141,7 +141,7 @@ impl Growth {
         Some(Self { wal_bytes_per_second: written, retained_bytes_per_second: grown, seconds_to_limit })
     }
 
-    /// Writes it for a person: by how much it grows, and for how long that is safe.
+    /// Formats the growth, and the time until the limit is reached.
     fn cells(growth: Option<&Self>) -> [String; 2] {
         let Some(growth) = growth else { return ["-".to_owned(), "-".to_owned()] };
         let bytes = human_bytes(growth.retained_bytes_per_second.unsigned_abs());
@@ -151,8 +151,8 @@ impl Growth {
     }
 }
 
-/// Writes states with what they come to: as JSON, one object, or an array where not exactly one was asked for. What keeps WAL besides the
-/// reader of the relay's own slot is named with that one.
+/// Prints slots with their growth. As JSON, a single slot is an object, otherwise it is an array. For the relay's own slot, it also names
+/// what else keeps old WAL.
 fn show(
     states: &[SlotState],
     growth: &[Option<Growth>],
@@ -194,7 +194,7 @@ impl Form {
     }
 }
 
-/// Reads the slot, which has to be there.
+/// Reads the slot, and fails if it does not exist.
 async fn existing(connect: &ConnectOptions, name: &str) -> Result<SlotState, Failure> {
     let missing = || {
         halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint("waljet init or waljet slot create creates it")
@@ -214,7 +214,7 @@ fn range(state: &SlotState, to: Option<Lsn>) -> String {
     }
 }
 
-/// Writes states as a table or as JSON: one object, or an array where not exactly one was asked for.
+/// Prints slots as a table or as JSON. As JSON, a single slot is an object, otherwise it is an array.
 fn print(states: &[SlotState], form: Form) -> Result<(), Failure> {
     if form == Form::Json {
         let value = if let [state] = states { json!(state) } else { json!(states) };

@@ -1,4 +1,4 @@
-//! `waljet status`: what the relay is doing, or what both servers know where none runs.
+//! `waljet status`: what the relay is doing. If no relay runs, the state of the slot and the stream.
 
 mod watch;
 
@@ -25,7 +25,7 @@ pub(crate) struct Status {
     /// Ask the running relay one question; exit code 3 if the answer is no
     #[arg(long, value_name = "QUESTION", conflicts_with = "json")]
     probe: Option<Probe>,
-    /// Refresh until Ctrl-C: in place on a terminal, otherwise one line each time
+    /// Refresh until Ctrl-C: a terminal is redrawn, any other output gets one line each time
     #[arg(long, conflicts_with = "probe")]
     watch: bool,
     /// The time between two refreshes
@@ -33,7 +33,7 @@ pub(crate) struct Status {
     interval: Duration,
 }
 
-/// Reads the time between two looks.
+/// Reads the time between two refreshes.
 fn interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text).filter(|interval| *interval >= Duration::from_millis(100));
     interval.ok_or_else(|| "expected a duration of at least 100ms, such as 5s".to_owned())
@@ -51,7 +51,7 @@ enum Probe {
 }
 
 impl Probe {
-    /// Returns where the relay answers it.
+    /// Returns the path of the probe at the admin endpoint.
     fn path(self) -> String {
         match self {
             Self::Live => "/livez".to_owned(),
@@ -61,7 +61,7 @@ impl Probe {
     }
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     if let Some(probe) = args.probe {
@@ -84,7 +84,7 @@ async fn ask(config: &Config, probe: Probe) -> (bool, String) {
     answer.unwrap_or_else(|error| (false, format!("no relay answers at {listen}: {error}\n")))
 }
 
-/// Asks the running relay; where none answers, both servers.
+/// Asks the running relay, or both servers if no relay answers.
 async fn gather(config: &Config) -> (Value, Vec<Fault>) {
     let why = match &config.admin_listen {
         None => "admin.listen is \"off\"".to_owned(),
@@ -118,13 +118,13 @@ async fn stream_state(config: &Config) -> Result<Value, Fault> {
     }))
 }
 
-/// Keeps a fault for the end and stands in for what it kept from being read.
+/// Saves a fault to be printed at the end, and returns null for the value that could not be read.
 fn kept(fault: Fault, faults: &mut Vec<Fault>) -> Value {
     faults.push(fault);
     Value::Null
 }
 
-/// Writes the state for a person: one line a thing.
+/// Formats the status as text, one line for each item.
 fn text(status: &Value, style: Style) -> String {
     let mut rows = vec![line("from", plain(&status["from"]))];
     if status["ready"].is_boolean() {
@@ -216,7 +216,7 @@ fn relay(status: &Value, rows: &mut Vec<Vec<String>>) {
     dead_letter_lines(&status["dead_letter_store"], rows);
 }
 
-/// Adds what waits for an operator, and why.
+/// Adds the open dead letters and their codes.
 fn dead_letter_lines(letters: &Value, rows: &mut Vec<Vec<String>>) {
     let (dead, parked) = (letters["dead"].as_u64().unwrap_or(0), letters["parked"].as_u64().unwrap_or(0));
     let more = if dead + parked > 0 { ": waljet dead-letters list" } else { "" };
@@ -233,12 +233,12 @@ fn dead_letter_lines(letters: &Value, rows: &mut Vec<Vec<String>>) {
     rows.extend(letters["fault"]["message"].as_str().map(|fault| line("", format!("they cannot be read: {fault}"))));
 }
 
-/// Adds where the checkpoint stands, or why there is none.
+/// Adds the position of the checkpoint, or why there is none.
 fn checkpoint_line(checkpoint: &Value, rows: &mut Vec<Vec<String>>) {
     let (store, fault) = (plain(&checkpoint["store"]), checkpoint["fault"]["message"].as_str());
     let text = match (fault, checkpoint["confirmed_lsn"].as_str()) {
-        (Some(fault), Some(lsn)) => format!("{store}, stands at {lsn}: {fault}"),
-        (None, Some(lsn)) => format!("{store}, stands at {lsn}"),
+        (Some(fault), Some(lsn)) => format!("{store}, position {lsn}: {fault}"),
+        (None, Some(lsn)) => format!("{store}, position {lsn}"),
         (Some(fault), None) => format!("none: {fault}"),
         (None, None) => format!("{store}, none yet"),
     };
@@ -307,7 +307,7 @@ fn line(name: &str, text: String) -> Vec<String> {
     vec![name.to_owned(), text]
 }
 
-/// Returns why the relay is not ready, with a word for the part that it is about.
+/// Returns why the relay is not ready, with "reading" for the source and "publishing" for the sink.
 fn reason(value: &Value) -> String {
     let text = plain(value);
     match text.split_once(": ") {
@@ -367,7 +367,7 @@ in flight     3 of 1024 events, 2.0 KiB of 8.0 MiB
 events        7 stored since start, 1 already stored
 read back     12 messages in 2 read-backs and 1.2 s, 4 events found
 not known     messages were removed; 3 events were sent without knowing whether they are stored
-checkpoint    postgres, stands at 0/10
+checkpoint    postgres, position 0/10
 dead letters  0 open
 slot          does not exist, or cannot be read
 ";

@@ -22,28 +22,28 @@ use crate::signal;
 
 /// How many characters of a payload are shown; `--json` has all of it.
 const SHOWN: usize = 1000;
-/// How long after a lost connection it is tried again.
+/// The pause before a lost connection is retried.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Print the events of the stream as they arrive.
 #[derive(Debug, Args)]
 pub(crate) struct Tail {
-    /// Begin with so many messages that are in the stream already
+    /// Begin with the last MESSAGES messages that the stream already has
     #[arg(long, value_name = "MESSAGES", default_value_t = 10, conflicts_with = "since")]
     last: u64,
     /// Begin with the first event that was committed at this time or later: RFC 3339, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Only messages of this subject; `*` stands for one token, `>` for all that follow
+    /// Only messages with this subject; `*` matches one token, `>` all remaining tokens
     #[arg(long, value_name = "SUBJECT", value_parser = subject)]
     subject: Option<String>,
-    /// Only events of this ordering key, as aggregate type and aggregate id
+    /// Only events of this aggregate, such as order/42
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
-    /// Stop after so many events
+    /// Stop after this number of events
     #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Print JSON: one object a line
@@ -58,7 +58,7 @@ fn subject(text: &str) -> Result<String, String> {
     fits.then(|| text.to_owned()).ok_or_else(|| "expected a subject such as outbox.order.>".to_owned())
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let templates = Templates::new(&config);
@@ -70,12 +70,12 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
         let mut follower = Follower::open(&client, &config.nats, place, args.subject.as_deref(), begin).await?;
         if follower.was_empty {
             note(&format!(
-                "stream {:?} is empty: waiting for the first event; it comes once waljet run is at work and a transaction with an event is \
-                 committed",
+                "stream {:?} is empty: waiting for the first event; it arrives when waljet run is running and a \
+                 transaction with an event is committed",
                 config.stream.stream
             ));
         } else if io::stderr().is_terminal() {
-            note(&format!("following stream {:?}; Ctrl-C ends", config.stream.stream));
+            note(&format!("following stream {:?}; press Ctrl-C to stop", config.stream.stream));
         }
         let (mut printed, mut lost, mut unknown) = (0, false, false);
         while args.count.is_none_or(|count| printed < count) {
@@ -102,8 +102,8 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
             if !args.takes(&fields) {
                 if args.cannot_tell(&fields) && !std::mem::replace(&mut unknown, true) {
                     note(
-                        "left out messages that do not tell what is asked for: set headers.aggregate_type = true and \
-                         headers.event_type = true, or use --subject",
+                        "skipped messages whose headers and subject do not contain the type or aggregate: set \
+                         headers.aggregate_type = true and headers.event_type = true, or use --subject",
                     );
                 }
                 continue;
@@ -117,13 +117,13 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
 }
 
 impl Tail {
-    /// Whether an event is one of those that are asked for.
+    /// Whether an event matches the filters.
     fn takes(&self, fields: &Fields) -> bool {
         let is = |wanted: &Option<String>, found: Option<&String>| wanted.is_none() || wanted.as_ref() == found;
         is(&self.event_type, fields.event_type.as_ref()) && is(&self.aggregate, fields.aggregate().as_ref())
     }
 
-    /// Whether neither headers nor subject have what is asked for.
+    /// Whether a filter needs a field that neither the headers nor the subject contain.
     fn cannot_tell(&self, fields: &Fields) -> bool {
         self.event_type.is_some() && fields.event_type.is_none()
             || self.aggregate.is_some() && (fields.aggregate_type.is_none() || fields.aggregate_id.is_none())
@@ -142,12 +142,12 @@ fn line(message: &Arrived, fields: &Fields) -> String {
             Some((end, _)) => format!("{}… ({} in all)", &text[..end], human_bytes(text.len() as u64)),
             None => text.to_owned(),
         },
-        Err(_) => format!("({} that are no text)", human_bytes(message.payload.len() as u64)),
+        Err(_) => format!("({} of binary data)", human_bytes(message.payload.len() as u64)),
     });
     format!("{}\n", plain_text(&parts.join("  ")))
 }
 
-/// Returns an event as an object; the keys are a contract.
+/// Returns an event as JSON. Scripts rely on the member names.
 fn object(message: &Arrived, fields: &Fields) -> Value {
     let mut all: Map<String, Value> = Map::new();
     for (name, value) in &message.headers {
@@ -168,7 +168,7 @@ fn object(message: &Arrived, fields: &Fields) -> Value {
         "position": header(message, headers::POSITION).or_else(|| header(message, headers::REPLAY_POSITION)),
         "replay": header(message, headers::REPLAY),
         "headers": all,
-        // As it was sent; null where it is no text.
+        // Unchanged; null if it is not UTF-8.
         "payload": text,
         "payload_base64": text.is_none().then(|| STANDARD.encode(&message.payload)),
     })
@@ -202,7 +202,7 @@ mod tests {
     fn an_event_is_one_line_on_which_nothing_acts_on_the_terminal() {
         let shown = line(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), &fields(None));
         assert_eq!(shown, "outbox.a.b  aggregate=a/\\u{1b}[2J4  id=7  {\"a\": 1}\\r\\n\\u{1b}[31m\\u{202e}x\n");
-        assert!(line(&message(b"\xff\x00"), &fields(None)).ends_with("  (2 B that are no text)\n"));
+        assert!(line(&message(b"\xff\x00"), &fields(None)).ends_with("  (2 B of binary data)\n"));
         assert!(line(&message("é".repeat(1001).as_bytes()), &fields(None)).ends_with("é… (2.0 KiB in all)\n"));
     }
 

@@ -20,10 +20,10 @@ use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::Letters;
 use crate::render::{Exit, Failure, data, table};
 
-/// A transaction begins before it is committed, and clocks are set now and then.
+/// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be adjusted.
 const MARGIN: Duration = Duration::from_secs(60);
 
-/// Tell where an event is.
+/// Show where an event is.
 #[derive(Debug, Args)]
 pub(crate) struct Trace {
     /// The event id
@@ -37,16 +37,16 @@ pub(crate) struct Trace {
     json: bool,
 }
 
-/// Where an event is; the words are a contract.
+/// Where an event is. Scripts rely on the names of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// In the stream.
     Stored,
-    /// Set aside: it cannot be published, or waits behind an event that cannot.
+    /// A dead letter: it cannot be published, or waits for an earlier event that cannot.
     DeadLettered,
-    /// Committed, and on its way.
+    /// Committed, and not published yet.
     Pending,
-    /// Committed, and not in the stream although it may well have been.
+    /// Committed, and not in the stream, although it may have been there earlier.
     Missing,
     /// Neither in the table nor in the stream.
     Unknown,
@@ -71,18 +71,18 @@ impl State {
     }
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     runtime()?.block_on(async {
         let config = config.fitted().await?;
-        // Without the right to read the table there is still the stream.
+        // Without the privilege to read the table, the stream can still be searched.
         let (found, unread) = match Box::pin(look_up(&config, &args.id)).await {
             Ok(found) => (found, None),
             Err(fault) if fault.code == PRIVILEGE => (None, Some(fault)),
             Err(fault) => return Err(fault.into()),
         };
-        // As the event has it, however it was typed.
+        // Use the event's exact id, which may differ from what the user typed.
         let id = found.as_ref().map_or_else(|| args.id.clone(), |found| found.event_id.clone());
         let (table, row) = found.map(|found| (found.table, found.row)).unzip();
         let table = table.unwrap_or_else(|| config.table_names());
@@ -90,12 +90,12 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
         let mut stored = find(&config, &id, args.since.or(written)).await?;
         let settled = row.as_ref().and_then(|row| row.stored);
         if stored.is_none() && settled != Some(false) && written.is_some() && args.since.is_none() {
-            // The time of a row may be the application's, and any.
+            // The application may have set the row's time to any value, so search the whole stream.
             stored = find(&config, &id, None).await?;
         }
-        // Where the stream has the event, one that waits is another event of the same id.
+        // If the stream has the event, an open dead letter is a different event with the same id.
         let letter = letter(&config, &id).await.filter(|found| stored.is_none() || waits(found));
-        // One that was stored in the end has left the stream since.
+        // A dead letter that was published later does not count: its message was removed from the stream.
         let aside = letter.as_ref().filter(|found| found.letter.state != DeadLetterState::Stored);
         let state = match (&stored, aside, &row, settled) {
             (Some(_), ..) => State::Stored,
@@ -119,14 +119,14 @@ fn earlier(time: Timestamp) -> Timestamp {
     Timestamp(time.0.saturating_sub(i64::try_from(MARGIN.as_micros()).unwrap_or(0)))
 }
 
-/// A row, and what its event is known by.
+/// A row, and the id of its event.
 struct Found {
     table: String,
     event_id: String,
     row: EventRow,
 }
 
-/// Looks for the row of an event, by the event's id or its own, and whether the checkpoint counts it among what is stored.
+/// Finds the row of an event by the event id or the row's id, and whether it is stored according to the checkpoint.
 async fn look_up(config: &Config, id: &str) -> Result<Option<Found>, Fault> {
     let stored = Store::new(config, SharedControl::default()).load().await.ok().flatten();
     let visible = stored.and_then(|stored| stored.visible);
@@ -153,12 +153,12 @@ async fn look_up(config: &Config, id: &str) -> Result<Option<Found>, Fault> {
     Ok(None)
 }
 
-/// Returns whether a letter is neither stored nor discarded.
+/// Returns whether a dead letter is neither stored nor discarded.
 fn waits(letter: &DeadLetterRecord) -> bool {
     !matches!(letter.letter.state, DeadLetterState::Stored | DeadLetterState::Discarded)
 }
 
-/// Looks among the dead letters for the last one of an id, and rather for one that waits. A store that is not there has none.
+/// Finds the last dead letter with this event id, and prefers an open one. A missing store counts as empty.
 async fn letter(config: &Config, id: &str) -> Option<DeadLetterRecord> {
     let mut found: Option<DeadLetterRecord> = None;
     let look = |letter: DeadLetterRecord| {
@@ -190,7 +190,7 @@ async fn relay(config: &Config) -> Value {
     }
 }
 
-/// Returns what was found as an object; the keys are a contract.
+/// Returns the result as JSON. Scripts rely on the member names.
 fn report(
     config: &Config,
     args: &Trace,
@@ -224,7 +224,7 @@ fn report(
     })
 }
 
-/// Writes what was found for a person.
+/// Formats the result as text.
 fn text(report: &Value) -> String {
     let line = |name: &str, value: String| vec![name.to_owned(), value];
     let word = |value: &Value| value.as_str().unwrap_or("-").to_owned();
@@ -272,7 +272,7 @@ fn text(report: &Value) -> String {
             word(&letter["error"]),
             word(&letter["reason"])
         );
-        rows.push(line("letter", what));
+        rows.push(line("dead letter", what));
         rows.push(line("hint", format!("waljet dead-letters show {}", letter["letter"])));
     }
     if relay.is_object() {

@@ -1,4 +1,4 @@
-//! From checked values to what is meant.
+//! Builds the options from checked values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -204,7 +204,7 @@ fn build_headers(values: &Values<'_>) -> HeaderOptions {
 const COLUMN_KEYS: [&str; 9] =
     ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "headers", "tenant_id", "schema_version", "xid"];
 
-/// Splits `name|earlier name`, for a column that was renamed. Returns the name, and all pairs of it and an earlier one.
+/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each earlier name.
 fn names(column: &str) -> (String, Vec<(String, String)>) {
     if constant(column).is_some() || !column.contains('|') {
         return (column.to_owned(), Vec::new());
@@ -326,8 +326,8 @@ fn build_auth(values: &Values<'_>) -> Auth {
     }
 }
 
-/// Takes checked values by path. A value that is not of the kind that its key has would be a mistake in
-/// this file, which the test that builds a configuration from defaults finds.
+/// Returns checked values by path. Asking for the wrong type is a bug in this file. The test that builds a configuration from the defaults
+/// finds it.
 struct Values<'a>(&'a Effective);
 
 impl Values<'_> {

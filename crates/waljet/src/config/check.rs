@@ -1,4 +1,4 @@
-//! What keys must fulfil together, and values that are more than text.
+//! Checks combinations of keys, and values that have a syntax of their own.
 
 use waljet_fault::Fault;
 use waljet_pipeline::cloud_event::is_extension;
@@ -16,10 +16,10 @@ use crate::secret::{Printable, has_split_url, printable_urls};
 /// Ways to log in to NATS, of which one can be used.
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
 
-/// The least length of a token that lets people act: one that is longer than any that is thought up.
+/// The minimum length of the admin token: longer than the passwords that people invent.
 const LEAST_TOKEN: usize = 16;
 
-/// Adds all faults of keys that do not fit together. Keys that are faulty by themselves count as set.
+/// Adds all faults in combinations of keys. A key with an invalid value counts as set.
 pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
     let rules = Rules { effective };
     let postgres = rules.postgres();
@@ -96,7 +96,7 @@ struct Rules<'a> {
 }
 
 impl Rules<'_> {
-    /// One form of saying where the database is, whole.
+    /// The database is given completely, either as a URL or in separate keys.
     fn postgres(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         let of_libpq =
@@ -106,7 +106,7 @@ impl Rules<'_> {
             (true, Some(part)) => faults.push(self.conflict("postgres.url", part)),
             (true, None) => {}
             (false, _) if parts.is_empty() => {
-                // A misspelt part says as well that there is no URL.
+                // A misspelt key such as `hosts` also shows that the user did not want a URL.
                 if !libpq::parts().any(|part| self.effective.misspelt.contains(part)) {
                     faults.extend(self.missing("postgres.url", "where the database is"));
                 }
@@ -142,9 +142,10 @@ impl Rules<'_> {
             let known = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
             let place = url.rsplit('@').next().unwrap_or_default();
             if known && place.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
-                let what = "expected a URL, found a comment behind it";
+                let what = "expected a URL, found a comment after it";
                 faults.push(
-                    self.wrong("postgres.url", what).hint("remove it: a file of variables has none behind values"),
+                    self.wrong("postgres.url", what)
+                        .hint("remove the comment: in a file of environment variables, it needs a line of its own"),
                 );
             }
             if !known && (url.contains("://") || !url.contains('=')) {
@@ -156,7 +157,7 @@ impl Rules<'_> {
         faults
     }
 
-    /// There are events, and headers and subjects have the columns that they are made of.
+    /// There is a source of events, and the columns exist that headers and subjects need.
     fn outbox(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         let (tables, messages) = (tables(self.effective), self.value("outbox.message_prefix"));
@@ -206,7 +207,7 @@ impl Rules<'_> {
         faults
     }
 
-    /// The template makes subjects, and what is sent with every event can be a header.
+    /// The subject templates are valid, and so are the headers that every event gets.
     fn route(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         let templates: Vec<&str> = self.effective.entries.iter().map(|entry| entry.path.as_str()).collect();
@@ -245,7 +246,7 @@ impl Rules<'_> {
         faults
     }
 
-    /// A CloudEvent has a source, and attributes have their names.
+    /// CloudEvents need a source, and valid attribute names.
     fn cloud_events(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         if self.value("cloudevents.mode") == Some(&Value::Text("off".to_owned())) {
@@ -263,7 +264,8 @@ impl Rules<'_> {
         for (column, name) in self.named("cloudevents.extensions") {
             if !is_extension(&name) {
                 let what = format!(
-                    "expected up to 20 lower-case letters and digits, and no attribute that there is, found {name:?} for column {column:?}"
+                    "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \
+                     found {name:?} for column {column:?}"
                 );
                 faults.push(self.wrong("cloudevents.extensions", &what));
             }
@@ -271,7 +273,7 @@ impl Rules<'_> {
         faults
     }
 
-    /// Returns the items of a list, each as a column and what it becomes.
+    /// Returns the items of a list, each as a column and the name under which it is sent.
     fn named(&self, path: &str) -> Vec<(String, String)> {
         match self.value(path) {
             Some(Value::List(items)) => items.iter().map(|item| column_and_name(item)).collect(),
@@ -279,12 +281,12 @@ impl Rules<'_> {
         }
     }
 
-    /// What is stored is known, and partitions are named by the hour.
+    /// Clean-up needs a checkpoint, and a partition covers whole hours because its name contains the hour.
     fn retention(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         let is = |path: &str, word: &str| self.value(path) == Some(&Value::Text(word.to_owned()));
         if !is("retention.mode", "off") && is("checkpoint.store", "none") {
-            let what = "what may go is known by the stored checkpoint, and checkpoint.store is \"none\"";
+            let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \"none\"";
             faults.push(self.conflict_text("retention.mode", what));
         }
         let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
@@ -295,7 +297,7 @@ impl Rules<'_> {
         faults
     }
 
-    /// One way to log in, whole; URLs and names that NATS takes.
+    /// There is at most one login method, it is complete, and URLs and names are valid for NATS.
     fn nats(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         let logins: Vec<&str> = LOGINS.into_iter().filter(|login| self.set(login)).collect();
@@ -315,7 +317,7 @@ impl Rules<'_> {
         if let Some(Value::Urls(urls)) = self.value("nats.url") {
             let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
             if has_split_url(urls) {
-                faults.push(self.wrong("nats.url", "a comma within a URL ends it").hint(encode));
+                faults.push(self.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
             } else {
                 for url in urls.iter().filter(|url| !is_nats_url(url)) {
                     let found = printable_urls(std::slice::from_ref(url)).concat();
@@ -346,7 +348,7 @@ impl Rules<'_> {
         faults
     }
 
-    /// The shorter time is not longer than the longer one.
+    /// The duration of `short` is not longer than that of `long`.
     fn order(&self, short: &str, long: &str) -> Option<Fault> {
         let (shorter, longer) = (self.duration(short)?, self.duration(long)?);
         let [a, b] = [shorter, longer].map(format_duration);
@@ -358,8 +360,8 @@ impl Rules<'_> {
         let Some(Value::Secret(token)) = self.value("admin.token") else { return None };
         let token = token.expose();
         let fits = token.len() >= LEAST_TOKEN && token.bytes().all(|byte| byte.is_ascii_graphic());
-        let what = format!("expected at least {LEAST_TOKEN} letters, digits and signs, without blanks");
-        (!fits).then(|| self.wrong("admin.token", &what).hint("openssl rand -hex 16"))
+        let what = format!("expected at least {LEAST_TOKEN} visible ASCII characters, without spaces");
+        (!fits).then(|| self.wrong("admin.token", &what).hint("create a token with: openssl rand -hex 16"))
     }
 
     /// The filter of the log can be read.
@@ -434,7 +436,7 @@ fn is_nats_url(url: &str) -> bool {
         Some(_) => return false,
     };
     let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
-    // The client would take what follows one of these for a path.
+    // The client would read the text after one of these characters as a path.
     !user.contains(['/', '?', '#']) && !host.is_empty() && !host.contains(char::is_whitespace) && has_port(host)
 }
 
@@ -445,7 +447,7 @@ fn has_port(host: &str) -> bool {
     port.is_empty() || port.parse::<u16>().is_ok()
 }
 
-/// Returns whether a text can stand before other tokens of a subject.
+/// Returns whether a text is a valid prefix of a subject.
 fn is_subject_prefix(text: &str) -> bool {
     text.split('.').all(|token| !token.is_empty() && !token.contains(|c: char| c.is_whitespace() || "*>".contains(c)))
 }
@@ -552,7 +554,8 @@ mod tests {
             with("[cloudevents]\nmode = \"binary\"\nextensions = \"Region\"\n"),
             [
                 "cloudevents.source is not set: where the events come from, such as /shop/orders",
-                "cloudevents.extensions (w.toml:5): expected up to 20 lower-case letters and digits, and no attribute that there is, found \"Region\" for column \"Region\"",
+                "cloudevents.extensions (w.toml:5): expected up to 20 lower-case letters and digits, and not the \
+                 name of a built-in attribute, found \"Region\" for column \"Region\"",
             ]
         );
         let good = "[outbox]\ntable = \"\"\nmessage_prefix = \"m\"\n[[outbox.tables]]\ntable = \"a.b\"\nsubject = \"outbox.b.{column.c}\"\n";
@@ -564,7 +567,7 @@ mod tests {
         let with =
             |token: &str| faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n[admin]\ntoken = \"{token}\"\n"));
         for token in ["hunter2", "sixteen letters and blanks", "sechzehn-zeichen-ä"] {
-            let expected = "admin.token (w.toml:4): expected at least 16 letters, digits and signs, without blanks";
+            let expected = "admin.token (w.toml:4): expected at least 16 visible ASCII characters, without spaces";
             assert_eq!(with(token), [expected]);
         }
         assert_eq!(with("0123456789abcdef"), Vec::<String>::new());
@@ -591,7 +594,7 @@ mod tests {
     #[test]
     fn a_comment_behind_a_url_is_no_part_of_the_database() {
         let found = faults("[postgres]\nurl = \"postgres://a@b/c  # d\"\n");
-        assert_eq!(found, ["postgres.url (w.toml:2): expected a URL, found a comment behind it"]);
+        assert_eq!(found, ["postgres.url (w.toml:2): expected a URL, found a comment after it"]);
     }
 
     #[test]

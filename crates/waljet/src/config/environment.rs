@@ -11,7 +11,7 @@ use crate::error::{CONFIG_VALUE, halt};
 /// What all variables of waljet start with.
 const PREFIX: &str = "WALJET_";
 
-/// Variables for the demo and the tests, which are no configuration.
+/// Variables for the demo and the tests. They are not configuration keys.
 const NOT_CONFIGURATION: [&str; 6] = [
     "WALJET_PG_BIN",
     "WALJET_OLD_PG_BIN",
@@ -21,8 +21,7 @@ const NOT_CONFIGURATION: [&str; 6] = [
     "WALJET_KEEP",
 ];
 
-/// Takes the variables that are meant for waljet. A name that has no section is given as it is, so that it
-/// is refused as an unknown key.
+/// Reads waljet's variables. A name without a section is passed on unchanged, so that it is refused as an unknown key.
 pub(crate) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Fault>) {
     let (mut given, mut faults) = (Vec::new(), Vec::new());
     for (name, value) in variables {

@@ -10,7 +10,7 @@ use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
 use crate::error::{CONFIG_SYNTAX, halt};
 
-/// Reads the text of the file at `path` into values; tables are gone through, whatever they are called.
+/// Parses the text of the file at `path` into values, including those of nested tables.
 pub(crate) fn read(path: &str, text: &str) -> Result<Vec<Given>, Fault> {
     let table = DeTable::parse(text).map_err(|error| syntax_fault(path, text, &error))?;
     let mut given = Vec::new();
@@ -26,7 +26,7 @@ struct Layer<'a> {
 }
 
 impl Layer<'_> {
-    /// Returns whether a table stands in the file.
+    /// Returns whether the file has this table.
     fn has(&self, path: &str) -> bool {
         let mut tables = vec![self.root];
         path.split('.').all(|name| {
@@ -49,7 +49,7 @@ fn syntax_fault(path: &str, text: &str, error: &toml::de::Error) -> Fault {
     let fault = halt(CONFIG_SYNTAX, format!("{path}{place} is not TOML: {}", error.message()));
     let line = error.span().and_then(|span| text.lines().nth(line_at(text, span.start) - 1)).unwrap_or_default();
     if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
-        fault.hint("the line has a blank of another kind, as web pages have it: type it as a plain one")
+        fault.hint("the line has a special blank, such as a non-breaking space from a web page: replace it with a normal space")
     } else if line.contains(|c: char| ('\u{2018}'..='\u{201f}').contains(&c)) {
         fault.hint("the line has typographic quotes: type them as \"")
     } else {
@@ -77,7 +77,7 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
                 }
             }
             value => {
-                // What a misspelt section holds is looked at nevertheless: otherwise all of it would also be missing.
+                // The keys of a misspelt section are still read. Otherwise each would also be reported as missing.
                 let meant = nearest_section(&path).filter(|near| is_section(near) && !layer.has(near));
                 if let (DeValue::Table(inner), Some(meant)) = (value, meant) {
                     flatten(layer, meant, inner, given);
@@ -102,7 +102,7 @@ fn raw(value: &DeValue<'_>) -> Raw {
         DeValue::Integer(value) => integer(value).map_or(Raw::Other("a number out of range"), Raw::Integer),
         DeValue::Array(items) => {
             let texts: Option<Vec<String>> = items.iter().map(item).collect();
-            texts.map_or(Raw::Other("an array of other things"), Raw::List)
+            texts.map_or(Raw::Other("an array with items that are not texts or whole numbers"), Raw::List)
         }
         DeValue::Float(value) => value.as_str().parse().map_or(Raw::Other("a decimal number"), Raw::Decimal),
         DeValue::Datetime(_) => Raw::Other("a date"),

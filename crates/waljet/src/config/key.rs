@@ -6,18 +6,18 @@ pub(crate) struct Key {
     /// The dotted path: `outbox.columns.id`. In one of several tables of the same kind, such as those of `[[route.rules]]`, `*` stands for
     /// the number of the table, from 0.
     pub(crate) path: &'static str,
-    /// What it takes.
+    /// The type of its value.
     pub(crate) kind: Kind,
-    /// The default, as it would be written; `None` where the key is unset by default.
+    /// The default, as it would be written; `None` if the key is unset by default.
     pub(crate) default: Option<&'static str>,
     /// What it does.
     pub(crate) doc: &'static str,
 }
 
-/// What a key takes.
+/// The type of a key's value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
-    /// Any text but the empty one.
+    /// Any text that is not empty.
     Text,
     /// The name of a database object: up to 63 bytes, as it is, without quotes.
     Name,
@@ -25,13 +25,13 @@ pub(crate) enum Kind {
     Slot,
     /// A column that must exist.
     Column,
-    /// A column that may be missing: the empty text says so.
+    /// An optional column; the empty text means none.
     OptionalColumn,
-    /// What stands before an id, which may be nothing.
+    /// The prefix of an id; may be empty.
     Prefix,
     /// `schema.table`.
     Table,
-    /// A table, where the empty text says that there is none.
+    /// An optional table; the empty text means none.
     OptionalTable,
     /// `true` or `false`.
     Bool,
@@ -39,9 +39,9 @@ pub(crate) enum Kind {
     BoolOrAuto,
     /// A whole number in a range.
     Integer {
-        /// The least.
+        /// The minimum.
         min: u64,
-        /// The most.
+        /// The maximum.
         max: u64,
     },
     /// A time such as `"5s"`, in a range written the same way.
@@ -53,9 +53,9 @@ pub(crate) enum Kind {
     },
     /// A size such as `"8MiB"`, in a range written the same way.
     Bytes {
-        /// The least.
+        /// The minimum.
         min: &'static str,
-        /// The most.
+        /// The maximum.
         max: &'static str,
     },
     /// One of a few words.
@@ -88,7 +88,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns what the key takes, for a message and for the reference.
+    /// Describes the accepted values, for messages and for the reference.
     pub(crate) fn expects(&self) -> String {
         match self {
             Self::Text => "a text".to_owned(),
@@ -129,12 +129,12 @@ impl Kind {
 }
 
 impl Key {
-    /// Returns the path of the tables of one kind that the key is in: `route.rules`.
+    /// Returns the path of the array of tables that contains the key, such as `route.rules`.
     pub(crate) fn list(&self) -> Option<&'static str> {
         self.path.split_once(".*").map(|(list, _)| list)
     }
 
-    /// Returns whether the value can also be read from a file that the key's `_file` twin names.
+    /// Returns whether the key also exists with the ending `_file`, to read its value from a file.
     pub(crate) fn has_file_twin(&self) -> bool {
         matches!(self.kind, Kind::Secret | Kind::Headers | Kind::Url | Kind::Urls)
     }

@@ -389,7 +389,8 @@ pub(crate) const KEYS: &[Key] = &[
         "dead_letter.max_events",
         Kind::Integer { min: 1, max: 10_000_000 },
         "100000",
-        "How many dead letters and events behind them can wait. At the next one, the relay stops publishing. Each uses about 200 bytes of memory.",
+        "How many events can wait: dead letters, and later events of their aggregates. At the next one, the \
+         relay stops publishing. Each uses about 200 bytes of memory.",
     ),
     key(
         "dead_letter.keep",

@@ -1,6 +1,6 @@
-//! Where the database is and how to log in there, by the names that libpq has for it.
+//! The address of the database and the login, with the option names of libpq.
 //!
-//! What neither `postgres.url` nor a key of its own says is taken from the environment variables of libpq.
+//! An option that neither `postgres.url` nor its own key sets is taken from the environment variables of libpq.
 
 use std::ffi::OsString;
 
@@ -28,7 +28,7 @@ const fn known(path: &'static str, name: &'static str, variable: &'static str) -
     Known { path, name, variable }
 }
 
-/// All of them. The first four say in parts what `postgres.url` says as one.
+/// All such keys. The first four are the alternative to `postgres.url`.
 pub(super) const OPTIONS: [Known; 15] = [
     known("postgres.host", "host", "PGHOST"),
     known("postgres.port", "port", "PGPORT"),
@@ -52,8 +52,8 @@ pub(super) fn parts() -> impl Iterator<Item = &'static str> {
     OPTIONS[..4].iter().map(|option| option.path)
 }
 
-/// Lets `postgres.url` go before keys of a source that counts less: a URL in the environment that has a password does not mean that of the file.
-/// Keys of the same source go before the URL.
+/// Lets `postgres.url` override keys from a source with lower priority. For instance, a password in a URL from the environment overrides
+/// the password in the file. Keys from the same source override the URL.
 pub(super) fn outrank(effective: &mut Effective) {
     let Ok(url) = url(effective) else { return };
     let Some(origin) = effective.entry("postgres.url").map(|entry| entry.origin.clone()) else { return };
@@ -70,7 +70,7 @@ pub(super) fn outrank(effective: &mut Effective) {
     }
 }
 
-/// Fills what the configuration leaves open from the variables of libpq.
+/// Takes options that the configuration does not set from the variables of libpq.
 pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)], faults: &mut Vec<Fault>) {
     // A URL that cannot be read is reported later.
     let Ok(url) = url(effective) else { return };
@@ -126,7 +126,7 @@ fn url(effective: &Effective) -> Result<Conninfo, Fault> {
     }
 }
 
-/// Reads a connection string that was typed in the place of `[postgres]`. What it leaves open comes from the variables of libpq.
+/// Reads a connection string that was given instead of `[postgres]`. Options that it does not set come from the variables of libpq.
 ///
 /// # Errors
 ///
@@ -152,12 +152,12 @@ fn discreet(effective: &Effective, fault: Fault) -> Fault {
     without_password(&urls.concat(), "postgres.url", fault)
 }
 
-/// Keeps a fault from quoting a password that was taken for something else, since it is not percent-encoded or quoted.
+/// Prevents an error from showing a password that was read as something else, because it was not percent-encoded or quoted.
 fn without_password(url: &str, name: &str, fault: Fault) -> Fault {
     if !Printable::new(url).is_told_by(&fault.summary()) {
         return fault;
     }
-    halt(fault.code, format!("{name} cannot be read: a user or password in it has characters with another meaning")).hint(
+    halt(fault.code, format!("{name} cannot be read: a user or password in it has special characters that must be escaped")).hint(
         "in a URL, write @ as %40, / as %2F, ? as %3F, & as %26, % as %25; in key=value pairs, put it in single quotes, with a \\ before ' and \\",
     )
 }
@@ -260,7 +260,7 @@ mod tests {
         };
         let require = waljet_postgres::SslMode::Require;
         assert_eq!(of("postgres://admin:x@b/c"), ("admin@b:5432/c".to_owned(), false, require));
-        // What the URL leaves open still comes from the file.
+        // Options that the URL does not set still come from the file.
         assert_eq!(of("postgres://admin@b/c"), ("admin@b:5432/c".to_owned(), true, require));
     }
 

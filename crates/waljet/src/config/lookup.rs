@@ -1,4 +1,4 @@
-//! Finds keys by their paths, and the ones that mistyped paths were probably meant to be.
+//! Finds keys by their paths, and suggests keys for mistyped paths.
 
 use super::key::Key;
 use super::keys::KEYS;
@@ -12,7 +12,7 @@ impl Key {
     }
 }
 
-/// Returns a path with `*` in the place of numbers.
+/// Returns a path with `*` instead of numbers.
 fn pattern(path: &str) -> String {
     let part = |part: &str| if part.parse::<usize>().is_ok() { "*".to_owned() } else { part.to_owned() };
     path.split('.').map(part).collect::<Vec<_>>().join(".")

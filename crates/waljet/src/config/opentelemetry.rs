@@ -1,6 +1,6 @@
-//! The variables that all programs with OpenTelemetry know, as keys of `[tracing]`, and the forms that these have in common.
+//! Reads the standard environment variables of OpenTelemetry as keys of `[tracing]`.
 //!
-//! They are meant for many programs at once. So one that is of no use here is passed over and said, and never keeps events from flowing.
+//! Many programs share these variables. So waljet ignores one that it cannot use, logs a warning, and still publishes events.
 //! (OpenTelemetry specification, "Environment Variable Specification" and "OpenTelemetry Protocol Exporter".)
 
 use std::ffi::OsString;
@@ -15,13 +15,13 @@ use super::value::{Raw, Value};
 /// The key that says whether there are traces at all.
 pub(super) const ENDPOINT: &str = "tracing.endpoint";
 
-/// Variables that say where traces go: this one as it is, the other one for all that is sent there.
+/// Variables with the collector's URL. The first is used unchanged. The second is a base URL, which gets the path for traces.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// Reads a variable as its key would be written in the file.
 type Read = fn(&str) -> Option<Raw>;
 
-/// Keys with the variables that set them, of which the first that is there counts.
+/// Each key with the variables that set it. The first variable that is set wins.
 const KEYS: [(&str, &[&str], Read); 5] = [
     ("tracing.headers", &["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"], |text| {
         Some(Raw::Text(text.to_owned()))
@@ -39,7 +39,7 @@ const KEYS: [(&str, &[&str], Read); 5] = [
     }),
 ];
 
-/// A variable that is of no use.
+/// A variable that waljet cannot use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ignored {
     /// The key that it would set.
@@ -48,7 +48,7 @@ pub(super) struct Ignored {
     pub(super) why: String,
 }
 
-/// Takes what these variables say.
+/// Reads these variables.
 pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Ignored>) {
     let all = Variables(variables);
     let (mut given, mut ignored) = (Vec::new(), Vec::new());
@@ -56,7 +56,9 @@ pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Ignor
         let fits = |raw: &Raw| Key::find(path).is_some_and(|key| Value::parse(key.kind, raw).is_some());
         match raw.filter(fits) {
             Some(raw) => given.push(Given { path: path.to_owned(), raw, origin: ValueOrigin::Common(name) }),
-            None => ignored.push(Ignored { path, why: format!("{name}: its value is none that {path} takes") }),
+            None => {
+                ignored.push(Ignored { path, why: format!("{name} is ignored: its value is not valid for {path}") })
+            }
         }
     };
     if let Some(name) = all.off() {
@@ -75,7 +77,8 @@ pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Ignor
     }
     if let Some((name, _)) = all.first(&ENDPOINTS).filter(|_| all.wants_grpc() && all.off().is_none()) {
         let why = format!(
-            "{name}: it is for gRPC, as OTEL_EXPORTER_OTLP_PROTOCOL says, and traces are sent over HTTP; set tracing.endpoint"
+            "{name} is ignored: OTEL_EXPORTER_OTLP_PROTOCOL says that it is for gRPC, but traces are sent over \
+             HTTP; set tracing.endpoint"
         );
         ignored.push(Ignored { path: ENDPOINT, why });
     }
@@ -97,7 +100,7 @@ impl<'a> Variables<'a> {
         names.iter().find_map(|name| Some((*name, self.get(name)?)))
     }
 
-    /// Returns the variable that says that there are to be no traces, or none that go to a collector.
+    /// Returns the variable that disables traces, or their export to a collector.
     fn off(&self) -> Option<&'static str> {
         let says = |name: &'static str, off: fn(&str) -> bool| self.get(name).filter(|value| off(value)).map(|_| name);
         says("OTEL_SDK_DISABLED", |value| value.eq_ignore_ascii_case("true"))
@@ -111,7 +114,7 @@ impl<'a> Variables<'a> {
         protocol.is_some_and(|(_, protocol)| protocol == "grpc")
     }
 
-    /// Returns the share of events without a context that are traced, where the sampler is one that goes by the context otherwise.
+    /// Returns the sample ratio for events without a trace context, if the sampler follows the context for all other events.
     fn sampler(&self) -> Option<(&'static str, Option<&'a str>)> {
         let name = "OTEL_TRACES_SAMPLER";
         let share = match self.get(name)? {
@@ -130,7 +133,7 @@ mod tests {
     use super::*;
     use crate::config::otlp::{endpoint, headers};
 
-    /// Returns what the variables set, and what is passed over.
+    /// Returns what the variables set, and what is ignored.
     fn taken(variables: &[(&str, &str)]) -> (Vec<String>, Vec<&'static str>) {
         let variables: Vec<_> = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
         let (given, ignored) = read(&variables);

@@ -4,14 +4,14 @@ use std::fmt;
 
 use super::value::Raw;
 
-/// Where a value comes from; a later variant goes before an earlier one.
+/// Where a value comes from. A later variant has priority over an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ValueOrigin {
     /// The default of the key.
     Default,
     /// The preset of column names.
     Preset(String),
-    /// An environment variable of libpq, which fills what is left open.
+    /// An environment variable of libpq, used for options that are not set otherwise.
     Libpq(&'static str),
     /// The configuration file.
     File {
@@ -29,7 +29,7 @@ pub(crate) enum ValueOrigin {
 }
 
 impl ValueOrigin {
-    /// Returns whether both are in one layer, so that neither goes before the other.
+    /// Returns whether both are in the same layer, so that neither has priority.
     pub(crate) fn same_layer(&self, other: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(other)
     }

@@ -1,12 +1,12 @@
-//! Where traces go, and with which headers, as people write it.
+//! Parses the URL and the headers for the export of traces.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 
-/// Where a collector takes traces, unless it says otherwise.
+/// The default path at which a collector receives traces.
 pub(super) const PATH: &str = "/v1/traces";
 
-/// Returns whether traces can be sent to a URL. One that holds a password is none: it would have to be a header.
+/// Returns whether traces can be sent to a URL. A URL with a password is refused: credentials belong in a header.
 pub(super) fn is_endpoint(text: &str) -> bool {
     text.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https"))

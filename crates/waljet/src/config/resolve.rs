@@ -1,4 +1,4 @@
-//! One value a key, out of the layers: flag, environment, file, preset, default.
+//! Chooses one value for each key from the layers: flag, environment, file, preset, default.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,24 +23,24 @@ pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 pub(crate) struct Effective {
     /// In the order of the table of keys.
     pub(crate) entries: Vec<Entry>,
-    /// Paths for which a value was given that is not one.
+    /// Paths whose value is invalid.
     pub(crate) faulty: BTreeSet<String>,
-    /// Keys that are not set and were probably meant by one that does not exist.
+    /// Keys that are not set, but were probably meant by an unknown key.
     pub(super) misspelt: BTreeSet<String>,
-    /// What became of the configuration file.
+    /// The result of reading the configuration file.
     pub(super) file: File,
-    /// Common variables that are of no use.
+    /// OpenTelemetry variables that waljet cannot use.
     pub(super) ignored: Vec<Ignored>,
 }
 
-/// What became of the configuration file.
+/// The result of reading the configuration file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum File {
     /// It was read.
     Read,
-    /// None was named, and there is none where it is looked for.
+    /// No file was named, and the default file does not exist.
     Absent {
-        /// Where that is.
+        /// The path of the default file.
         expected: String,
     },
     /// It cannot be read, so that nobody knows what it sets.
@@ -52,7 +52,7 @@ pub(crate) enum File {
 pub(crate) struct Entry {
     /// The path of the key, with the number of the table where there may be several.
     pub(crate) path: String,
-    /// The value; `None` where the key is unset.
+    /// The value; `None` if the key is unset.
     pub(crate) value: Option<Value>,
     /// Where the value comes from.
     pub(crate) origin: ValueOrigin,
@@ -94,7 +94,7 @@ impl Effective {
         self.entries.iter().filter_map(number).max().map_or(0, |last| last + 1)
     }
 
-    /// Returns whether a value was given for a key, be it a faulty one.
+    /// Returns whether a value was given for a key, even an invalid one.
     pub(crate) fn is_set(&self, path: &str) -> bool {
         self.faulty.contains(path) || self.value(path).is_some()
     }
@@ -159,7 +159,7 @@ fn twin_of(path: &str) -> Option<&'static Key> {
     path.strip_suffix("_file").and_then(Key::find).filter(|key| key.has_file_twin())
 }
 
-/// Returns the key that one that does not exist was probably meant to be, unless it is set, too.
+/// Returns the key that an unknown key was probably meant to be, unless that key is set, too.
 fn meant(unknown: &Given, given: &[Given]) -> Option<String> {
     let near = nearest(&unknown.path).filter(|_| !is_known(&unknown.path))?;
     let key = near.strip_suffix("_file").filter(|_| Key::find(&near).is_none()).unwrap_or(&near).to_owned();
@@ -167,7 +167,7 @@ fn meant(unknown: &Given, given: &[Given]) -> Option<String> {
     (!is_set).then_some(key)
 }
 
-/// Says what a key that does not exist was probably meant to be.
+/// Returns the error for an unknown key, with a suggestion.
 fn unknown_key(given: &Given) -> Fault {
     let named = |path: &str| match given.origin {
         ValueOrigin::Environment(_) => variable(path),
@@ -220,7 +220,7 @@ fn parse(key: &Key, path: &str, raw: &Raw, origin: &ValueOrigin) -> Result<Value
     }
     if key.kind.is_secret() && raw.is_blank() {
         let what = format!("{path} ({origin}) is empty");
-        return Err(halt(CONFIG_VALUE, what).hint("set it, or remove it where none is needed"));
+        return Err(halt(CONFIG_VALUE, what).hint("set a value, or remove the key if you do not need it"));
     }
     let found = raw.shown(key.kind);
     let fault = halt(CONFIG_VALUE, format!("{path} ({origin}): expected {}, found {found}", key.kind.expects()));

@@ -26,7 +26,7 @@ pub(crate) fn show(effective: &Effective) -> String {
     text
 }
 
-/// Returns the line that begins a table: one of an array has no number in TOML, and neither have tables in it.
+/// Returns the header line of a table. TOML does not number the tables of an array, or the tables inside them.
 fn header(table: &str) -> String {
     let is_number = |part: &&str| part.parse::<usize>().is_ok();
     let name = table.split('.').filter(|part| !is_number(part)).collect::<Vec<_>>().join(".");

@@ -1,4 +1,4 @@
-//! What stands around values as people type and mount them, and is no part of them.
+//! Removes characters that get into values by accident when people type them or mount them as files.
 
 use std::path::Path;
 
@@ -6,13 +6,13 @@ use super::key::{Key, Kind};
 use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
 
-/// Takes off what is no part of a value.
+/// Cleans up values. It handles:
 ///
 /// - Line breaks at the end of a secret, as `echo` and mounted files leave them.
-/// - Blanks and quotes around a variable: `docker run --env-file` takes them for a part of it.
+/// - Spaces and quotes around a variable's value: `docker run --env-file` keeps them.
 /// - `~`, which only a shell knows, at the beginning of a path.
 pub(super) fn tidy(given: &mut [Given], home: Option<&Path>) {
-    // Where one variable has quotes that cannot be meant, those around a password of the same file are not, either.
+    // If one variable has quotes by accident, the quotes around a password from the same file are an accident, too.
     let mut quotes = false;
     for one in given.iter_mut() {
         let Some(kind) = kind(&one.path) else { continue };
@@ -43,7 +43,7 @@ pub(super) fn tidy(given: &mut [Given], home: Option<&Path>) {
     }
 }
 
-/// Returns what a key takes; that of a `_file` twin is a path.
+/// Returns the type of a key's value. For a key that ends in `_file`, it is a path.
 fn kind(path: &str) -> Option<Kind> {
     let twin = || path.strip_suffix("_file").and_then(Key::find).filter(|key| key.has_file_twin());
     Key::find(path).map(|key| key.kind).or_else(|| twin().map(|_| Kind::Path))

@@ -1,4 +1,4 @@
-//! Values: as they are written, and as they are meant.
+//! Values before and after parsing.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub(crate) enum Raw {
     Decimal(f64),
     /// A TOML array of strings or integers, as text.
     List(Vec<String>),
-    /// Something that no key takes, by its name.
+    /// The name of a TOML type that no key accepts.
     Other(&'static str),
 }
 
@@ -49,7 +49,7 @@ impl Raw {
         }
     }
 
-    /// Returns whether it is a text with nothing to be seen.
+    /// Returns whether it is a text that is empty or only white space.
     pub(crate) fn is_blank(&self) -> bool {
         self.text().is_some_and(|text| text.trim().is_empty())
     }
@@ -73,12 +73,12 @@ impl Raw {
     }
 }
 
-/// A value as it is meant.
+/// A parsed value.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Value {
     /// A text, name, word, path or column.
     Text(String),
-    /// A truth value.
+    /// A boolean.
     Bool(bool),
     /// A whole number.
     Integer(u64),
@@ -108,11 +108,11 @@ pub(crate) struct Table {
 }
 
 impl Value {
-    /// Reads a value of a kind; `None` where it is not one.
+    /// Parses a value of this kind; `None` if it is invalid.
     pub(crate) fn parse(kind: Kind, raw: &Raw) -> Option<Self> {
         let text = || raw.text().filter(|text| !text.trim().is_empty() && !text.contains('\0'));
         let name = |max| text().filter(|text| text.len() <= max).map(|text| Self::Text(text.to_owned()));
-        // A column may have its earlier name behind the one that it has now.
+        // The current name of a column may be followed by its earlier name.
         let column = || {
             text().filter(|text| text.split('|').all(|name| name.len() <= 63)).map(|text| Self::Text(text.to_owned()))
         };
@@ -257,7 +257,7 @@ fn shown(urls: &[String]) -> Vec<String> {
     if let [url] = urls { vec![Printable::new(url).shown] } else { printable_urls(urls) }
 }
 
-/// Returns a text as it is, unless it is a URL or a connection string that was put where only a part of it belongs.
+/// Returns a text unchanged, but hides secrets if it is a URL or a connection string in the wrong key.
 fn plain(text: &str) -> String {
     let may_hold_secret =
         text.contains("://") && text.contains(['@', '?']) || text.contains('=') && text.contains("password");

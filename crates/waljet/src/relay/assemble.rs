@@ -31,11 +31,11 @@ use crate::relay::process_state::{ProcessState, Sample};
 pub(crate) struct Relay<S, C> {
     /// Moves the events.
     pub(crate) pipeline: Pipeline<S, JetStreamSink, C, Letters>,
-    /// Tells how it is doing.
+    /// Reports its state.
     pub(crate) views: Arc<Views>,
 }
 
-/// Whether to go on where the stream and the database do not fit together.
+/// Whether to start despite a detected gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gap {
     /// Stop.
@@ -64,7 +64,7 @@ pub(crate) fn assemble(
     )
 }
 
-/// The ends of a relay that may be others than usual.
+/// The parts that differ between a normal run, a catch-up and a replay.
 pub(crate) struct PipelineParts<S, C> {
     /// Where events come from.
     pub(crate) source: S,
@@ -80,7 +80,7 @@ pub(crate) struct PipelineParts<S, C> {
     pub(crate) process: ProcessState,
 }
 
-/// Puts a relay together from its ends; connects to nothing.
+/// Builds a relay from its parts; connects to nothing.
 ///
 /// # Errors
 ///
@@ -128,11 +128,11 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         checkpoint_interval: config.checkpoint.interval,
         replay_window: config.replay_window,
         retry: config.retry,
-        // What comes from the table has no place in the WAL.
+        // Events from the table have no position in the WAL.
         dead_letters: DeadLetterOptions { by_id: ends.matching == Matching::Id, ..config.dead_letters },
         drain_timeout: config.drain_timeout,
         accept_gap: gap == Gap::Accept,
-        // All others have an end.
+        // Catch-ups and replays end by themselves.
         endless: ends.matching == Matching::Place,
         republish: ends.republish,
         pause: ends.process.pause,
@@ -143,14 +143,14 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
     Ok(Relay { pipeline, views: Arc::new(views) })
 }
 
-/// The state of a relay, for others.
+/// The state of a relay, for the admin endpoint, metrics and progress reports.
 pub(crate) struct Views {
     monitor: Arc<Monitor>,
     source: watch::Receiver<SourceState>,
     sink: watch::Receiver<SinkWatch>,
     /// Where the database is.
     database: String,
-    /// What is known of the events that are missing, where the relay makes up for them.
+    /// What is known about the missing events, during a catch-up.
     catch_up: OnceLock<CatchingUp>,
     metrics: RelayMetrics,
     /// Holds all metrics.
@@ -161,7 +161,7 @@ pub(crate) struct Views {
     stands: AtomicBool,
 }
 
-/// The whole state, as `/status` and `waljet status --json` have it; the keys are a contract.
+/// The whole state, for `/status` and `waljet status --json`. Scripts rely on the member names.
 #[derive(Debug, Serialize)]
 struct Report {
     version: &'static str,
@@ -172,14 +172,14 @@ struct Report {
     dead_letters: usize,
 }
 
-/// Events that are missing in the stream and come from the table. When they were committed is known only of the first.
+/// Events that are missing in the stream and come from the table. Only the commit time of the first one is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CatchingUp {
     /// What is done before any of them is published.
     pub(crate) first: Option<&'static str>,
     /// The WAL between what is stored and the end of what is missing.
     pub(crate) bytes: Option<u64>,
-    /// When all was stored for the last time.
+    /// The last time at which all events were stored.
     pub(crate) since: Option<Timestamp>,
 }
 
@@ -196,24 +196,24 @@ impl CatchingUp {
 }
 
 impl Views {
-    /// Says that the relay makes up for missing events.
+    /// Marks the relay as catching up.
     pub(crate) fn catches_up(&self, what: CatchingUp) {
-        // Told once, before anybody looks.
+        // It is set only once, before anything reads it.
         let _ = self.catch_up.set(what);
     }
 
-    /// How many events are in the stream so far, by this run.
+    /// How many events this run has stored or found stored.
     pub(crate) fn settled(&self) -> u64 {
         let events = self.monitor.status().events;
         events.stored + events.duplicate + events.skipped
     }
 
-    /// What has become of the events so far, by this run.
+    /// The events of this run, counted by outcome.
     pub(crate) fn events(&self) -> EventCounts {
         self.monitor.status().events
     }
 
-    /// Why nothing moves, and what fixes it.
+    /// Why the relay is not ready, and how to fix it.
     pub(crate) fn reason(&self) -> Option<String> {
         let status = self.monitor.status();
         let hint = status.hint.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
@@ -240,7 +240,7 @@ impl Views {
         self.metrics.deleted.inc_by(rows);
     }
 
-    /// Remembers how it is doing now.
+    /// Records a sample of the current state.
     pub(crate) fn sample(&self) {
         let (status, postgres) = self.look();
         let stands = source_stands_still(&postgres, Instant::now(), &self.database);
@@ -262,7 +262,7 @@ impl Views {
         });
     }
 
-    /// Reads the state, as far as it is the same for all views.
+    /// Reads the part of the state that all views share.
     fn look(&self) -> (Status, SourceState) {
         let mut status = self.monitor.status();
         let postgres = self.source.borrow().clone();
@@ -273,7 +273,7 @@ impl Views {
         if let Some(catch_up) = self.catch_up.get() {
             catch_up.show(&mut status, now());
         }
-        // What is committed in a pause nobody has received, but since when it waits is known.
+        // Events that are committed during a pause are not received, so the lag counts from the start of the pause.
         if let Some(paused) = self.process.pause.current() {
             let waits = now().0.saturating_sub(paused.at.0).max(0) as f64 / 1e6;
             status.lag_seconds = Some(status.lag_seconds.map_or(waits, |lag| lag.max(waits)));
@@ -323,7 +323,8 @@ fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<String>)
     (Some(reason), Some(hint.to_owned()))
 }
 
-/// The database is asked about once a second; after this without an answer it counts as silent. Readiness has to say so within 10 s.
+/// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must show that within 10
+/// s.
 const SILENT_AFTER: Duration = Duration::from_secs(8);
 
 /// Why nothing comes from a source that is connected.

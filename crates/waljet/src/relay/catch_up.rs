@@ -1,7 +1,7 @@
 //! Catch-up: the rules of [`waljet_pipeline::recovery`] on real servers.
 //!
-//! What the rules ask for is done here with the relay's own parts: a snapshot of the tables becomes a source, and each pass is a
-//! relay of its own, which ends with it.
+//! The steps use the relay's own parts: a snapshot of the tables becomes a source, and each pass is a separate relay that ends when its
+//! source ends.
 
 mod passes;
 mod site;
@@ -36,12 +36,12 @@ pub(crate) struct Prepared {
     tables: TableRelay,
 }
 
-/// Finds out what is missing, stores what is to be done, and begins to read the tables. `None` where the relay can go on as it is.
+/// Finds out what is missing, stores the plan, and begins to read the tables. `None` if the relay can continue without a catch-up.
 ///
 /// # Errors
 ///
-/// The tables cannot be read as they would have to be, the store of the checkpoint does not answer, or the stream no longer shows
-/// what it was given. [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) where another relay does it.
+/// The tables cannot be read as needed, the checkpoint store does not answer, or the stream no longer has all messages that it received.
+/// [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
 pub(crate) async fn prepare(
     config: &Config,
     failover: Failover,
@@ -53,9 +53,8 @@ pub(crate) async fn prepare(
         return Err(halt(CATCH_UP, what).hint("set checkpoint.store = \"postgres\" or \"nats\""));
     }
     if config.outbox.tables.is_empty() {
-        let what =
-            "logical messages are nowhere but in the WAL: what a lost slot would have sent of them is lost with it";
-        return Err(halt(CATCH_UP, what).hint("to go on without them: waljet run --accept-gap"));
+        let what = "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
+        return Err(halt(CATCH_UP, what).hint("to continue without them: waljet run --accept-gap"));
     }
     let config = config.fitted().await?;
     // Everything is checked again: another relay may have published what was missing.
@@ -83,7 +82,7 @@ impl Servers {
 }
 
 impl Prepared {
-    /// Its state, for others.
+    /// Returns its state, for the admin endpoint.
     pub(crate) fn views(&self) -> &Arc<Views> {
         &self.tables.relay.views
     }
@@ -115,7 +114,7 @@ impl Prepared {
     }
 }
 
-/// Returns the configuration for a source that ends once all is stored, and not a replay window later.
+/// Returns the configuration without a replay window, so that the source ends as soon as all events are stored.
 fn without_window(config: &Config) -> Config {
     Config { replay_window: ReplayWindow::default(), ..config.clone() }
 }

@@ -20,7 +20,7 @@ pub(crate) enum Store {
 }
 
 impl Store {
-    /// Takes the configured store; `control` is the source's connection, where there is one.
+    /// Takes the configured store; `control` is the source's connection, if there is one.
     pub(crate) fn new(config: &Config, control: SharedControl) -> Self {
         let source = &config.source;
         match config.checkpoint.store {
@@ -34,21 +34,21 @@ impl Store {
         }
     }
 
-    /// Looks whether it can be used.
+    /// Checks that the store can be used.
     pub(crate) async fn check(&self) -> Check {
         match self {
             Self::Postgres(table) => table.check().await,
             Self::Nats(bucket) => bucket.check().await,
             Self::None(_) => Check::warning(
                 "checkpoint",
-                "checkpoint.store is none: a slot that is moved while no relay runs goes unnoticed",
+                "checkpoint.store is none: waljet cannot detect that the slot was moved while no relay ran",
                 "set checkpoint.store = \"postgres\" or \"nats\"",
             ),
         }
     }
 
-    /// Notes that the operator moves the slot: the next start does not take that for a gap, and continues after one that
-    /// was found before.
+    /// Records that the operator moved the slot. The next start does not treat this as a gap, and continues after a gap that was found
+    /// earlier.
     ///
     /// # Errors
     ///
@@ -61,7 +61,7 @@ impl Store {
             Err(fault) => return Err(fault),
         };
         let confirmed = Confirmed { lsn: to.max(stored.confirmed.lsn), ..stored.confirmed };
-        // What was passed over is not to come from the table one day.
+        // A later catch-up must not publish the skipped events from the table.
         self.save(&Checkpoint { confirmed, visible: None, publication: None, gap: None, ..stored }, Replace::Anything)
             .await
     }

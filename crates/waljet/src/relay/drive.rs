@@ -43,8 +43,8 @@ pub(crate) async fn drive<S: Source, C: Checkpoints>(
         tokio::select! {
             biased;
             () = aborting.aborting() => {
-                let fault = halt(ABORTED, "aborted by a second signal before all was stored");
-                return Err(fault.hint("nothing is lost: what is stored by then is not sent again").into());
+                let fault = halt(ABORTED, "aborted by a second signal before all events were stored");
+                return Err(fault.hint("nothing is lost: events that are already stored are not sent again").into());
             }
             () = shutdown.draining(), if !*stop.borrow() => drop(stop.send_replace(true)),
             _ = done.wait_for(|done| *done), if !*stop.borrow() => drop(stop.send_replace(true)),

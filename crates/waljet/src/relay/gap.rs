@@ -1,4 +1,4 @@
-//! Whether a slot that is gone leaves a gap: it does where the stream shows that the slot was read from.
+//! Decides whether a lost slot leaves a gap. It does if the stream shows that a relay has read from the slot.
 
 use waljet_event::Position;
 use waljet_fault::{Action, Check, Fault, Finding};
@@ -9,7 +9,7 @@ use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, other_cluster, slot
 use crate::config::Config;
 use crate::relay::checkpoint::Store;
 
-/// Makes the fault of a slot that is gone the fault of a gap, where the stream holds an event of this relay.
+/// Changes the fault of a lost slot into a gap if the stream holds an event of this relay.
 ///
 /// A slot that was never read from is merely missing, and `init` creates it.
 pub(crate) async fn look(config: &Config, checks: &mut [Check]) {
@@ -27,15 +27,15 @@ pub(crate) async fn look(config: &Config, checks: &mut [Check]) {
     }
 }
 
-/// Reads the position of the last event that the stream holds; `None` where it holds none or does not answer.
+/// Reads the position of the last event that the stream holds; `None` if it holds none or does not answer.
 pub(crate) async fn last_stored(config: &Config) -> Option<Position> {
     let client = waljet_jetstream::connect(&config.nats).await.ok()?;
     let (stream, space) = (&config.stream.stream, &config.stream.subject_space);
     waljet_jetstream::read_tail(&client, &config.nats, stream, space).await.ok()?.position
 }
 
-/// Finds a slot that stands past the stored checkpoint, a checkpoint of another cluster, a gap that was found before, and a publication that
-/// was changed since. `None` if there is none of it, or if a server does not answer, which another check reports.
+/// Detects a slot that is past the stored checkpoint, a checkpoint of another cluster, a gap that was found earlier, and a changed
+/// publication. `None` if there is none of these, or if a server does not answer, which another check reports.
 pub(crate) async fn moved(config: &Config) -> Option<Fault> {
     // The slot first: a relay that runs stores a position before it moves the slot.
     let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
@@ -62,7 +62,7 @@ pub(crate) async fn moved(config: &Config) -> Option<Fault> {
     stored.publication.filter(|before| *before != now).map(|_| publication_changed(confirmed))
 }
 
-/// Says between which ends events may be missing.
+/// Adds to the fault from which position events may be missing, and how to continue.
 fn name(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
     let remedy = "waljet slot create, and waljet run --accept-gap";
     let (what, remedy) = if fault.code == SLOT_MISSING {
@@ -71,8 +71,10 @@ fn name(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
         (fault.message.clone(), format!("waljet slot drop --yes, {remedy}"))
     };
     fault.action = Action::Gap;
-    fault.message =
-        format!("{what}; the last event in stream {stream:?} is at {last}, and what was committed since is in no slot");
+    fault.message = format!(
+        "{what}; the last event in stream {stream:?} is at {last}, and events that were committed later are in \
+         no slot"
+    );
     fault.hint = Some(format!(
         "waljet run --catch-up publishes what is missing from the table; or compare the ids in the table with Nats-Msg-Id in the stream from there on, and publish what is missing yourself; then {remedy}"
     ));
@@ -91,8 +93,8 @@ mod tests {
         let mut fault = Fault::new(SLOT_MISSING, "slot \"w\" does not exist").hint("waljet init");
         name(&mut fault, "w", "OUTBOX", &last);
         assert_eq!(fault.action, Action::Gap);
-        let message = "slot \"w\" does not exist; the last event in stream \"OUTBOX\" is at 7431:1:0/16B3748:0, and \
-                       what was committed since is in no slot";
+        let message = "slot \"w\" does not exist; the last event in stream \"OUTBOX\" is at 7431:1:0/16B3748:0, and events \
+         that were committed later are in no slot";
         assert_eq!(fault.message, message);
         assert!(fault.hint.unwrap().ends_with("then waljet slot create, and waljet run --accept-gap"));
 

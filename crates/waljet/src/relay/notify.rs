@@ -10,10 +10,10 @@ use tracing::warn;
 
 use crate::admin::{Snapshot, SnapshotSource};
 
-/// The longest pause between two words, so that `systemctl status` shows what is.
+/// The longest pause between two reports, so that `systemctl status` is up to date.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Tells systemd how the relay is doing until what is returned is dropped.
+/// Reports the relay's state to systemd until the returned value is dropped.
 pub(crate) fn tell(source: &SnapshotSource) -> JoinSet<()> {
     let mut telling = JoinSet::new();
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
@@ -31,7 +31,7 @@ async fn keep(socket: OsString, watchdog: Option<Duration>, source: SnapshotSour
     loop {
         turns.tick().await;
         if let Err(error) = send(&socket, &word(&source())) {
-            warn!(%error, "systemd could not be told how the relay is doing");
+            warn!(%error, "the state of the relay could not be reported to systemd");
             return;
         }
     }
@@ -48,7 +48,7 @@ fn word(snapshot: &Snapshot) -> String {
 
 fn send(socket: &OsString, word: &str) -> io::Result<()> {
     let sender = UnixDatagram::unbound()?;
-    // Whoever does not read must not hold up the relay.
+    // A receiver that does not read must not block the relay.
     sender.set_nonblocking(true)?;
     match sender.send_to(word.as_bytes(), socket) {
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),

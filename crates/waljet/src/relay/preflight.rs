@@ -14,21 +14,21 @@ use crate::relay::gap;
 use crate::relay::retention::cleans_up;
 use crate::render::{Style, table};
 
-/// What `waljet init` creates, by the fault of not being there.
+/// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
     [SLOT_MISSING, TABLE_MISSING, PUBLICATION_MISSING, STREAM_MISSING, CHECKPOINT_MISSING, DEAD_LETTERS_MISSING];
 
-/// The remedy of a warning about something that `waljet init` creates.
+/// The hint of a warning about something that `waljet init` creates.
 const INIT: &str = "waljet init";
 
 /// What the checks of both servers found.
 #[derive(Debug)]
 pub(crate) struct Preflight {
-    /// The end towards the database.
+    /// The checks of the database.
     pub(crate) postgres: Vec<Check>,
-    /// The end towards the broker.
+    /// The checks of the broker.
     pub(crate) nats: Vec<Check>,
-    /// What is a fault to `check`, and to a relay that starts only a warning: it works until it comes to that.
+    /// Faults for `check` that are only warnings for `run`, because the relay works until the problem really occurs.
     strict: Vec<Check>,
 }
 
@@ -43,7 +43,7 @@ impl Preflight {
         let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
         let (mut postgres, mut nats, checkpoint, letters, clean_up) =
             tokio::join!(postgres, nats, Box::pin(store.check()), Box::pin(letters.check()), Box::pin(clean_up));
-        // An end that does not answer has said so already.
+        // If a server does not answer, its first check has already reported that.
         let reached = |checks: &[Check]| checks.len() > 1;
         match config.checkpoint.store {
             CheckpointStore::Nats if reached(&nats) => nats.push(checkpoint),
@@ -76,7 +76,7 @@ impl Preflight {
         }
     }
 
-    /// Returns all checks, each with the end that it is of.
+    /// Returns all checks, each with the name of its server.
     pub(crate) fn checks(&self) -> impl Iterator<Item = (&'static str, &Check)> {
         let postgres = self.postgres.iter().map(|check| ("postgres", check));
         postgres.chain(self.nats.iter().map(|check| ("nats", check)))
@@ -87,7 +87,7 @@ impl Preflight {
         self.checks().any(|(_, check)| matches!(check.finding, Finding::Fault(_)))
     }
 
-    /// Takes out the faults: first those that end a start, then those that may heal while it waits.
+    /// Returns the faults: first those that stop the start, then those that may be temporary.
     pub(crate) fn into_faults(self) -> (Vec<Fault>, Vec<Fault>) {
         let faults = self.postgres.into_iter().chain(self.nats).filter_map(|check| match check.finding {
             Finding::Fault(fault) => Some(fault),
@@ -96,7 +96,7 @@ impl Preflight {
         faults.partition(|fault| fault.action != Action::Retry)
     }
 
-    /// Writes one line a check, with the remedy below where there is one.
+    /// Writes one line for each check, with its hint below it.
     pub(crate) fn text(&self, style: Style) -> String {
         let rows: Vec<Vec<String>> = self.checks().map(|(end, check)| row(end, check)).collect();
         let mut text = String::new();
@@ -148,7 +148,7 @@ impl Preflight {
     }
 }
 
-/// Where there is no table yet, no statement could create a publication of it: `waljet init` creates both.
+/// Without the table, no SQL statement can create its publication. So the hint is `waljet init`, which creates both.
 fn hint_at_init(checks: &mut [Check]) {
     let is = |check: &Check, code: Code| matches!(&check.finding, Finding::Fault(fault) if fault.code == code);
     if !checks.iter().any(|check| is(check, TABLE_MISSING)) {
@@ -163,8 +163,8 @@ fn hint_at_init(checks: &mut [Check]) {
     }
 }
 
-/// Makes warnings of faults that do not keep events from being published, and returns these: ids that nothing keeps unique may be unique all
-/// the same, and a relay that may not clean up still relays.
+/// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique without a unique index,
+/// and a relay that may not clean up can still publish.
 fn soften(checks: &mut [Check]) -> Vec<Check> {
     let mut strict = Vec::new();
     for check in checks {
@@ -209,7 +209,7 @@ fn paint(style: Style, finding: &Finding, line: &str) -> String {
     format!("{word}{rest}")
 }
 
-/// Returns what is said below a line: causes and the remedy.
+/// Returns the lines below a check: its causes and its hint.
 fn remarks(finding: &Finding) -> Vec<(&'static str, String)> {
     match finding {
         Finding::Good(_) => Vec::new(),
@@ -221,7 +221,7 @@ fn remarks(finding: &Finding) -> Vec<(&'static str, String)> {
     }
 }
 
-/// Returns one check as an object; the keys are a contract.
+/// Returns one check as JSON. Scripts rely on the member names.
 fn as_json(end: &str, check: &Check) -> Value {
     let mut object = json!({ "end": end, "check": check.name });
     match &check.finding {

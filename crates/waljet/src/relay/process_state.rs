@@ -1,6 +1,6 @@
-//! What outlasts each relay of the process: a pause, and what is remembered for somebody who looks later.
+//! State that lives as long as the process: the pause, and the recent history for `/status`.
 //!
-//! A process may run several relays, one after the other: a gap ends the first, a catch-up is the next, and then a relay as the first one follows.
+//! A process may run several relays, one after the other: a gap ends the first, the second is a catch-up, and then a normal relay follows.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,14 +19,14 @@ pub(crate) const EVERY: Duration = Duration::from_secs(2);
 /// How many samples are kept: those of five minutes.
 const KEPT: usize = 150;
 
-/// Shared by all relays of a process, the endpoint that shows them, and what it lets people do. Clones are the same one.
+/// Shared by all relays of a process, the admin endpoint and its actions. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct ProcessState {
     /// Pauses the relay.
     pub(crate) pause: Pause,
-    /// What changed lately.
+    /// Recent changes of state.
     pub(crate) changes: Changes,
-    /// How it went lately.
+    /// Recent samples.
     samples: Arc<Mutex<VecDeque<Sample>>>,
     started: Timestamp,
 }
@@ -37,22 +37,22 @@ impl Default for ProcessState {
     }
 }
 
-/// How a relay was doing at some time.
+/// The state of a relay at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     /// When.
     pub(crate) at: Timestamp,
     /// Events that were in the stream by then, by this relay's count.
     pub(crate) events: u64,
-    /// Events that were under way.
+    /// Events that were in flight.
     pub(crate) in_flight: usize,
-    /// WAL that was written and not confirmed, where that is known.
+    /// WAL that was written and not confirmed, if that is known.
     pub(crate) lag_bytes: Option<u64>,
-    /// How old the oldest event was that is not stored, where that is known.
+    /// The age of the oldest event that was not stored, if it is known.
     pub(crate) lag_seconds: Option<f64>,
 }
 
-/// What `/status` says beside the state of the relay; the keys are a contract. Samples are in columns, the oldest first.
+/// The samples in `/status`, in columns, oldest first. Scripts rely on the member names.
 #[derive(Debug, Serialize)]
 struct Samples {
     every_seconds: u64,
@@ -78,7 +78,7 @@ impl ProcessState {
         self.changes.note(Part::Relay, None, what);
     }
 
-    /// Adds to a status what is remembered.
+    /// Adds the pause and the recent history to a status.
     pub(crate) fn add_to(&self, status: &mut Value) {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let samples = Samples {
@@ -96,7 +96,7 @@ impl ProcessState {
     }
 }
 
-/// Rounds seconds to what can be seen.
+/// Rounds seconds to tenths.
 fn tenths(seconds: f64) -> f64 {
     (seconds * 10.0).round() / 10.0
 }

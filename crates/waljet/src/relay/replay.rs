@@ -36,13 +36,13 @@ use crate::signal::Shutdown;
 
 /// The longest name of a run: it is part of each copy's message id.
 const MOST_OF_RUN: usize = 64;
-/// Letters of a run's name that nobody chose.
+/// The length of a generated run name.
 const RUN_LETTERS: usize = 8;
 
 /// Where events are read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum From {
-    /// The WAL where it holds the whole range, the table otherwise
+    /// The WAL if it has the whole range, otherwise the table
     Auto,
     /// The WAL that the slot holds
     Wal,
@@ -50,7 +50,7 @@ pub(crate) enum From {
     Table,
 }
 
-/// What is asked for.
+/// What the user requested.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
     /// Commit LSNs from here on.
@@ -69,18 +69,18 @@ pub(crate) struct Asked {
     pub(crate) from: From,
     /// The template of other subjects.
     pub(crate) subject: Option<String>,
-    /// The stream that takes those.
+    /// The stream that stores these subjects.
     pub(crate) stream: Option<String>,
     /// Events per second.
     pub(crate) rate: Option<NonZeroU32>,
     /// The run that is continued.
     pub(crate) run: Option<String>,
-    /// Whether it is published, rather than only looked at.
+    /// Whether the events are published, or only counted.
     pub(crate) publish: bool,
 }
 
 impl Asked {
-    /// Returns it as it would be typed.
+    /// Returns the request as command-line arguments.
     fn arguments(&self) -> String {
         let mut all = Vec::new();
         let mut add =
@@ -114,18 +114,18 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// A range that was looked at, and that can be published.
+/// A range whose events are counted, and that can be published.
 pub(crate) struct Prepared {
     /// With the replay's own route, stream and lane.
     config: Config,
-    /// What was asked for, with all that was left open.
+    /// The request, with all missing values filled in.
     asked: Asked,
     origin: ReplayOrigin,
     republish: Republish,
     matching: Matching,
     /// What the range holds. Of the table only the number of events is known.
     pub(crate) survey: Survey,
-    /// Why it cannot be published while the relay runs as it does.
+    /// Why the running relay prevents this replay.
     pub(crate) hindrance: Option<Fault>,
     /// About how many events of the range are in the stream only, since their rows were removed from the table.
     pub(crate) removed: Option<u64>,
@@ -142,7 +142,7 @@ enum ReplayOrigin {
 ///
 /// # Errors
 ///
-/// The range cannot be had, or the destination takes nothing.
+/// The range is not available, or the destination cannot accept the events.
 pub(crate) async fn prepare(
     relay: &Config,
     asked: Asked,
@@ -165,7 +165,7 @@ pub(crate) async fn prepare(
                 let republish = Republish { run, selection, places: Places::Known, rate };
                 return Ok(Prepared { config, asked, origin, republish, matching, survey, hindrance, removed: None });
             }
-            // The slot has gone on since it was looked at.
+            // The slot has advanced since it was checked.
             Err(fault) if fault.code == REPLAY_WINDOW && asked.from == From::Auto && asked.from_lsn.is_none() => {}
             Err(fault) => return Err(fault),
         }
@@ -186,16 +186,16 @@ pub(crate) async fn prepare(
     Ok(Prepared { config, asked, origin, republish, matching, survey, hindrance, removed })
 }
 
-/// Returns from where on the WAL is read, where the table is not read instead; `Some(None)` stands for all of it.
+/// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
 async fn reads_wal(relay: &Config, asked: &Asked) -> Result<Option<Option<Lsn>>, Fault> {
     match (wanted(asked)?, asked.since) {
-        // Messages are nowhere else.
+        // Logical messages exist only in the WAL.
         (From::Auto, None) if relay.outbox.tables.is_empty() => Ok(Some(None)),
         (From::Table, _) | (From::Auto, None) => Ok(None),
         (From::Auto, Some(since)) => Ok(wal_covers(relay, since).await?.map(Some)),
         (From::Wal, Some(since)) if asked.from_lsn.is_none() => {
             let begins = wal_covers(relay, since).await?.ok_or_else(|| {
-                let what = format!("slot {:?} may not hold the WAL of all that time any more", relay.source.slot);
+                let what = format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot);
                 halt(REPLAY_WINDOW, what)
                     .hint("waljet replay --since TIME --from table; replay.window keeps WAL for longer")
             })?;
@@ -205,14 +205,14 @@ async fn reads_wal(relay: &Config, asked: &Asked) -> Result<Option<Option<Lsn>>,
     }
 }
 
-/// Returns where the events can come from, by what is asked for.
+/// Returns which source can serve the request.
 fn wanted(asked: &Asked) -> Result<From, Fault> {
     if asked.from_lsn.is_none() && asked.to_lsn.is_none() {
         return Ok(asked.from);
     }
     if asked.from == From::Table {
-        let what = "rows of the table have no LSN: --from table goes with --since, --until, --id and --aggregate";
-        return Err(halt(REPLAY, what).hint("waljet seek --lsn LSN tells when the events of a position were committed"));
+        let what = "rows of the table have no LSN: --from table works only with --since, --until, --id and --aggregate";
+        return Err(halt(REPLAY, what).hint("waljet seek --lsn LSN shows when the events of a position were committed"));
     }
     if asked.from_lsn.is_none() && asked.since.is_none() {
         return Err(
@@ -229,7 +229,7 @@ async fn wal_covers(relay: &Config, since: Timestamp) -> Result<Option<Lsn>, Fau
     let Some(begins) = slot.and_then(|slot| slot.confirmed_flush) else { return Ok(None) };
     let client = waljet_jetstream::connect(nats).await?;
     let found = waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(since)).await?;
-    // Where the stream begins with it, there may have been others before, and where any were taken out, anywhere.
+    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may be gone.
     let tells = found.sequence > found.first_sequence && found.deleted == 0;
     if !tells && !waljet_jetstream::is_whole(&client, nats, stream).await? {
         return Ok(None);
@@ -279,11 +279,11 @@ async fn from_table(config: &Config, asked: &Asked) -> Result<(TableSource, u64)
     .await
 }
 
-/// Returns what is read of each table. In which order its rows were inserted is of no interest for `one` event.
+/// Returns what is read of each table. For `one` event, the order of the rows does not matter.
 pub(crate) fn replay_tables(config: &Config, one: bool) -> Result<Vec<ReplayTable>, Fault> {
     if config.outbox.tables.is_empty() {
         let what = "there is no table to read from: events are logical messages";
-        return Err(halt(REPLAY, what).hint("waljet replay --from wal, as far as replay.window keeps WAL"));
+        return Err(halt(REPLAY, what).hint("use waljet replay --from wal; replay.window sets how long WAL is kept"));
     }
     let read = |(table, name): (&OutboxTable, &TableName)| {
         let Columns { id, aggregate_type, aggregate_id, sequence, created_at, .. } = table.columns.clone();
@@ -306,8 +306,8 @@ pub(crate) fn replay_tables(config: &Config, one: bool) -> Result<Vec<ReplayTabl
     config.tables().map(read).collect()
 }
 
-/// Returns the configuration with the replay's own route, stream and lane, and why nothing may be published there now. Where that is only looked
-/// at, it does not matter.
+/// Returns the configuration with the replay's own route, stream and lane. If the running relay prevents the replay, that is an error when
+/// publishing, and is only returned when counting.
 async fn destination(relay: &Config, asked: &Asked) -> Result<(Config, Option<Fault>), Fault> {
     let mut config = relay.clone();
     if let Some(template) = &asked.subject {
@@ -317,7 +317,7 @@ async fn destination(relay: &Config, asked: &Asked) -> Result<(Config, Option<Fa
         let stream = waljet_jetstream::stream_of(&client, &config.nats, space).await?;
         if let Some(named) = asked.stream.as_ref().filter(|named| **named != stream) {
             let what = format!("stream {named:?} does not take subjects of {space:?}: {stream:?} does");
-            return Err(halt(REPLAY, what).hint("choose another --subject, or leave out --stream"));
+            return Err(halt(REPLAY, what).hint("choose another --subject, or omit --stream"));
         }
         config.stream.stream = stream;
     }
@@ -336,8 +336,8 @@ async fn destination(relay: &Config, asked: &Asked) -> Result<(Config, Option<Fa
 /// Returns the configuration with other subjects.
 fn routed(mut config: Config, template: &str) -> Result<Config, Fault> {
     config.route = config.route.with_template(template).map_err(|why| {
-        halt(REPLAY, format!("--subject {template:?} is no template of subjects: {why}"))
-            .hint("a literal beginning and fields in braces, such as replay.{aggregate_type}.{event_type}")
+        halt(REPLAY, format!("--subject {template:?} is not a valid subject template: {why}"))
+            .hint("begin with fixed text and put fields in braces, such as replay.{aggregate_type}.{event_type}")
     })?;
     config.stream.subject_space = config.route.subject_space();
     config.outbox = config.outbox.reading(&config.route.columns_of(""));
@@ -374,7 +374,7 @@ async fn disturbs_nobody(relay: &Config, patience: Duration) -> Result<(), Fault
     ))
 }
 
-/// Names a run that nobody named.
+/// Generates a name for a run.
 fn new_run() -> String {
     std::iter::repeat_with(fastrand::lowercase).take(RUN_LETTERS).collect()
 }
@@ -385,7 +385,7 @@ fn checked_run(run: String) -> Result<String, Fault> {
         return Ok(run);
     }
     let what = format!("--run {run:?}: expected up to {MOST_OF_RUN} letters, digits, '-', '_' and '.'");
-    Err(halt(REPLAY, what).hint("the name is printed by the run that it goes on with"))
+    Err(halt(REPLAY, what).hint("use the name that the interrupted replay printed"))
 }
 
 impl Prepared {

@@ -1,8 +1,8 @@
 //! Traces: a span for each event, from its commit to its acknowledgement, sent to a collector by OTLP over HTTP.
 //!
-//! The pipeline tells a [`Recorder`] of each event whose way has ended. What is sampled goes into a bounded queue, and from there to a
-//! thread of its own, which makes spans of it (`record`) and sends them (`export`, `collector`). So nothing that the collector does can delay an
-//! event; what the queue has no room for is dropped and counted.
+//! The pipeline reports each finished event to a [`Recorder`]. Sampled events go into a bounded queue. A separate thread makes spans of
+//! them (`record`) and sends these (`export`, `collector`). So the collector can never delay an event. If the queue is full, spans are
+//! dropped and counted.
 
 mod collector;
 mod context;
@@ -27,18 +27,18 @@ use crate::error::{START, halt};
 use crate::relay::assemble::Relay;
 use crate::signal::Shutdown;
 
-/// Spans that may wait: as many as an event a millisecond makes in two seconds, and about a megabyte.
+/// The size of the queue: two seconds of spans at 1,000 events a second, or about a megabyte.
 const QUEUE: usize = 2048;
 
-/// How long the end of the process waits for the last spans. With the drain before it, less than process managers wait.
+/// How long the exit waits for the last spans. Together with the drain, this is less than process managers wait.
 const FINISH: Duration = Duration::from_secs(2);
 
-/// Traces that are being made.
+/// The running export of traces.
 #[derive(Debug)]
 pub(crate) struct Traces {
     recorder: Arc<Recorder>,
     spans: IntCounterVec,
-    /// Dropped to tell that nothing more comes.
+    /// Dropped to signal that no more spans come.
     open: watch::Sender<()>,
     /// Resolves once all is sent or given up.
     ended: oneshot::Receiver<()>,
@@ -49,7 +49,7 @@ impl Traces {
     ///
     /// # Errors
     ///
-    /// The certificates cannot be read, or the system gives no thread.
+    /// The certificates cannot be read, or the thread cannot be started.
     pub(crate) fn start(options: &TracingOptions) -> Result<Self, Fault> {
         let fault = |error: std::io::Error| halt(START, "start the thread that sends traces").cause(error);
         let metric = Opts::new("waljet_trace_spans_total", "Spans of traces, by whether the collector took them.");
@@ -67,7 +67,7 @@ impl Traces {
         let work = move || {
             runtime.block_on(exporter.run());
             drop(ending);
-            // A look-up of a name may hang.
+            // A DNS lookup that hangs must not delay the exit.
             runtime.shutdown_background();
         };
         thread.spawn(work).map_err(fault)?;
@@ -88,14 +88,14 @@ impl Traces {
         Ok(Relay { pipeline: relay.pipeline.observed_by(recorder), ..relay })
     }
 
-    /// Sends what is left, for as long as that may take.
+    /// Sends the remaining spans, with a time limit.
     pub(crate) async fn finish(self, shutdown: &mut Shutdown) {
         let Self { recorder, open, ended, .. } = self;
         drop((recorder, open));
         tokio::select! {
             _ = ended => {}
             () = shutdown.aborting() => {}
-            () = tokio::time::sleep(FINISH) => warn!("ended before the collector had taken the last traces"),
+            () = tokio::time::sleep(FINISH) => warn!("exiting before the collector has accepted the last traces"),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! URLs and connection strings as they may be printed.
 //!
-//! A password that was not percent-encoded or quoted may hold any character, and then nothing says for sure where it ends. So what stands
-//! behind the beginning of a secret is shown only where it can be no part of it: behind the last `@`, or as an option that libpq knows.
+//! A password that was not percent-encoded or quoted may contain any character, so its end is not certain. Text after the start of a secret
+//! is shown only if it cannot be part of the secret: after the last `@`, or as an option that libpq knows.
 
 use super::HIDDEN;
 use crate::spelling::distance;
@@ -46,7 +46,7 @@ const PUBLIC: [&str; 33] = [
 /// A URL or a connection string, split into what may be printed and what may not.
 #[derive(Default)]
 pub(crate) struct Printable {
-    /// The text with [`HIDDEN`] in the place of all that may be a secret.
+    /// The text with [`HIDDEN`] instead of all that may be a secret.
     pub(crate) shown: String,
     hidden: Vec<String>,
     /// Whether a secret began among the options; nothing marks its end.
@@ -62,7 +62,7 @@ const SCHEMES: [&str; 8] = ["postgres", "postgresql", "nats", "tls", "ws", "wss"
 #[derive(PartialEq, Eq)]
 enum Name {
     Public,
-    /// A misspelt public one, or `password`: the name is no secret.
+    /// A misspelt public option, or `password`: the name is shown, the value is hidden.
     Told,
     Unknown,
 }
@@ -144,7 +144,7 @@ impl Printable {
         self.query(query);
     }
 
-    /// Writes the name of a user, where there is one, and hides the rest.
+    /// Writes the name of a user, if there is one, and hides the rest.
     fn user(&mut self, text: &str) {
         match text.split_once(':').filter(|(name, _)| !self.has_odd_scheme && !name.contains(['@', '/', '?'])) {
             Some((name, rest)) => {
@@ -165,7 +165,7 @@ impl Printable {
         }
     }
 
-    /// Writes an option; `between` stands between its name and its value.
+    /// Writes an option; `between` separates its name from its value.
     fn option(&mut self, name: &str, between: &str, value: &str) {
         match kind(name) {
             Name::Public => self.shown.push_str(&format!("{name}{between}{value}")),
@@ -203,7 +203,7 @@ impl Printable {
 /// User part, hosts with database, and query of a URL.
 type Parts<'a> = (Option<&'a str>, &'a str, Option<&'a str>);
 
-/// Splits what follows the scheme as libpq does; `None` where a part of a password might be taken for something else.
+/// Splits what follows the scheme as libpq does; `None` if a part of a password might be taken for something else.
 fn proper(rest: &str) -> Option<Parts<'_>> {
     // User and password end at an @ that comes before any slash.
     let at = rest.find(['@', '/']).filter(|at| rest[*at..].starts_with('@'));
@@ -237,7 +237,7 @@ fn kind(name: &str) -> Name {
     }
 }
 
-/// Returns where the first value of a connection string ends; `None` where a quote is not closed.
+/// Returns where the first value of a connection string ends; `None` if a quote is not closed.
 fn value_end(value: &str) -> Option<usize> {
     let is_quoted = value.starts_with('\'');
     let mut escaped = false;
@@ -268,7 +268,8 @@ pub(crate) fn has_split_url(urls: &[String]) -> bool {
     })
 }
 
-/// Puts URLs together that may be one: those without a scheme with the one before, up to the last `@`, or all where there are options.
+/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all of them if there are
+/// options.
 fn groups(urls: &[String]) -> Vec<&[String]> {
     let mut groups = Vec::new();
     for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
@@ -355,7 +356,7 @@ mod tests {
         }
     }
 
-    /// Characters that mean something in a URL or a connection string, behind some that only stand in passwords here.
+    /// Some characters that only passwords use in these tests, then those that are special in a URL or a connection string.
     const CHARACTERS: &str = "XYZÄ789:/?#[]@!$&'()*+,;=% \\\"-._~";
 
     #[test]

@@ -1,4 +1,4 @@
-//! What keeps old WAL on the server although the relay is up to date is named.
+//! If something keeps old WAL although the relay is up to date, the relay names it.
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{commit_singly, newest, oldest, slot_free, status, stored, unrelated_wal};
@@ -20,7 +20,7 @@ async fn forgotten(mut rig: Rig) -> Result<()> {
     stored(&rig, 3).await?;
     unrelated_wal(&client, MEGABYTES).await?;
     wait_for("the status to name what keeps WAL", LIMIT, async || {
-        // The place that a slot needs moves with what a checkpoint writes.
+        // The oldest position that a slot needs advances with the records that a checkpoint writes.
         client.batch_execute("CHECKPOINT").await?;
         let held = status(&rig).await?["postgres"]["held_back"].to_string();
         ensure!(held.contains("forgotten"), "{held}");
@@ -38,7 +38,7 @@ async fn forgotten(mut rig: Rig) -> Result<()> {
     told.says(&["the prepared transaction \"forgotten\""]).hints(&["ROLLBACK PREPARED"]);
     client.batch_execute("ROLLBACK PREPARED 'forgotten'").await.context("end the transaction")?;
     ensure!(said(&rig, &["slot", "create"]).await?.code == 0, "the slot cannot be created");
-    // The slot of before keeps what this one does not need any more.
+    // The earlier slot keeps WAL that this one no longer needs.
     let shown = said(&rig, &["slot", "show"]).await?.out;
     ensure!(shown.contains("slot \"relay_of_before\", which nobody reads"), "{shown}");
     ensure!(shown.contains("pg_drop_replication_slot('relay_of_before')"), "{shown}");

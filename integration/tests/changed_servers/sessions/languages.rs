@@ -1,4 +1,4 @@
-//! Servers that write their messages in another language: what the relay does depends on no word of them.
+//! Servers that write their messages in another language: the relay's behaviour does not depend on their text.
 //!
 //! `WALJET_LANGUAGES` is the folder with the programs of a PostgreSQL that has translations; the locale is made here, by `localedef`. These tests are
 //! marked as ignored, so that without both they do not count as passed.
@@ -75,7 +75,7 @@ async fn speaks(language: &str, word: &str) -> Result<()> {
     }
     rig.set("postgres.url", &url)?;
 
-    // A publication that is dropped is no slot that is lost.
+    // A dropped publication is not reported as a lost slot.
     rig.start_relay()?;
     rig.ready().await?;
     commit_singly(&client, 3).await?;
@@ -91,7 +91,7 @@ async fn speaks(language: &str, word: &str) -> Result<()> {
     commit_singly(&client, 1).await?;
     stored(&rig, 6).await.with_context(|| rig.log())?;
 
-    // One that is dropped is one that is missing.
+    // A dropped slot is reported as missing.
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
     ensure!(said(&rig, &["slot", "drop", "--yes"]).await?.code == 0, "the slot cannot be dropped");

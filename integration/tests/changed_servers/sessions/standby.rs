@@ -1,4 +1,4 @@
-//! A standby is named as one, and what it copies from the primary is not lost.
+//! A standby is reported as a standby, and what it copies from the primary is not lost.
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{commit_singly, make_standby, newest, not_ready_for, oldest, stored};

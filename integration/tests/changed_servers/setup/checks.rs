@@ -7,7 +7,7 @@ use waljet_testbed::{Rig, connect, wait_for};
 use super::{become_a_plain_role, init};
 use crate::wrong_things::{LIMIT, do_as_told, found, found_warning, good, said, settings, sql_on};
 
-/// What stands behind the columns that every table here has, and whether something keeps its ids unique.
+/// The end of each table definition, after the common columns, and whether it keeps the ids unique.
 const TABLES: [(&str, bool); 16] = [
     ("id bigint, PRIMARY KEY (tenant_id, id))", false),
     ("id text, PRIMARY KEY (tenant_id, id))", false),
@@ -43,7 +43,7 @@ async fn are_judged_rightly(mut rig: Rig) -> Result<()> {
             found(&rig, "same-id").await.context(rest)?.says(&["ids of public.outbox", "\"id\""]);
         }
     }
-    // A relay may start all the same: such ids may be unique, as they were before anybody asked.
+    // A relay can still start: the ids may be unique without a constraint.
     sql_on(&rig, "DROP TABLE outbox; CREATE TABLE outbox (id text, aggregatetype text, aggregateid text, type text, payload text)").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet ADD TABLE outbox").await?;
     let told =
@@ -78,14 +78,14 @@ async fn tables_of_init_are_good() -> Result<()> {
 const MOVES: &str = "a row that an UPDATE moves to another partition comes as a new one";
 const BESIDES: &str = "also publishes";
 
-/// A table of people who move a row once its event is handled.
+/// A table in which a row moves to another partition when its event is handled.
 const BY_STATUS: &str = "
     CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), aggregatetype text DEFAULT 'a', aggregateid text DEFAULT '1', type text DEFAULT 'e',
         payload text, status text DEFAULT 'new') PARTITION BY LIST (status);
     CREATE TABLE outbox_new PARTITION OF outbox FOR VALUES IN ('new');
     CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES IN ('old')";
 
-/// What is recommended keeps moved rows from being published again.
+/// The recommended fix prevents moved rows from being published again.
 async fn moved_rows_are_told(mut rig: Rig) -> Result<()> {
     rig.set("outbox.preset", "debezium")?;
     rig.set("nats.duplicate_window", "100ms")?;
@@ -94,7 +94,7 @@ async fn moved_rows_are_told(mut rig: Rig) -> Result<()> {
     do_as_told(&rig, MOVES).await?;
     let out = good(&rig).await?;
     ensure!(!out.contains(MOVES) && !out.contains(BESIDES), "{out}");
-    // What PostgreSQL publishes where nothing else is said.
+    // PostgreSQL's default for a publication.
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete, truncate')").await?;
     let told = do_as_told(&rig, "also publishes update, truncate, which the relay ignores").await?;
     ensure!(told == "ALTER PUBLICATION \"waljet\" SET (publish = 'insert, delete');", "{told}");
@@ -137,7 +137,7 @@ async fn a_publication_that_keeps_people_from_changing_rows_is_named() -> Result
     // Another table of the publication stays in it, and may need more.
     sql_on(&rig, "CREATE TABLE other (x int PRIMARY KEY); ALTER PUBLICATION waljet ADD TABLE other").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, truncate')").await?;
-    found_warning(&rig, "also publishes truncate", "where no other subscriber needs more: ALTER PUBLICATION").await?;
+    found_warning(&rig, "also publishes truncate", "if no other subscriber needs more: ALTER PUBLICATION").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet SET TABLE other, outbox WHERE (type = 'a')").await?;
     do_as_told(&rig, "has a row filter").await?;
     ensure!(!good(&rig).await?.contains("has a row filter"));
@@ -148,7 +148,7 @@ async fn a_publication_that_keeps_people_from_changing_rows_is_named() -> Result
 }
 
 async fn are_named(rig: Rig) -> Result<()> {
-    // Made before, so that a new slot takes over how old it is.
+    // Created earlier, so that a new slot inherits its age.
     sql_on(&rig, "SELECT pg_create_logical_replication_slot('earlier', 'pgoutput'); CREATE TABLE other (x int)")
         .await?;
     init(&rig).await?;
@@ -168,7 +168,7 @@ async fn are_named(rig: Rig) -> Result<()> {
     sql_on(&rig, "ROLLBACK PREPARED 'it''s'").await?;
     let out = good(&rig).await?;
     ensure!(!out.contains("prepared for") && !out.contains("nobody reads slot"), "{out}");
-    // A publication that is younger than the only slot is still told of.
+    // A publication that is newer than the only slot is still reported.
     sql_on(&rig, "DROP PUBLICATION waljet").await?;
     init(&rig).await?;
     sql_on(&rig, "INSERT INTO other VALUES (1)").await?;
@@ -181,7 +181,7 @@ async fn what_keeps_wal_is_named_and_another_slot_does_not_make_the_publication_
     are_named(crate::wrong_things::rig(prepared).await?).await
 }
 
-/// A privilege on a partitioned table is none on its partitions, and new ones come every day.
+/// A privilege on a partitioned table does not apply to its partitions, and new ones are created every day.
 async fn are_cleaned_up_by_the_tables_name(mut rig: Rig) -> Result<()> {
     rig.set("retention.keep", "0s")?;
     let said = said(&rig, &["init", "--partitioned"]).await?;

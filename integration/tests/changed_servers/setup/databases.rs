@@ -1,4 +1,4 @@
-//! Databases, schemas and names as others have them.
+//! Unusual databases, schemas and names.
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
@@ -8,7 +8,7 @@ use waljet_testbed::{Rig, connect};
 use super::init;
 use crate::wrong_things::{LIMIT, fails, said, sql_on};
 
-/// An encoding, and a text that it has in places of its own.
+/// An encoding, and a text whose bytes are specific to it.
 pub(super) struct Encoding {
     pub(super) name: &'static str,
     /// What a database is created with.
@@ -20,7 +20,7 @@ impl Encoding {
     pub(super) const ALL: [Self; 5] = [
         Self { name: "utf8", sql: "ENCODING 'UTF8' LOCALE 'C'", text: "Ä–“1” € 日本" },
         Self { name: "latin1", sql: "ENCODING 'LATIN1' LOCALE 'C'", text: "Äé" },
-        // What are control characters in Latin-1 are quotation marks here.
+        // The bytes of Latin-1's control characters are quotation marks here.
         Self { name: "win1252", sql: "ENCODING 'WIN1252' LOCALE 'C'", text: "Ä–“1” €" },
         Self { name: "euc_jp", sql: "ENCODING 'EUC_JP' LOCALE 'C'", text: "日本ｱ" },
         Self { name: "sql_ascii", sql: "ENCODING 'SQL_ASCII' LOCALE 'C'", text: "Ä–À" },
@@ -118,12 +118,12 @@ async fn who_may_not_create_something_learns_who_has_to() -> Result<()> {
         .await?
         .says(&["table waljet.checkpoint"])
         .hints(&["waljet init --print"]);
-    // The right to create in the schema is enough: that to create schemas is not needed where it is there.
+    // The privilege to create objects in the schema is enough if the schema exists.
     sql_on(&rig, "GRANT USAGE, CREATE ON SCHEMA waljet TO deployer; GRANT CREATE ON DATABASE postgres TO deployer")
         .await?;
     sql_on(&rig, "REVOKE CREATE ON DATABASE postgres FROM deployer").await?;
     init(&rig).await.err().map_or(Ok(()), |error| {
-        // A publication takes the right to create in the database.
+        // A publication needs the privilege CREATE on the database.
         ensure!(error.to_string().contains("publication waljet"), "{error}");
         Ok(())
     })?;

@@ -1,4 +1,4 @@
-//! The functions that write logical messages, in the sessions and databases of others.
+//! The functions that write logical messages, in sessions and databases with unusual settings.
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
@@ -9,7 +9,7 @@ use super::databases::{Encoding, enter};
 use super::init;
 use crate::wrong_things::{LIMIT, said};
 
-/// Calls `waljet.emit` with an id of an aggregate and headers, and returns what the server says against it.
+/// Calls `waljet.emit` with an id of an aggregate and headers, and returns the server's error.
 async fn refused(client: &Client, id: &str, headers: &str) -> Result<String> {
     let sql = "SELECT waljet.emit('order', $1, 'placed', '{}', $2::text::jsonb)::text";
     match client.query(sql, &[&id, &headers]).await {
@@ -18,7 +18,7 @@ async fn refused(client: &Client, id: &str, headers: &str) -> Result<String> {
     }
 }
 
-/// They take and refuse the same, whatever the database and the session are like. `text` is what the encoding has besides ASCII.
+/// The functions accept and refuse the same in every database and session. `text` has non-ASCII characters of the encoding.
 async fn mean_the_same(client: &Client, text: &str) -> Result<()> {
     for strings in ["on", "off"] {
         client.batch_execute(&format!("SET standard_conforming_strings = {strings}")).await?;
@@ -56,7 +56,7 @@ async fn they_mean_the_same_in_every_database() -> Result<()> {
     Ok(())
 }
 
-/// The upper case of `i` is another letter there, and `I` is that of another. The newest servers of the tests have no ICU.
+/// In this locale, `i` and `I` are not the same letter in two cases. The newest test servers have no ICU.
 #[tokio::test(flavor = "multi_thread")]
 async fn they_mean_the_same_in_a_turkish_database() -> Result<()> {
     let mut rig = oldest().await?;
@@ -85,7 +85,7 @@ async fn older_ones_are_replaced_by_the_next_init_of_their_owner() -> Result<()>
         .await?;
     ensure!(refused(&client, "a\nb", "{}").await? == "older");
 
-    // Who may not replace them goes on as before, and learns who may.
+    // A role that may not replace the functions continues as before. The message names the role that may.
     client.batch_execute("CREATE ROLE other LOGIN REPLICATION; GRANT USAGE ON SCHEMA waljet TO other").await?;
     let owner = rig.postgres.url();
     rig.set("postgres.url", &owner.replace("postgres@", "other@"))?;

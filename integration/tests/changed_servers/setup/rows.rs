@@ -8,10 +8,10 @@ use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use crate::wrong_things::{LIMIT, said, sql_on};
 
-/// More than any transaction here has, and less.
+/// One id above, and one below those of all transactions here.
 const NUMBERS: [&str; 2] = ["99999999999", "5"];
 
-/// Brings rows as a restore does.
+/// Inserts rows as a restore does.
 fn restored(count: u32, xid: &str) -> String {
     format!(
         "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, created_at, xid)
@@ -42,7 +42,7 @@ async fn checkpoint_shows_all(rig: &Rig) -> Result<()> {
 async fn are_published_once(mut rig: Rig) -> Result<()> {
     rig.set("nats.duplicate_window", "1s")?;
     rig.up().await?;
-    // The stream lets old messages go, so that it does not tell which events it had.
+    // The stream removes old messages, so it no longer shows which events it had.
     edit_stream(&rig.nats.url(), |config| config.max_messages = 10).await?;
     for xid in NUMBERS {
         sql_on(&rig, &restored(10, xid)).await?;
@@ -62,7 +62,7 @@ async fn are_published_once(mut rig: Rig) -> Result<()> {
     checkpoint_shows_all(&rig).await?;
     // Copies are no longer refused then.
     nap(1_500).await;
-    // Rows that were changed meanwhile are no new events either.
+    // Rows that were changed meanwhile are not new events either.
     sql_on(&rig, "UPDATE outbox SET tenant_id = 't' WHERE aggregate_type = 'single'").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox; ALTER PUBLICATION waljet ADD TABLE outbox").await?;
     wait_for("the change to be noticed", LIMIT, async || {
@@ -129,7 +129,7 @@ async fn rows_of_another_cluster_are_cleaned_up_once_they_are_stored() -> Result
     go_once_they_are_stored(oldest().await?, true).await
 }
 
-/// The column is no more than a number of another cluster, however small it is; a catch-up takes them for what they are.
+/// The column has a transaction id of another cluster. A catch-up recognizes that, however small the id is.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_of_another_cluster_that_the_server_skipped_come_from_the_table() -> Result<()> {
     let mut rig = newest().await?;

@@ -233,7 +233,7 @@ impl Queue {
         if entry.refusal.is_some() && self.generation.mode != PublisherMode::Lanes && !self.is_idle() {
             return false;
         }
-        // Dead letters that return are behind it in the lane. They can free space only after it has left.
+        // Dead letters that return are after it in the lane. They can free space only after it has left.
         let coming_back = |dead_letters: &DeadLetterTracker| {
             dead_letters.open.in_lane()
                 || !dead_letters.in_transit.returning.is_empty()

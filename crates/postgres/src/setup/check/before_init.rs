@@ -1,4 +1,4 @@
-//! What would keep `waljet init` from its end, found before it changes anything.
+//! Finds what would make `waljet init` fail, before it changes anything.
 
 use waljet_fault::{Fault, Finding};
 
@@ -26,8 +26,8 @@ pub struct Grantees<'a> {
     pub producer: Option<&'a str>,
 }
 
-/// Looks whether [`init`](crate::init) can do all of its work, and changes nothing. Returns the tables that hold rows already, each with their
-/// number, where the slot is still to be created: it sends only what is committed after that.
+/// Checks that [`init`](crate::init) can do all of its work, and changes nothing. Returns the tables that hold rows already, each with their
+/// number, if the slot is still to be created: it sends only what is committed after that.
 ///
 /// # Errors
 ///
@@ -62,7 +62,7 @@ async fn look(
     if found.is_none() {
         checks.extend(room::room_for_slot(&settings));
     }
-    // Where the slot is there, nothing is left that takes the attribute.
+    // If the slot exists, no remaining step needs the attribute.
     let matters = |name: &str| found.is_none() || name != server::ROLE;
     faults.extend(checks.into_iter().filter(|check| matters(&check.name)).filter_map(|check| match check.finding {
         Finding::Fault(fault) => Some(fault),
@@ -107,7 +107,7 @@ fn unfit(table: &ProvisionTable, state: &Membership) -> Option<Fault> {
     }
 }
 
-/// Counts the rows of a table, up to [`MANY_ROWS`]. `None` where the role may not read them.
+/// Counts the rows of a table, up to [`MANY_ROWS`]. `None` if the role may not read them.
 async fn count(control: &Control, table: &TableName) -> Option<u64> {
     let sql = format!("SELECT count(*) AS rows FROM (SELECT FROM {} LIMIT {MANY_ROWS}) AS some_rows", table.quoted());
     let row = control.row(&format!("count the rows of {table}"), &sql).await.ok()?;
@@ -147,7 +147,7 @@ async fn privileges(
              EXISTS (SELECT FROM pg_namespace WHERE nspname = {0}) AS present",
             quote_literal(&schema)
         );
-        let row = control.row(&format!("look who may create {what}"), &sql).await?;
+        let row = control.row(&format!("check who may create {what}"), &sql).await?;
         if !flag(&row, "may") {
             denied.push(what);
             lacks.push(if flag(&row, "present") {
@@ -160,7 +160,7 @@ async fn privileges(
     if !has_publication {
         let mut why = Vec::new();
         let sql = "SELECT has_database_privilege(current_database(), 'CREATE') AS may";
-        if !flag(&control.row("look who may create a publication", sql).await?, "may") {
+        if !flag(&control.row("check who may create a publication", sql).await?, "may") {
             why.push("CREATE on the database".to_owned());
         }
         for (table, _) in tables.iter().filter(|(_, exists)| *exists) {

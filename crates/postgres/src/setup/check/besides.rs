@@ -1,6 +1,6 @@
 //! What a publication sends besides inserts.
 //!
-//! Deletions tell a row that an `UPDATE` has moved to another partition from a new one. All else is of no use to the relay. PostgreSQL refuses to
+//! Deletions show that a row is not new, but was moved to another partition by an `UPDATE`. The relay needs nothing else. PostgreSQL refuses to
 //! change rows of a table whose changes are published, unless a primary key or another replica identity says which row it was.
 
 use tokio_postgres::SimpleQueryRow;
@@ -20,7 +20,7 @@ struct Publication {
     quoted: String,
     /// `update`, `delete` and `truncate`, as far as it sends them.
     also: Vec<String>,
-    /// Whether it holds tables that are no outbox: they may be for other subscribers.
+    /// Whether it holds tables that are not outbox tables: they may be for other subscribers.
     shared: bool,
 }
 
@@ -35,15 +35,15 @@ struct Table {
     id: String,
     /// Whether each of its changes can be published: PostgreSQL refuses the others.
     identified: bool,
-    /// Whether a deletion tells the event id.
+    /// Whether a deletion includes the event id.
     by_id: bool,
     /// Whether it has a primary key.
     has_key: bool,
-    /// The partition key, where it has one.
+    /// The partition key, if it has one.
     partition_key: Option<String>,
     /// Whether the partition key is a time, which nobody changes.
     by_time: bool,
-    /// The columns of the partition key besides the id, as SQL; `None` where it has expressions, so that no primary key is possible.
+    /// The columns of the partition key besides the id, as SQL; `None` if it has expressions, so that no primary key is possible.
     key_columns: Option<Vec<String>>,
 }
 
@@ -132,7 +132,7 @@ impl Table {
         }
     }
 
-    /// Makes the statement that lets a deletion tell the event id; `None` where there is none that always works.
+    /// Makes the statement that lets a deletion include the event id; `None` if there is none that always works.
     fn add_key(&self) -> Option<String> {
         let columns = self.key_columns.as_ref().filter(|_| !self.has_key)?;
         let all: Vec<String> = std::iter::once(quote_ident(&self.id)).chain(columns.iter().cloned()).collect();
@@ -147,11 +147,11 @@ impl Publication {
 
     /// Makes the statement that lets it send this and no more.
     fn set(&self, publish: &str) -> String {
-        let sure = if self.shared { "where no other subscriber needs more: " } else { "" };
+        let sure = if self.shared { "if no other subscriber needs more: " } else { "" };
         format!("{sure}ALTER PUBLICATION {} SET (publish = '{publish}');", self.quoted)
     }
 
-    /// Says what it sends for nothing, or keeps people from doing.
+    /// Reports what it sends unnecessarily, or which statements it makes fail.
     fn more_than_needed(&self, tables: &[Table]) -> Option<(String, String)> {
         let of_use = self.sends("delete") && tables.iter().any(|table| table.partition_key.is_some() && table.by_id);
         let hint = self.set(if of_use { "insert, delete" } else { "insert" });
@@ -172,7 +172,7 @@ impl Publication {
         (!useless.is_empty()).then(|| (format!("also publishes {}, which the relay ignores", useless.join(", ")), hint))
     }
 
-    /// Says that moved rows of a table are taken for new ones, where people may move them.
+    /// Warns that moved rows would be treated as new ones, if rows of the table can move.
     fn moves(&self, tables: &[Table], number: usize) -> Option<(String, String)> {
         let table = tables.get(number)?;
         let key = table.partition_key.as_ref().filter(|_| !table.by_time)?;
@@ -189,13 +189,16 @@ impl Publication {
         let never = "never update these columns";
         let hint = match keys {
             None => {
-                format!("{never}: only a primary key with column {:?} could tell such rows from new ones", table.id)
+                format!(
+                    "{never}: only a primary key with column {:?} could distinguish such rows from new ones",
+                    table.id
+                )
             }
             Some(mut all) => {
                 if !self.sends("delete") {
                     all.push(format!("ALTER PUBLICATION {} SET (publish = 'insert, delete');", self.quoted));
                 }
-                format!("{never}, or let the publication tell of moved rows: {}", all.join(" "))
+                format!("{never}, or let the publication report moved rows: {}", all.join(" "))
             }
         };
         Some((what, hint))
@@ -249,7 +252,7 @@ mod tests {
         assert_eq!(hint, "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\");");
         assert!(what.ends_with("PostgreSQL refuses every DELETE of its rows"), "{what}");
         let shared = Publication { shared: true, ..publication(&["update"]) };
-        assert!(shared.more_than_needed(&[plain()]).unwrap().1.starts_with("where no other subscriber needs more: "));
+        assert!(shared.more_than_needed(&[plain()]).unwrap().1.starts_with("if no other subscriber needs more: "));
     }
 
     #[test]
@@ -260,7 +263,7 @@ mod tests {
         assert_eq!(hint(&["delete"], &[by_status()]), None);
         let publish = "ALTER PUBLICATION \"p\" SET (publish = 'insert, delete');";
         let key = "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\", status);";
-        let rows = "never update these columns, or let the publication tell of moved rows:";
+        let rows = "never update these columns, or let the publication report moved rows:";
         assert_eq!(hint(&[], &[by_status()]).unwrap(), format!("{rows} {publish}"));
         assert_eq!(hint(&[], &[without_key(by_status())]).unwrap(), format!("{rows} {key} {publish}"));
         assert_eq!(hint(&["delete"], &[without_key(by_status())]).unwrap(), format!("{rows} {key}"));

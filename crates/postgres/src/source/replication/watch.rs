@@ -1,7 +1,7 @@
 //! Watches the slot, the server and the publication, and proves that the server skipped no rows.
 //!
 //! If the publication does not contain a table at some position in the WAL, PostgreSQL skips the rows of the table without an error. Its keepalives
-//! continue all the same. So waljet accepts the position of a keepalive only if the catalogue proves it.
+//! still continue. So waljet accepts the position of a keepalive only if the catalogue proves it.
 //!
 //! Each reading takes the WAL position first. Then, with a newer snapshot, it takes a fingerprint of all catalogue rows that decide what is sent. If
 //! two readings have the same valid fingerprint, the later one proves its position: a change between them would have changed an `xmin` or `oid`. A

@@ -15,16 +15,16 @@ use crate::render::{Failure, data, note};
 /// The roles that get privileges.
 #[derive(Debug, Default, Args)]
 pub(super) struct Roles {
-    /// Grant this role what a relay of this configuration needs, and nothing else
+    /// Grant this role the privileges that a relay with this configuration needs, and no others
     #[arg(long, value_name = "ROLE")]
     pub(super) grant_to: Option<String>,
-    /// Let this role, that of a service, insert events
+    /// Allow this role to insert events; use it for the role of your service
     #[arg(long, value_name = "ROLE")]
     producer: Option<String>,
 }
 
 impl Roles {
-    /// Returns the roles as the check before the start takes them.
+    /// Returns the roles for the check that `init` runs first.
     pub(super) fn grantees(&self) -> Grantees<'_> {
         Grantees { relay: self.grant_to.as_deref(), producer: self.producer.as_deref() }
     }
@@ -38,7 +38,7 @@ impl Roles {
         relay.into_iter().chain(producer).collect()
     }
 
-    /// Writes all of it as SQL.
+    /// Writes all grants as SQL.
     pub(super) fn sql(&self, config: &Config, options: &ProvisionOptions) -> String {
         let mut text = String::new();
         for (role, grants) in self.wanted(config, options) {
@@ -54,7 +54,7 @@ impl Roles {
         text
     }
 
-    /// Grants what is missing, and says what that was.
+    /// Grants the missing privileges, and prints them.
     pub(super) async fn grant(&self, config: &Config, options: &ProvisionOptions) -> Result<(), Failure> {
         let connect = &options.connect;
         if let Some(role) = &self.grant_to

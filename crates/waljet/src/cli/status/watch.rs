@@ -1,4 +1,4 @@
-//! `waljet status --watch`: the same again and again, in place on a terminal, a line for each look elsewhere.
+//! `waljet status --watch`: refreshes the status. A terminal is redrawn, any other output gets one line for each refresh.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -12,16 +12,16 @@ use crate::config::units::format_duration;
 use crate::render::{Exit, Failure, Style, data, fault_text};
 use crate::signal;
 
-/// The shortest pause after the servers themselves were asked, each time over new connections.
+/// The shortest pause if no relay answers, because then each refresh opens new connections to the servers.
 const SPARE: Duration = Duration::from_secs(5);
 
-/// Where the looks go.
+/// How each refresh is shown.
 enum Screen {
     /// One JSON object a line.
     Json,
-    /// The whole state, in place.
+    /// The whole status, redrawn.
     Terminal(ProgressBar),
-    /// The most important of it, a line a look.
+    /// A summary of one line.
     Lines,
 }
 
@@ -41,7 +41,7 @@ impl Screen {
     }
 }
 
-/// Looks until Ctrl-C, which is its proper end.
+/// Refreshes until Ctrl-C, which counts as success.
 pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Result<Exit, Failure> {
     let (mut shutdown, _signals) = signal::listen()?;
     let screen = Screen::new(json);
@@ -59,7 +59,10 @@ pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Re
                     let faults: String = faults.iter().map(|fault| fault_text(fault, style)).collect();
                     let rate = rate.map_or(String::new(), |rate| format!("{rate:.0} events a second; "));
                     let every = format_duration(interval);
-                    screen.set_message(format!("{}{faults}{rate}every {every}, Ctrl-C ends", text(&status, style)));
+                    screen.set_message(format!(
+                        "{}{faults}{rate}every {every}, press Ctrl-C to stop",
+                        text(&status, style)
+                    ));
                 }
             }
             before = settled;
@@ -80,19 +83,19 @@ pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Re
     Ok(Exit::Done)
 }
 
-/// Returns how many events a running relay has settled; `None` where none runs.
+/// Returns how many events a running relay has stored or found stored; `None` if no relay runs.
 fn settled(status: &Value) -> Option<u64> {
     let events = &status["events"];
     ["stored", "duplicate", "skipped"].iter().map(|outcome| events[outcome].as_u64()).sum()
 }
 
-/// Returns how many events were settled in a second since the look before; `None` where the relay was not there, or another one.
+/// Returns the events per second since the previous refresh; `None` if the relay did not run, or was restarted.
 fn rate(before: Option<(u64, Instant)>, now: Option<(u64, Instant)>) -> Option<f64> {
     let ((before, since), (now, at)) = (before?, now?);
     Some(now.checked_sub(before)? as f64 / at.duration_since(since).as_secs_f64().max(0.001))
 }
 
-/// Writes the most important in one line.
+/// Formats a summary of one line.
 fn line(status: &Value, rate: Option<f64>) -> String {
     let Some(settled) = settled(status) else { return format!("no relay: from {}", plain(&status["from"])) };
     let ready = if status["ready"] == true { "ready".to_owned() } else { "not ready".to_owned() };

@@ -19,7 +19,7 @@ pub(super) struct Fields {
 }
 
 impl Templates {
-    /// Takes those of the configuration.
+    /// Reads the templates from the configuration.
     pub(super) fn new(config: &Config) -> Self {
         let own = config.tables().map(|(_, name)| config.route.template_of(&name.to_string()).to_string());
         let mut all: Vec<Vec<String>> = own.chain([config.route.to_string()]).map(|text| tokens(&text)).collect();
@@ -27,7 +27,7 @@ impl Templates {
         Self(all)
     }
 
-    /// Returns what a subject says of a field, by the first template that it fits.
+    /// Reads a field from a subject, with the first template that matches the subject.
     fn field(&self, subject: &str, field: &str) -> Option<String> {
         let parts: Vec<&str> = subject.split('.').collect();
         let fits = |template: &&Vec<String>| {

@@ -19,11 +19,11 @@ use crate::relay::drive::{Ended, drive};
 use crate::render::Failure;
 use crate::signal::Shutdown;
 
-/// The relay of the tables, and what says that all of its rows are stored.
+/// The relay that reads the tables, and the signal that all their rows are stored.
 pub(super) struct TableRelay {
     pub(super) relay: Relay<TableSource, Held>,
     pub(super) done: watch::Receiver<bool>,
-    /// How many rows are to be looked at.
+    /// The number of rows to read.
     pub(super) rows: u64,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Publisher<'a> {
 }
 
 impl Publisher<'_> {
-    /// Says that all is done.
+    /// Reports that the catch-up is finished.
     pub(super) fn finish(self, rows: u64) {
         self.progress.finish(self.views.settled(), rows);
     }

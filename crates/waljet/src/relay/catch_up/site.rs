@@ -1,4 +1,4 @@
-//! The servers of a recovery: what is there, and what is made ready.
+//! The servers of a recovery: reads their state, and prepares the slot and the snapshot.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -57,20 +57,20 @@ impl Servers {
         ReplaySource::new(self.config.source.clone(), Some(slot.from), to)
     }
 
-    /// Drops the slot that has lost its place, and says what the new one is to be.
+    /// Drops the slot that has lost its position, and returns the settings of the new one.
     async fn new_slot(&self) -> Result<SlotLifetime, Fault> {
         if let Some(prefix) = &self.config.outbox.message_prefix {
-            warn!(prefix, "logical messages that the lost slot held are in no table, and lost with it");
+            warn!(prefix, "logical messages that the lost slot had not sent cannot be recovered: they are in no table");
         }
         let name = &self.config.source.slot;
         let Some(old) = &self.slot else { return Ok(SlotLifetime::Kept(name.clone(), self.failover)) };
         slot::drop(&self.config.source.connect, name).await?;
-        info!(slot = name, "dropped the slot that has lost its place");
+        info!(slot = name, "dropped the slot that has lost its position");
         let failover = if old.failover == Some(true) { Failover::On } else { self.failover };
         Ok(SlotLifetime::Kept(name.clone(), failover))
     }
 
-    /// Describes a table and what of it is stored.
+    /// Describes a table, and which of its rows are stored.
     fn rows(&self, table: &OutboxTable, name: &TableName, stored: &Visible) -> RowOptions {
         RowOptions {
             connect: self.config.source.connect.clone(),
@@ -94,7 +94,7 @@ impl Servers {
         Ok(ids)
     }
 
-    /// The stream, and the filter that its events are below.
+    /// The stream, and the subject filter of its events.
     fn place(&self) -> (&str, &str) {
         (&self.config.stream.stream, &self.config.stream.subject_space)
     }
@@ -104,14 +104,15 @@ impl Servers {
         waljet_jetstream::is_whole(&client, &self.config.nats, &self.config.stream.stream).await
     }
 
-    /// Refuses to compare all rows with a stream that has lost some of its messages: the events of those would be sent again.
+    /// Refuses to compare all rows with a stream that has lost messages, because their events would be sent again.
     async fn stream_tells_all(&self) -> Result<(), Fault> {
         if self.stream_is_whole().await? {
             return Ok(());
         }
         let stream = &self.config.stream.stream;
         let what = format!(
-            "stream {stream:?} no longer holds all that it was given, and the checkpoint does not tell which rows of {} are stored",
+            "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show \
+             which rows of {} are stored",
             self.config.table_names()
         );
         Err(Fault::new(CATCH_UP_BLIND, what).hint(
@@ -202,7 +203,8 @@ impl Site for Servers {
             if has_copied_rows(&self.rows(table, name, stored)).await? {
                 let whole = self.stream_is_whole().await?;
                 if !whole {
-                    warn!(table = %name, "rows were updated, or brought from another cluster, and the stream no longer holds all events: those that say that they are stored are taken for that");
+                    warn!(table = %name, "rows were updated or copied from another cluster, and the stream no longer holds all \
+                     events: rows whose transaction id is covered by the checkpoint are treated as stored");
                 }
                 return Ok(whole);
             }
@@ -225,12 +227,13 @@ impl Site for Servers {
             let reused = reused_ids(&rows, &config.outbox.event_ids(table), &committed).await?;
             if let Some(first) = reused.first() {
                 let what = format!(
-                    "{} rows of table {name} have ids that other events in the stream have, {first:?} the first of them: the database lost those events, \
-                     and gave their ids again",
+                    "{} rows of table {name} have ids that other events in the stream have, the first is \
+                     {first:?}: the database lost those events, and used their ids again",
                     reused.len()
                 );
                 return Err(Fault::acting(SAME_ID, Action::Gap, what).hint(
-                    "give these rows other ids, and once more: waljet run --catch-up; or go on without them: waljet run --accept-gap",
+                    "give these rows other ids, then repeat: waljet run --catch-up; or continue without them: \
+                     waljet run --accept-gap",
                 ));
             }
         }
@@ -256,7 +259,7 @@ impl Site for Servers {
         };
         let tables = self.config.tables().zip(self.turn.filters()).map(rows).collect();
         let (slot, wait) = if kept {
-            // Everything waits for that, however long older transactions take.
+            // Nothing can continue without the snapshot, so wait for older transactions even if they take long.
             (SlotLifetime::Temporary, OLDER_TRANSACTIONS)
         } else {
             (self.new_slot().await?, DEFAULT_CREATE_WAIT)

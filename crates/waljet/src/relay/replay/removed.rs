@@ -42,7 +42,7 @@ async fn in_stream_only(config: &Config, asked: &Asked, rows: u64) -> Result<Opt
     Ok((!has_row(config, &first).await?).then_some(more))
 }
 
-/// Returns the id of the first event that is no copy.
+/// Returns the id of the first event that is not a copy.
 async fn first_id(config: &Config, client: &Client, begin: Begin, end: u64) -> Result<Option<String>, Fault> {
     let place = (config.stream.stream.as_str(), config.stream.subject_space.as_str());
     let mut follower = Follower::open(client, &config.nats, place, None, begin).await?;

@@ -19,13 +19,13 @@ use waljet_tls::{Names, Session, Verify};
 use crate::config::TracingOptions;
 use crate::error::TRACE_EXPORT;
 
-/// An answer is a few bytes; whatever is longer is something else.
+/// A real response has a few bytes. A longer one does not come from a collector.
 const MAX_ANSWER: usize = 64 * 1024;
 
-/// How much of a collector's own words is passed on.
+/// How many characters of a collector's error message are shown.
 const MAX_WORDS: usize = 200;
 
-/// How the settings of its TLS session are called. It has no certificate of the client's.
+/// The names of its TLS settings. There is no client certificate.
 static NAMES: Names =
     Names { code: TRACE_EXPORT, authorities: "tracing.ca", identity: ("tracing.ca", "tracing.ca"), any_name: None };
 
@@ -41,19 +41,19 @@ pub(super) struct Collector {
     timeout: Duration,
 }
 
-/// Why spans were not taken.
+/// Why spans were not accepted.
 #[derive(Debug)]
 pub(super) struct Refusal {
-    /// What to say about it.
+    /// The error to report.
     pub(super) fault: Box<Fault>,
-    /// The shortest pause before they may be sent again; `None` where that would be in vain.
+    /// The shortest pause before a retry; `None` if a retry cannot help.
     pub(super) again: Option<Duration>,
-    /// How many were not taken; `None` for all.
+    /// How many were rejected; `None` for all.
     pub(super) rejected: Option<u64>,
 }
 
 impl Collector {
-    /// Takes where it is; connects to nothing.
+    /// Prepares the client; connects to nothing.
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ impl Collector {
     ///
     /// # Errors
     ///
-    /// Not all spans were taken.
+    /// Not all spans were accepted.
     pub(super) async fn send(&self, body: Bytes) -> Result<(), Refusal> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
@@ -94,14 +94,14 @@ impl Collector {
             Ok((status, _, body)) if status.is_success() => self.partly(&body),
             Ok((status, headers, _)) => Err(self.refused(status, &headers)),
             Err(error) => {
-                let fault = self.fault("did not answer as a collector does").cause(error);
-                let hint = "tracing.endpoint has to take OTLP over HTTP, usually at port 4318; 4317 is for gRPC";
+                let fault = self.fault("gave no valid response").cause(error);
+                let hint = "tracing.endpoint must accept OTLP over HTTP, usually at port 4318; 4317 is for gRPC";
                 Err(Refusal { fault: fault.hint(hint).into(), again: Some(Duration::ZERO), rejected: None })
             }
         }
     }
 
-    /// Reads whether all was taken. What cannot be read is no complaint.
+    /// Checks that all spans were accepted. A body that cannot be decoded counts as success.
     fn partly(&self, body: &[u8]) -> Result<(), Refusal> {
         let partial = ExportTraceServiceResponse::decode(body).ok().and_then(|answer| answer.partial_success);
         let Some(partial) = partial.filter(|partial| partial.rejected_spans > 0) else { return Ok(()) };
@@ -117,9 +117,9 @@ impl Collector {
             matches!(status.as_u16(), 429 | 502 | 503 | 504).then(|| Duration::from_secs(seconds().unwrap_or(0)));
         let fault = self.fault(&format!("answered with status {status}"));
         let fault = match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => fault.hint("look at tracing.headers"),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => fault.hint("check tracing.headers"),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                fault.hint("look at the path of tracing.endpoint: it is usually /v1/traces")
+                fault.hint("check the path of tracing.endpoint: it is usually /v1/traces")
             }
             _ => fault,
         };

@@ -5,7 +5,7 @@
 //! version  trace id                   span id          flags: 01 sampled, 02 the trace id is random
 //! ```
 //!
-//! (W3C Trace Context, "traceparent header". Later versions may append fields behind a further dash.)
+//! (W3C Trace Context, "traceparent header". Later versions may append fields after another dash.)
 
 /// The length of what all versions have in common.
 const LEN: usize = 55;
@@ -13,7 +13,7 @@ const LEN: usize = 55;
 /// The flag of a span that is recorded.
 const SAMPLED: u8 = 1;
 
-/// A place in a trace.
+/// A position in a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TraceContext {
     /// The trace.
@@ -25,7 +25,7 @@ pub(super) struct TraceContext {
 }
 
 impl TraceContext {
-    /// Reads the value of the header. What is none counts as if it were not there.
+    /// Parses the value of the header. An invalid value counts as missing.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (common, further) = text.trim().as_bytes().split_at_checked(LEN)?;
         let mut fields = common.split(|byte| *byte == b'-');

@@ -24,10 +24,10 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The pauses between two attempts to send a batch. Events do not wait for them.
 const RETRY: RetryOptions = RetryOptions { min: Duration::from_millis(100), max: Duration::from_secs(30) };
 
-/// It counts as well again once nothing was lost for this long.
+/// The export counts as healthy again when no span was lost for this long.
 const WELL_AFTER: Duration = Duration::from_secs(30);
 
-/// Takes spans out of the queue until nobody puts any in.
+/// Takes spans from the queue until the queue is closed.
 pub(super) struct Exporter {
     records: mpsc::Receiver<Record>,
     /// Fails once the process is about to end.
@@ -39,12 +39,12 @@ pub(super) struct Exporter {
     /// How many were dropped by the time of the last batch.
     dropped_before: u64,
     backoff: Backoff,
-    /// When spans were last lost, until that is said to be over.
+    /// When spans were last lost; `None` after the recovery was logged.
     trouble: Option<Instant>,
 }
 
 impl Exporter {
-    /// Puts it together. The counters are of spans that are exported and dropped.
+    /// Creates the exporter, with the counters of exported and dropped spans.
     pub(super) fn new(
         records: mpsc::Receiver<Record>,
         open: watch::Receiver<()>,
@@ -56,7 +56,7 @@ impl Exporter {
         Self { records, open, collector, requests, exported, dropped, dropped_before: 0, backoff, trouble: None }
     }
 
-    /// Sends what comes until nothing more does.
+    /// Sends spans until the queue is closed.
     pub(super) async fn run(mut self) {
         loop {
             let batch = self.next_batch().await;
@@ -69,7 +69,7 @@ impl Exporter {
         info!(exported, dropped, "no more traces");
     }
 
-    /// Waits for spans. Nothing where no more come.
+    /// Waits for spans. The batch is empty if the queue is closed.
     async fn next_batch(&mut self) -> Vec<Record> {
         let mut batch = Vec::new();
         self.records.recv_many(&mut batch, BATCH).await;
@@ -84,7 +84,7 @@ impl Exporter {
         batch
     }
 
-    /// Sends a batch, again and again where that may help. What comes meanwhile waits in the queue, or is dropped.
+    /// Sends a batch, and retries while that may help. New spans wait in the queue meanwhile, or are dropped.
     async fn export(&mut self, batch: Vec<Record>) {
         let count = batch.len() as u64;
         let body = Bytes::from(self.requests.make(batch).encode_to_vec());
@@ -109,20 +109,20 @@ impl Exporter {
         self.exported.inc_by(count);
         let before = std::mem::replace(&mut self.dropped_before, self.dropped.get());
         let overrun = (self.dropped_before > before).then(|| {
-            let what = "more spans came than the collector took in that time, and some were dropped";
+            let what = "spans were created faster than the collector accepted them, and some were dropped";
             Fault::new(TRACE_EXPORT, what).hint("let the producers sample fewer traces")
         });
         self.tell(overrun);
     }
 
-    /// Says once that spans get lost, and once that they no longer do.
+    /// Logs once when spans begin to get lost, and once when that is over.
     fn tell(&mut self, fault: Option<Fault>) {
         let now = Instant::now();
         match (fault, self.trouble) {
             (Some(fault), before) => {
                 if before.is_none() {
                     let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
-                    warn!(%code, error, hint, "traces are not exported as they should be; events flow all the same");
+                    warn!(%code, error, hint, "traces are not exported completely; events are still published");
                 }
                 self.trouble = Some(now);
             }

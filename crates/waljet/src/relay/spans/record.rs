@@ -1,4 +1,4 @@
-//! From an event whose way has ended to a span, by the conventions of OpenTelemetry for messaging.
+//! Makes a span of a finished event, following the OpenTelemetry conventions for messaging.
 //!
 //! The event keeps the context that its producer gave it, so that it is the same message whenever it is sent. The span is a child of that
 //! context, as the consumer's is, and of kind `CLIENT`, since nothing continues it.
@@ -21,7 +21,7 @@ use crate::config::TracingOptions;
 /// The longest text of an event that is kept for its span: the queue is bounded by count, and events' ids are not.
 const LONGEST: usize = 1024;
 
-/// What is kept of an event until its span is made. Nothing of its buffers, which are much larger.
+/// The data of an event that its span needs. It does not keep the event's buffers, which are much larger.
 #[derive(Debug)]
 pub(super) struct Record {
     parent: Option<TraceContext>,
@@ -111,7 +111,7 @@ impl Record {
     }
 }
 
-/// Makes requests of what is kept of events.
+/// Builds export requests from records.
 #[derive(Debug)]
 pub(super) struct Requests {
     resource: Resource,
@@ -120,7 +120,7 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Takes what is the same in all of them.
+    /// Prepares the parts that all requests share.
     pub(super) fn new(options: &TracingOptions) -> Self {
         let own = [("service.version", env!("CARGO_PKG_VERSION"))];
         let given = options.resource.iter().map(|(name, value)| (name.as_str(), value.as_str()));
