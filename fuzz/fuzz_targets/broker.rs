@@ -11,9 +11,9 @@ use libfuzzer_sys::fuzz_target;
 use protocol::ServerMessage;
 
 /// Parses complete messages until none is left or one is invalid.
-fn taken(input: &mut BytesMut, said: &mut Vec<ServerMessage>) -> Result<(), String> {
+fn taken(input: &mut BytesMut, messages: &mut Vec<ServerMessage>) -> Result<(), String> {
     while let Some(next) = protocol::next(input)? {
-        said.push(next);
+        messages.push(next);
     }
     Ok(())
 }

@@ -151,7 +151,7 @@ async fn stored(mut rig: Rig, store: &str) -> Result<()> {
     rig.start_relay()?;
     rig.ready().await?;
     commit(&client, CONFIRMED).await?;
-    set_aside(&rig, 3, 1).await?;
+    wait_until_dead(&rig, 3, 1).await?;
     for decision in [
         &["discard", "3", "--reason", "a test order"][..],
         &["edit", "4", "--set", "headers={}", "--reason", "a reserved header"],
@@ -160,7 +160,7 @@ async fn stored(mut rig: Rig, store: &str) -> Result<()> {
         let output = rig.waljet(&[&["dead-letters"], decision].concat()).await?;
         ensure!(output.status.success(), "{decision:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    set_aside(&rig, 1, 1).await?;
+    wait_until_dead(&rig, 1, 1).await?;
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
 
@@ -174,7 +174,7 @@ async fn stored(mut rig: Rig, store: &str) -> Result<()> {
         Ok::<_, anyhow::Error>(rig.stored().await? == before + 4)
     })
     .await?;
-    set_aside(&rig, 2, 1).await?;
+    wait_until_dead(&rig, 2, 1).await?;
     rig.relay()?.kill()?;
 
     let streams = read_streams(&rig).await?;
@@ -189,7 +189,7 @@ async fn stored(mut rig: Rig, store: &str) -> Result<()> {
 }
 
 /// Waits for these numbers of dead letters and parked events.
-async fn set_aside(rig: &Rig, dead: u64, parked: u64) -> Result<()> {
+async fn wait_until_dead(rig: &Rig, dead: u64, parked: u64) -> Result<()> {
     wait_for(&format!("{dead} dead letters and {parked} parked events"), LIMIT, async || {
         let found = status(rig).await?["dead_letter_store"].clone();
         ensure!((found["dead"].as_u64(), found["parked"].as_u64()) == (Some(dead), Some(parked)), "{found}");

@@ -117,14 +117,14 @@ impl Browser {
         let asked = self.asks.write_all(format!("{message}\0").as_bytes());
         asked.with_context(|| format!("ask the browser for {method}"))?;
         loop {
-            let told = tokio::time::timeout(LIMIT, self.tells.recv()).await;
-            let told = told.with_context(|| format!("no answer to {method}"))?;
-            let mut told = told.with_context(|| format!("the browser ended at {method}"))?;
-            if told["id"] == self.asked {
-                ensure!(told["error"].is_null(), "{method}: {}", told["error"]);
-                return Ok(told["result"].take());
+            let reply = tokio::time::timeout(LIMIT, self.tells.recv()).await;
+            let reply = reply.with_context(|| format!("no answer to {method}"))?;
+            let mut reply = reply.with_context(|| format!("the browser ended at {method}"))?;
+            if reply["id"] == self.asked {
+                ensure!(reply["error"].is_null(), "{method}: {}", reply["error"]);
+                return Ok(reply["result"].take());
             }
-            self.complaints.extend(complaint(&told));
+            self.complaints.extend(complaint(&reply));
         }
     }
 

@@ -30,7 +30,7 @@ fn memory_kib(pid: u32, key: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_stands_still_costs_neither_the_replication_connection_nor_an_event() -> Result<()> {
+async fn a_broker_that_is_frozen_costs_neither_the_replication_connection_nor_an_event() -> Result<()> {
     let frozen_for = Duration::from_secs(size("WALJET_FREEZE_SECONDS", 15));
     let mut options = options(&Pair::newest()?)?;
     options.postgres.settings.push(("wal_sender_timeout".into(), "5s".into()));
@@ -110,7 +110,7 @@ fn large_rows() -> u32 {
 const FILLER: u32 = 480;
 
 /// Checks that the counts of all outcomes add up to `events`. Returns how many were found stored.
-async fn all_told(rig: &Rig, events: u32) -> Result<u64> {
+async fn all_counted(rig: &Rig, events: u32) -> Result<u64> {
     let counts = status(rig).await?["events"].clone();
     let [stored, duplicate, skipped] =
         ["stored", "duplicate", "skipped"].map(|name| counts[name].as_u64().unwrap_or(0));
@@ -137,7 +137,7 @@ async fn a_transaction_of_any_size_runs_in_64_mib() -> Result<()> {
     if let Some(most) = most {
         ensure!(most < MOST_MIB << 10, "{most} KiB");
     }
-    all_told(&rig, rows).await?;
+    all_counted(&rig, rows).await?;
     assert_eq!(rig.stored().await?, u64::from(rows));
     Ok(())
 }
@@ -166,7 +166,7 @@ async fn a_relay_killed_in_the_middle_of_a_large_transaction_stores_none_of_it_t
     rig.settle(LIMIT).await?;
     let pid = rig.relay()?.pid();
     println!("{stored} were stored, the rest took {:?}, at most {:?} KiB", start.elapsed(), memory_kib(pid, "VmHWM"));
-    let skipped = all_told(&rig, rows).await?;
+    let skipped = all_counted(&rig, rows).await?;
     ensure!(skipped >= stored, "{skipped} of {stored} were found");
     let comparison = rig.compare().await?;
     comparison.check()?;

@@ -118,7 +118,7 @@ async fn a_slot_that_is_dropped_under_load_costs_nothing_on_the_oldest_servers()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_while_it_catches_up_begins_anew_and_doubles_nothing() -> Result<()> {
+async fn a_relay_that_is_killed_while_it_catches_up_begins_again_and_duplicates_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     sql(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
@@ -141,7 +141,7 @@ async fn a_relay_that_is_killed_while_it_catches_up_begins_anew_and_doubles_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catch_up_that_begins_while_the_broker_is_down_doubles_nothing() -> Result<()> {
+async fn a_catch_up_that_begins_while_the_broker_is_down_duplicates_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     workload.stop().await;
     sql(&rig, DROP_SLOT).await?;
@@ -169,7 +169,7 @@ async fn a_catch_up_that_begins_while_the_broker_is_down_doubles_nothing() -> Re
 
 /// The catch-up lock belongs to a session. When that session ends, another relay may begin.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_catch_up_that_loses_its_turn_begins_anew_and_doubles_nothing() -> Result<()> {
+async fn a_catch_up_that_loses_its_lock_begins_again_and_duplicates_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     sql(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
@@ -238,7 +238,7 @@ async fn of_two_relays_that_find_the_slot_lost_one_makes_up_for_it() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_policy_the_word_is_the_operators() -> Result<()> {
+async fn without_the_policy_the_operator_decides() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     rig.set("postgres.on_gap", "halt")?;
     sql(&rig, DROP_SLOT).await?;

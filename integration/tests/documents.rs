@@ -235,7 +235,7 @@ fn pages_name_no_path_outside_of_the_tree() -> Result<()> {
 }
 
 #[test]
-fn what_the_readme_tells_to_run_is_there() -> Result<()> {
+fn what_the_readme_says_to_run_is_there() -> Result<()> {
     for file in ["docker-compose.yml", "demo", "test", "tools.sh", ".ci/run", "Cargo.lock"] {
         ensure!(root().join(file).is_file(), "{file} is missing");
     }

@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// Kills in each of the tests that kill one thing again and again.
 const KILLS: usize = 20;
 
-fn told_seed() -> Result<u64> {
+fn printed_seed() -> Result<u64> {
     let seed = seed()?;
     println!("repeat with WALJET_SEED={seed}");
     Ok(seed)
@@ -36,7 +36,7 @@ async fn of(rig: &Rig, workload: Workload) -> Result<()> {
 }
 
 async fn kill_the_relay(mut rig: Rig) -> Result<()> {
-    let mut random = fastrand::Rng::with_seed(told_seed()?);
+    let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
     let workload = load(&rig, random.u64(..)).await?;
     for _ in 0..KILLS {
@@ -47,17 +47,17 @@ async fn kill_the_relay(mut rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_twenty_times_loses_and_doubles_nothing() -> Result<()> {
+async fn a_relay_that_is_killed_twenty_times_loses_and_duplicates_nothing() -> Result<()> {
     kill_the_relay(newest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_twenty_times_loses_and_doubles_nothing_on_the_oldest_servers() -> Result<()> {
+async fn a_relay_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
     kill_the_relay(oldest().await?).await
 }
 
 async fn kill_the_broker(mut rig: Rig) -> Result<()> {
-    let mut random = fastrand::Rng::with_seed(told_seed()?);
+    let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
     let workload = load(&rig, random.u64(..)).await?;
     for _ in 0..KILLS {
@@ -70,18 +70,18 @@ async fn kill_the_broker(mut rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_killed_twenty_times_loses_and_doubles_nothing() -> Result<()> {
+async fn a_broker_that_is_killed_twenty_times_loses_and_duplicates_nothing() -> Result<()> {
     kill_the_broker(newest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_killed_twenty_times_loses_and_doubles_nothing_on_the_oldest_servers() -> Result<()> {
+async fn a_broker_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
     kill_the_broker(oldest().await?).await
 }
 
 /// A crash test needs durable commits, so this server syncs to disk.
 async fn kill_postgres(pair: &Pair) -> Result<()> {
-    let mut random = fastrand::Rng::with_seed(told_seed()?);
+    let mut random = fastrand::Rng::with_seed(printed_seed()?);
     let mut options = options(pair)?;
     options.postgres.durability = Durability::Durable;
     let mut rig = Rig::start(options).await?;
@@ -100,17 +100,17 @@ async fn kill_postgres(pair: &Pair) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_crashes_again_and_again_loses_and_doubles_nothing() -> Result<()> {
+async fn a_database_that_crashes_again_and_again_loses_and_duplicates_nothing() -> Result<()> {
     kill_postgres(&Pair::newest()?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_crashes_again_and_again_loses_and_doubles_nothing_on_the_oldest_servers() -> Result<()> {
+async fn a_database_that_crashes_again_and_again_loses_and_duplicates_nothing_on_the_oldest_servers() -> Result<()> {
     kill_postgres(&Pair::oldest()?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_full_holds_all_back_and_goes_on_when_room_is_made() -> Result<()> {
+async fn a_stream_that_is_full_holds_all_back_and_continues_when_room_is_made() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     let client = async_nats::connect(rig.nats.url()).await?;
@@ -119,7 +119,7 @@ async fn a_stream_that_is_full_holds_all_back_and_goes_on_when_room_is_made() ->
     config.max_messages = 200;
     config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
     context.update_stream(&config).await?;
-    let workload = load(&rig, told_seed()?).await?;
+    let workload = load(&rig, printed_seed()?).await?;
     not_ready_for(&rig, "stream-full").await?;
     let client = waljet_testbed::connect(&rig.postgres.url()).await?;
     let confirmed = "SELECT confirmed_flush_lsn::text FROM pg_replication_slots";
@@ -138,8 +138,8 @@ async fn a_stream_that_is_full_holds_all_back_and_goes_on_when_room_is_made() ->
     let process = rig.relay()?.pid();
     config.max_messages = -1;
     context.update_stream(&config).await?;
-    let goes_on = async || Ok::<_, anyhow::Error>(rig.stored().await? > 200);
-    wait_for("events to be stored again", LIMIT, goes_on).await?;
+    let continues = async || Ok::<_, anyhow::Error>(rig.stored().await? > 200);
+    wait_for("events to be stored again", LIMIT, continues).await?;
     rig.ready().await?;
     balance(&rig, workload).await?;
     ensure!(rig.relay()?.pid() == process && rig.relay()?.ended()?.is_none(), "the relay was restarted");
@@ -147,11 +147,11 @@ async fn a_stream_that_is_full_holds_all_back_and_goes_on_when_room_is_made() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_relay_that_wakes_up_neither_doubles_nor_confirms() -> Result<()> {
+async fn a_frozen_relay_that_wakes_up_neither_duplicates_nor_confirms() -> Result<()> {
     let mut rig = newest().await?;
     rig.postgres.set(&[("wal_sender_timeout", "2s")]).await?;
     rig.up().await?;
-    let workload = load(&rig, told_seed()?).await?;
+    let workload = load(&rig, printed_seed()?).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     rig.relay()?.signal(libc::SIGSTOP)?;
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -166,7 +166,7 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     rig.init().await?;
     let mut first = rig.second_relay()?;
     wait_for("the first relay to stream", LIMIT, async || first.log().contains("replication started")).await?;
-    let workload = load(&rig, told_seed()?).await?;
+    let workload = load(&rig, printed_seed()?).await?;
     rig.start_relay()?;
     not_ready_for(&rig, "slot-active").await?;
     // The machine may be busy, so no time is measured. The test checks the longest pause that the relay plans before a retry.

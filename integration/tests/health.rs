@@ -29,7 +29,7 @@ async fn names(rig: &Rig, end: &str, port: u16) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_relay_names_the_broker_that_stands_still() -> Result<()> {
+async fn an_idle_relay_names_the_broker_that_is_frozen() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     rig.nats.freeze().await?;
@@ -39,7 +39,7 @@ async fn an_idle_relay_names_the_broker_that_stands_still() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_relay_names_the_database_that_stands_still() -> Result<()> {
+async fn an_idle_relay_names_the_database_that_is_frozen() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     rig.postgres.freeze().await?;

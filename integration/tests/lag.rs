@@ -32,7 +32,7 @@ async fn shows(rig: &Rig, what: &str, good: impl Fn(f64, f64) -> bool) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lag_is_right_whatever_stands_still() -> Result<()> {
+async fn the_lag_is_right_whatever_is_frozen() -> Result<()> {
     let mut rig = newest().await?;
     let proxy = Proxy::start(rig.postgres.port())?;
     rig.set("postgres.url", &rig.postgres.url_at(proxy.port()))?;

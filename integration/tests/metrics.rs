@@ -91,7 +91,7 @@ fn unknown(expression: &str, families: &Families) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_stands_still_tells_how_old_the_catalogue_grows() -> Result<()> {
+async fn a_stalled_slot_reports_how_old_the_catalogue_grows() -> Result<()> {
     const TRANSACTIONS: f64 = 2000.0;
     let mut rig = newest().await?;
     rig.up().await?;
@@ -115,7 +115,7 @@ async fn a_slot_that_stands_still_tells_how_old_the_catalogue_grows() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_alerts_and_dashboard_name_what_a_relay_tells() -> Result<()> {
+async fn page_alerts_and_dashboard_name_what_a_relay_reports() -> Result<()> {
     let families = all_metrics(newest().await?).await?;
     assert_eq!(families, documented()?, "docs/metrics.md, on the right, says something else than the relay");
     let mut wrong = Vec::new();
@@ -127,7 +127,7 @@ async fn page_alerts_and_dashboard_name_what_a_relay_tells() -> Result<()> {
 }
 
 #[test]
-fn what_no_relay_tells_is_found() {
+fn what_no_relay_reports_is_found() {
     let mut families = Families::new();
     add_scrape(&mut families, "# TYPE waljet_a gauge\nwaljet_a{x=\"1\"} 1\n# TYPE waljet_b_ack_seconds histogram\n");
     let unknown = |expression| unknown(expression, &families);

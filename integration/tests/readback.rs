@@ -77,7 +77,7 @@ async fn store_unconfirmed(rig: &mut Rig, proxy: &Proxy) -> Result<()> {
 }
 
 /// Starts the relay again, and waits until everything is stored and confirmed.
-async fn go_on(rig: &mut Rig) -> Result<Value> {
+async fn restart_and_settle(rig: &mut Rig) -> Result<Value> {
     rig.start_relay()?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
@@ -121,7 +121,7 @@ fn skipped(rig: &Rig, status: &Value, events: u32) -> Result<()> {
 async fn read_back(pair: &Pair) -> Result<()> {
     let (mut rig, proxy) = rig(pair, |_| {}).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     skipped(&rig, &status, EVENTS)?;
     // In the log, in the status, and in the metrics.
     let log = rig.log();
@@ -172,7 +172,7 @@ async fn events_of_a_slot_that_went_back_in_a_crash_are_skipped_beyond_the_dupli
     let client = connect(&rig.postgres.url()).await?;
     ensure!(confirmed(&client).await? < before, "the slot did not go back, so that there is nothing to see");
     tokio::time::sleep(WINDOW * 2).await;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     let log = rig.log();
     ensure!(log.contains(SKIPPED) && !log.contains(WARNING), "{log}");
     ensure!(status["events"]["skipped"].as_u64().is_some_and(|skipped| skipped > 0), "{status:#}");
@@ -203,7 +203,7 @@ async fn purged(pair: &Pair) -> Result<()> {
     let (mut rig, proxy) = rig(pair, |_| {}).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     warned(&rig, &status, EVENTS.into(), "the stream had messages, and none that is left is from a relay").await?;
     rig.compare().await?.check()
 }
@@ -262,7 +262,7 @@ async fn a_broker_that_was_started_again_after_a_purge_does_not_know_the_ids_any
     store_unconfirmed(&mut rig, &proxy).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().await?;
     rig.nats.restart().await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     assert_eq!(rig.stored().await?, u64::from(EVENTS), "the broker refused them");
     warned(&rig, &status, EVENTS.into(), "the stream had messages, and none that is left is from a relay").await
 }
@@ -274,7 +274,7 @@ async fn without_a_consumer(pair: &Pair, change: impl FnOnce(&mut Config)) -> Re
     let config = pull::Config { durable_name: Some("billing".into()), ..pull::Config::default() };
     stream.create_consumer(config).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     skipped(&rig, &status, EVENTS)?;
     assert_eq!(rig.stored().await?, u64::from(EVENTS));
     Ok(())
@@ -301,7 +301,7 @@ async fn what_is_stored_under_other_subjects_than_it_was_sent_on_is_found() -> R
         let transform = SubjectTransform { source: source.into(), destination: to.into() };
         let (mut rig, proxy) = rig(&Pair::newest()?, |config| config.subject_transform = Some(transform)).await?;
         store_unconfirmed(&mut rig, &proxy).await?;
-        let status = go_on(&mut rig).await?;
+        let status = restart_and_settle(&mut rig).await?;
         skipped(&rig, &status, EVENTS)?;
         let first = broker(&rig).await?.get_stream(STREAM).await?.get_raw_message(1).await?;
         ensure!(first.subject.starts_with("kept."), "{}", first.subject);
@@ -327,7 +327,7 @@ async fn half_consumed(pair: &Pair, retention: RetentionPolicy) -> Result<()> {
         message.map_err(|error| anyhow::anyhow!(error))?.ack().await.map_err(|error| anyhow::anyhow!(error))?;
     }
     wait_for("them to be removed", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == half)).await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     // What was consumed is sent again, what was not is found.
     assert_eq!((rig.stored().await?, &status["events"]["skipped"]), (u64::from(EVENTS), &Value::from(half)));
     warned(&rig, &status, half, "messages before the event at").await
@@ -353,7 +353,7 @@ async fn one_deleted(pair: &Pair) -> Result<()> {
     let (mut rig, proxy) = rig(pair, |_| {}).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(100).await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     assert_eq!(status["events"]["skipped"], EVENTS - 1);
     warned(&rig, &status, 1, "messages past the position where publishing resumes were removed from the stream")
         .await?;
@@ -386,7 +386,7 @@ async fn other_publisher_at_the_end(pair: &Pair, delete_last: bool) -> Result<()
         // 2.9 then finds nothing by subject.
         broker.get_stream(STREAM).await?.delete_message(u64::from(EVENTS) + OF_OTHERS).await?;
     }
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     let log = rig.log();
     ensure!(status["events"]["skipped"] == EVENTS && log.contains(SKIPPED), "{status:#}\n{log}");
     // The removed message came after the relay's last one, so its publisher is unknown.
@@ -404,18 +404,18 @@ async fn other_publisher_at_the_end(pair: &Pair, delete_last: bool) -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_thousands_of_messages_of_another_publisher_nothing_is_stored_twice() -> Result<()> {
+async fn after_thousands_of_messages_of_another_publisher_nothing_is_stored_twice() -> Result<()> {
     other_publisher_at_the_end(&Pair::newest()?, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_thousands_of_messages_of_another_publisher_nothing_is_stored_twice_on_the_oldest_servers() -> Result<()>
+async fn after_thousands_of_messages_of_another_publisher_nothing_is_stored_twice_on_the_oldest_servers() -> Result<()>
 {
     other_publisher_at_the_end(&Pair::oldest()?, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_a_deleted_message_of_another_publisher_nothing_is_stored_twice_on_the_oldest_servers() -> Result<()> {
+async fn after_a_deleted_message_of_another_publisher_nothing_is_stored_twice_on_the_oldest_servers() -> Result<()> {
     other_publisher_at_the_end(&Pair::oldest()?, true).await
 }
 
@@ -444,7 +444,7 @@ async fn another_version(pair: &Pair, keep: usize) -> Result<()> {
         let ack = broker.publish_with_headers(message.subject, headers, message.payload).await?.await?;
         ensure!(!ack.duplicate, "the window was not over");
     }
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     ensure!(status["events"]["skipped"] == EVENTS, "{status:#}");
     let log = rig.log();
     ensure!(log.contains(&format!("\"skipped\":{EVENTS},")) && !log.contains(WARNING), "{log}");
@@ -459,12 +459,12 @@ async fn events_of_another_version_of_the_relay_are_found_by_their_ids() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_of_another_version_behind_some_of_ours_are_found_by_their_ids_on_the_oldest_servers() -> Result<()> {
+async fn events_of_another_version_after_some_of_ours_are_found_by_their_ids_on_the_oldest_servers() -> Result<()> {
     another_version(&Pair::oldest()?, 50).await
 }
 
 /// A proxy for the API. For a new consumer, it answers like a replica that has none of the messages yet.
-async fn serve_behind(rig: &mut Rig) -> Result<()> {
+async fn serve_as_lagging_replica(rig: &mut Rig) -> Result<()> {
     rig.set("nats.api_prefix", "BEHIND.API")?;
     let client = async_nats::connect(rig.nats.url()).await?;
     let mut requests = client.subscribe("BEHIND.API.>").await?;
@@ -489,9 +489,9 @@ async fn serve_behind(rig: &mut Rig) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_is_behind_does_not_end_the_read_back() -> Result<()> {
     let (mut rig, proxy) = rig(&Pair::newest()?, |_| {}).await?;
-    serve_behind(&mut rig).await?;
+    serve_as_lagging_replica(&mut rig).await?;
     store_unconfirmed(&mut rig, &proxy).await?;
-    let status = go_on(&mut rig).await?;
+    let status = restart_and_settle(&mut rig).await?;
     skipped(&rig, &status, EVENTS)?;
     rig.compare().await?.check()
 }

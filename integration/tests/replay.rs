@@ -115,7 +115,7 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_from_an_lsn_is_exactly_what_was_committed_since_while_the_relay_goes_on() -> Result<()> {
+async fn a_replay_from_an_lsn_is_exactly_what_was_committed_since_while_the_relay_continues() -> Result<()> {
     since_an_lsn(newest().await?, "fast").await
 }
 
@@ -145,7 +145,7 @@ async fn a_relay_that_needs_its_stream_for_itself_is_not_disturbed_by_a_replay()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_that_was_killed_goes_on_and_publishes_nothing_again() -> Result<()> {
+async fn a_replay_that_was_killed_continues_and_publishes_nothing_again() -> Result<()> {
     let (rig, client) = with_window(newest().await?).await?;
     let noted = now(&client).await?;
     commit_singly(&client, 1000).await?;
@@ -186,7 +186,7 @@ async fn a_shutdown_of_postgres_is_not_held_up_by_a_replay() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_that_loses_its_connection_ends_and_says_how_to_go_on() -> Result<()> {
+async fn a_replay_that_loses_its_connection_ends_and_says_how_to_continue() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -307,7 +307,7 @@ async fn a_replay_of_a_time_has_the_events_that_came_from_the_table_then() -> Re
 
 /// A work queue in which only one old event is left does not show what was committed since.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_consumers_took_out_of_the_stream_is_replayed_all_the_same() -> Result<()> {
+async fn what_consumers_took_out_of_the_stream_is_still_replayed() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -333,7 +333,7 @@ async fn what_consumers_took_out_of_the_stream_is_replayed_all_the_same() -> Res
 
 /// If only the order within a key is kept, a later commit may be stored before an earlier one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_of_a_time_has_the_events_that_stand_behind_later_ones() -> Result<()> {
+async fn a_replay_of_a_time_has_the_events_that_are_stored_after_later_ones() -> Result<()> {
     let (mut rig, client) = with_window(newest().await?).await?;
     let since = server_time(&client).await?;
     commit_singly(&client, 2).await?;

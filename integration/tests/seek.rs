@@ -43,7 +43,7 @@ async fn take(rig: &Rig, consumer: &str) -> Result<String> {
     Ok(headers.get("Nats-Msg-Id").context("no id")?.as_str().to_owned())
 }
 
-async fn first_past_a_place(rig: Rig) -> Result<()> {
+async fn first_past_a_position(rig: Rig) -> Result<()> {
     // More than the steps of the search.
     let (rig, client) = relayed(rig, 3000).await?;
     let row = client.query_one("SELECT pg_current_wal_lsn()::text, pg_sleep(0.01)::text", &[]).await?;
@@ -82,13 +82,13 @@ async fn first_past_a_place(rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_event_past_a_place_is_found_and_a_consumer_begins_there() -> Result<()> {
-    first_past_a_place(newest().await?).await
+async fn the_first_event_past_a_position_is_found_and_a_consumer_begins_there() -> Result<()> {
+    first_past_a_position(newest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_event_past_a_place_is_found_on_the_oldest_servers() -> Result<()> {
-    first_past_a_place(oldest().await?).await
+async fn the_first_event_past_a_position_is_found_on_the_oldest_servers() -> Result<()> {
+    first_past_a_position(oldest().await?).await
 }
 
 async fn last_id(client: &Client) -> Result<String> {

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_tells_where_its_field_starts() {
+    fn an_error_reports_where_its_field_starts() {
         let mut reader = reader(b"\x01\xff\xff\xff\xffab");
         assert_eq!(reader.bool("first"), Ok(true));
         assert_eq!(reader.size("size"), Err(error("size", 1, DecodeFault::Negative { found: -1 })));

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keepalive_tells_the_position_and_whether_to_answer() {
+    fn a_keepalive_reports_the_position_and_whether_to_answer() {
         let message = ReplicationMessage::decode(Bytes::from_static(KEEPALIVE)).unwrap();
         let expected =
             PrimaryKeepalive { wal_end: Lsn(0x16_B374_D848), server_time: Timestamp(5), reply_requested: true };

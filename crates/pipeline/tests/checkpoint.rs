@@ -158,7 +158,7 @@ async fn a_publication_that_was_changed_is_a_gap_once_all_before_it_is_stored() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_slot_is_never_past_what_is_stored_and_a_relay_that_is_killed_goes_on() {
+async fn the_slot_is_never_past_what_is_stored_and_a_relay_that_is_killed_continues() {
     let setup = Setup::new(100);
     for round in 0..40 {
         setup.run_and_kill(Duration::from_millis(137 + round * 7)).await;

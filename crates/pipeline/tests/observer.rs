@@ -53,9 +53,9 @@ async fn an_event_is_reported_once_when_it_is_stored_or_becomes_a_dead_letter() 
     };
     let (result, ()) = tokio::join!(pipeline.run(stopped), script);
     assert!(result.unwrap().drained);
-    let mut told = diary.0.lock().unwrap().clone();
-    told.sort();
+    let mut observed = diary.0.lock().unwrap().clone();
+    observed.sort();
     let end = |number| if number == 3 { "message-too-large" } else { "stored" };
     let expected: Vec<String> = (1..=9).map(|number| format!("event-{number} {}", end(number))).collect();
-    assert_eq!(told, expected);
+    assert_eq!(observed, expected);
 }

@@ -92,7 +92,7 @@ impl World {
                 self.checkpoints.go_back(kept);
             }
             2 => self.broker.go_back(random.usize(1..20), random.usize(0..40)),
-            3 => self.broker.make_anew(random.usize(0..200)),
+            3 => self.broker.recreate(random.usize(0..200)),
             4 => database.drop_slot(),
             // Nor can it detect that a slot was moved if the slot had gone back with the database before.
             5 if !self.checkpoints.in_database()

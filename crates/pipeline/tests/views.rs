@@ -53,14 +53,14 @@ async fn a_restarted_relay_knows_its_lag_before_the_first_event() {
         at: Timestamp(40_000_000),
     };
     checkpoints.save(&stored, Replace::Anything).await.unwrap();
-    let told = MonitorOptions {
+    let monitor_options = MonitorOptions {
         window: WindowOptions::default(),
         source: "the database".into(),
         sink: "the broker".into(),
         changes: Changes::new(|| Timestamp(0)),
         clock: || Timestamp(100_000_000),
     };
-    let monitor = Arc::new(Monitor::new(Metrics::register(&Registry::new()).unwrap(), told));
+    let monitor = Arc::new(Monitor::new(Metrics::register(&Registry::new()).unwrap(), monitor_options));
     let (stop, stopped) = watch::channel(false);
     let relay = pipeline(&database, &broker, &checkpoints, &monitor).run(stopped);
     let look = async {

@@ -168,8 +168,8 @@ impl Rig {
     /// It fails; the error contains its output.
     pub async fn init(&self) -> Result<()> {
         let output = self.waljet(&["init"]).await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "waljet init ended with {}:\n{said}", output.status);
+        let printed = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "waljet init ended with {}:\n{printed}", output.status);
         Ok(())
     }
 

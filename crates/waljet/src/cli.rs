@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn global_flags_stand_before_or_after_the_command() {
+    fn global_flags_work_before_or_after_the_command() {
         for line in
             ["waljet --config a.toml --log-format json version", "waljet version --config a.toml --log-format json"]
         {

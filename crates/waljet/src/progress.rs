@@ -12,7 +12,7 @@ use crate::stderr;
 const WRITE: Duration = Duration::from_secs(5);
 
 /// Waiting is reported only after this time, because connecting always takes a moment.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
 
 /// The layout of the bar. It has no colours, so `NO_COLOR` needs no handling.
 const BAR: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per_sec:0}, {eta} left";
@@ -22,7 +22,7 @@ const BAR: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per
 pub(crate) struct Progress {
     what: &'static str,
     /// Writes a line.
-    tell: fn(&str, u64, u64),
+    write_line: fn(&str, u64, u64),
     /// Whether lines go to the log, which already reports what the relay waits for.
     logs: bool,
     /// Whether a bar is drawn: where standard error is a terminal.
@@ -47,11 +47,11 @@ impl Progress {
         progress
     }
 
-    /// The same, with lines that are written by `tell`.
-    pub(crate) fn telling(what: &'static str, tell: fn(&str, u64, u64)) -> Self {
+    /// The same, with lines that are written by `write_line`.
+    pub(crate) fn telling(what: &'static str, write_line: fn(&str, u64, u64)) -> Self {
         Self {
             what,
-            tell,
+            write_line,
             logs: false,
             draws: io::stderr().is_terminal(),
             bar: None,
@@ -84,18 +84,18 @@ impl Progress {
             bar.set_position(done);
         } else if self.written.elapsed() >= WRITE {
             self.written = Instant::now();
-            (self.tell)(self.what, done, of);
+            (self.write_line)(self.what, done, of);
         }
     }
 
     /// Removes the bar, and reports how much was done.
     pub(crate) fn finish(self, done: u64, of: u64) {
-        let (tell, what, logs) = (self.tell, self.what, self.logs);
+        let (write_line, what, logs) = (self.write_line, self.what, self.logs);
         drop(self);
         match of {
             0 if logs => tracing::info!("{what}: there was nothing to publish"),
             0 => note(&format!("{what}: there was nothing to publish")),
-            _ => tell(what, done, of),
+            _ => write_line(what, done, of),
         }
     }
 
@@ -106,9 +106,9 @@ impl Progress {
             return;
         };
         match &mut self.waits {
-            Some((known, since, said)) if *known == reason => {
-                if !*said && since.elapsed() >= PATIENCE {
-                    *said = true;
+            Some((known, since, reported)) if *known == reason => {
+                if !*reported && since.elapsed() >= REPORT_WAIT_AFTER {
+                    *reported = true;
                     note(&format!("{}: waiting: {reason}", self.what));
                 }
             }

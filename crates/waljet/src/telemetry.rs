@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn rust_log_goes_before_the_setting() {
+    fn rust_log_overrides_the_setting() {
         let read =
             |level: &str, variable: Option<&str>| filter(&log(level), variable.map(Into::into)).unwrap().to_string();
         assert_eq!(read("warn", None), "warn");

@@ -60,7 +60,7 @@ fn a_wrong_command_line_is_usage() {
 }
 
 #[test]
-fn all_faults_of_the_configuration_are_told_at_once_and_end_with_2() {
+fn all_faults_of_the_configuration_are_reported_at_once_and_end_with_2() {
     let mut command = waljet("config validate");
     command
         .env("WALJET_POSTGRES__SLTO", "a")
@@ -174,25 +174,25 @@ fn a_probe_without_a_relay_is_a_no() {
 }
 
 #[test]
-fn systemd_is_told_that_the_relay_is_up_and_why_nothing_flows() {
+fn systemd_is_notified_that_the_relay_is_up_and_why_nothing_flows() {
     let socket = fresh("notify").join("socket");
     let systemd = UnixDatagram::bind(&socket).unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut command = unreachable("run");
     command.env("NOTIFY_SOCKET", &socket).env("WATCHDOG_USEC", "100000").stderr(Stdio::null());
     let mut relay = command.spawn().unwrap();
-    let mut word = [0; 4096];
-    let told = loop {
-        let length = systemd.recv(&mut word).unwrap();
-        let told = String::from_utf8_lossy(&word[..length]).into_owned();
-        assert!(told.starts_with("READY=1\nWATCHDOG=1\nSTATUS="), "{told}");
-        if told.contains("[postgres-unreachable]") {
-            break told;
+    let mut buffer = [0; 4096];
+    let reported = loop {
+        let length = systemd.recv(&mut buffer).unwrap();
+        let reported = String::from_utf8_lossy(&buffer[..length]).into_owned();
+        assert!(reported.starts_with("READY=1\nWATCHDOG=1\nSTATUS="), "{reported}");
+        if reported.contains("[postgres-unreachable]") {
+            break reported;
         }
     };
     relay.kill().unwrap();
     relay.wait().unwrap();
-    assert_eq!(told.lines().count(), 3, "{told}");
+    assert_eq!(reported.lines().count(), 3, "{reported}");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn whatever_deploys_the_relay_sets_keys_that_there_are() {
     for file in ["Dockerfile", "docker-compose.yml", "deploy/systemd/waljet.service"] {
         let text = std::fs::read_to_string(root.join(file)).unwrap();
         let names =
-            text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("WALJET_"));
+            text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|buffer| buffer.starts_with("WALJET_"));
         let mut count = 0;
         for name in names {
             let path = name.trim_start_matches("WALJET_").replace("__", ".").to_ascii_lowercase();

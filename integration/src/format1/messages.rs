@@ -60,7 +60,7 @@ pub async fn published(mut rig: Rig) -> Result<Vec<Value>> {
             client.batch_execute(transaction).await.with_context(|| format!("run {transaction}"))?;
         }
         // Each form before had a copy, too, and here the dead letter is missing.
-        set_aside(&rig, form * (in_each + 1) - 2).await?;
+        wait_until_dead(&rig, form * (in_each + 1) - 2).await?;
         let (letter, id) = (form.to_string(), format!("00000000-0000-000{form}-0000-000000000001"));
         succeeds(&rig, &["dead-letters", "edit", &letter, "--set", "headers={}", "--reason", "a reserved header"])
             .await?;
@@ -79,7 +79,7 @@ async fn succeeds(rig: &Rig, command: &[&str]) -> Result<()> {
 }
 
 /// Waits until the stream has this many messages, and one event is a dead letter.
-async fn set_aside(rig: &Rig, messages: u64) -> Result<()> {
+async fn wait_until_dead(rig: &Rig, messages: u64) -> Result<()> {
     wait_for("the events to be stored", LIMIT, async || {
         let stored = rig.stored().await?;
         let dead = status(rig).await?["dead_letter_store"]["dead"].as_u64();

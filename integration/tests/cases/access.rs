@@ -40,7 +40,7 @@ async fn a_relay_logs_in_by_password_token_and_key() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_encrypts_by_the_servers_word_and_before_it_and_shows_its_certificate() -> Result<()> {
+async fn a_relay_encrypts_after_or_before_the_servers_greeting_and_shows_its_certificate() -> Result<()> {
     let authority = Authority::create()?;
     authority.issue("server", "server", &["IP:127.0.0.1"], Validity::InForce)?;
     let path = |name: &str| authority.path(name);

@@ -99,7 +99,7 @@ async fn a_subject_that_is_full_holds_the_line_until_there_is_room() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_stream_does_not_keep_is_told_before_the_first_event() -> Result<()> {
+async fn what_a_stream_does_not_keep_is_reported_before_the_first_event() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     let broker = broker(&rig).await?;
@@ -165,7 +165,7 @@ async fn an_account_without_room_is_waited_for() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_cannot_be_created_is_told_why_and_one_that_exists_is_left_alone() -> Result<()> {
+async fn a_stream_that_cannot_be_created_is_reported_with_the_reason_and_one_that_exists_is_left_alone() -> Result<()> {
     let account = "accounts { A: { jetstream: { max_streams: 1 }, users: [{ user: a, password: a }] } }
                    no_auth_user: a";
     let mut rig = rig(|options| options.nats.extra = account.into()).await?;

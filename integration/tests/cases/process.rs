@@ -145,7 +145,7 @@ async fn write_on(client: &Client) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_is_about_to_lose_its_wal_is_told_beforehand_and_never_dropped() -> Result<()> {
+async fn a_slot_that_is_about_to_lose_its_wal_is_reported_beforehand_and_never_dropped() -> Result<()> {
     let mut rig = rig(|options| {
         settings(options, &[("max_slot_wal_keep_size", "8MB"), ("max_wal_size", "2MB"), ("min_wal_size", "2MB")]);
         options.postgres.initdb.push("--wal-segsize=1".into());

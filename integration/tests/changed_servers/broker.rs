@@ -53,7 +53,7 @@ async fn an_event_over_the_limit_of_the_account_holds_up_no_other() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_stream_is_told_with_the_limit_that_it_is_at() -> Result<()> {
+async fn a_full_stream_is_reported_with_the_limit_that_it_is_at() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=3).await?;

@@ -170,7 +170,7 @@ async fn a_stream_that_lost_events_while_no_relay_ran_is_a_gap_on_the_oldest_ser
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_was_made_anew_gets_every_event_of_the_table() -> Result<()> {
+async fn a_stream_that_was_recreated_gets_every_event_of_the_table() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=20).await?;

@@ -41,7 +41,7 @@ fn faults(folder: &Path, env: &[(&str, &str)]) -> Result<String> {
 }
 
 #[test]
-fn each_mistake_in_a_configuration_file_is_told_once_with_what_fixes_it() -> Result<()> {
+fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() -> Result<()> {
     let folder = Folder::new("mistakes")?;
     let url = "url = \"postgres://relay@db.example/shop\"\n";
     let utf16: Vec<u8> = format!("[postgres]\n{url}").encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -145,7 +145,7 @@ async fn signals_that_rotate_logs_end_nothing_and_sigquit_drains() -> Result<()>
 
 /// Whoever reads the log may end before the relay does.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_whose_log_nobody_reads_any_more_goes_on() -> Result<()> {
+async fn a_relay_whose_log_nobody_reads_any_more_continues() -> Result<()> {
     let rig = newest().await?;
     rig.init().await?;
     let mut options = rig.program_options(&["run"]);

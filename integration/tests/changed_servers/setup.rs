@@ -90,7 +90,7 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
 
 /// The table `waljet.checkpoint` of format 1 has no column for the stream's last event.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_of_format_1_is_gone_on_from_before_and_after_init() -> Result<()> {
+async fn a_checkpoint_of_format_1_is_used_before_and_after_init() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=10).await?;

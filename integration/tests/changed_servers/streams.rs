@@ -14,7 +14,7 @@ use crate::wrong_things::{LIMIT, Told, confirmed, insert, wal_end};
 const EVENTS: u32 = 20;
 
 /// Deletes the stream and creates it again as it was, with this many messages of somebody else.
-async fn make_anew(rig: &Rig, of_others: usize) -> Result<()> {
+async fn recreate(rig: &Rig, of_others: usize) -> Result<()> {
     let broker = broker(rig).await?;
     let config = broker.get_stream(STREAM).await?.cached_info().config.clone();
     broker.delete_stream(STREAM).await?;
@@ -25,7 +25,7 @@ async fn make_anew(rig: &Rig, of_others: usize) -> Result<()> {
 }
 
 /// The relay idles, its stream is replaced, and the next event comes: the relay ends before the event is in the new one.
-async fn made_anew(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> Result<()> {
+async fn recreated(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> Result<()> {
     let what = format!("{mode}, {of_others} of others, shared: {shared}");
     rig.set("publisher.mode", mode)?;
     rig.init().await?;
@@ -36,7 +36,7 @@ async fn made_anew(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> 
     rig.ready().await?;
     insert(&rig, 1..=EVENTS).await?;
     rig.settle(LIMIT).await?;
-    make_anew(&rig, of_others).await?;
+    recreate(&rig, of_others).await?;
     let before = wal_end(&rig).await?;
     insert(&rig, EVENTS + 1..=EVENTS + 5).await?;
     let ended = rig.relay()?.wait(LIMIT)?;
@@ -52,25 +52,25 @@ async fn made_anew(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_made_anew_while_the_relay_idles_is_a_gap_in_serial_mode() -> Result<()> {
+async fn a_stream_that_is_recreated_while_the_relay_idles_is_a_gap_in_serial_mode() -> Result<()> {
     for of_others in [0, 60] {
-        made_anew(newest().await?, "serial", of_others, false).await?;
+        recreated(newest().await?, "serial", of_others, false).await?;
     }
-    made_anew(oldest().await?, "serial", 60, false).await
+    recreated(oldest().await?, "serial", 60, false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_made_anew_while_the_relay_idles_is_a_gap_in_lanes_mode() -> Result<()> {
+async fn a_stream_that_is_recreated_while_the_relay_idles_is_a_gap_in_lanes_mode() -> Result<()> {
     for of_others in [0, 60] {
-        made_anew(newest().await?, "lanes", of_others, true).await?;
+        recreated(newest().await?, "lanes", of_others, true).await?;
     }
-    made_anew(oldest().await?, "lanes", 60, true).await
+    recreated(oldest().await?, "lanes", 60, true).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_made_anew_and_brought_to_the_same_sequence_is_a_gap_in_every_mode() -> Result<()> {
+async fn a_stream_that_is_recreated_and_brought_to_the_same_sequence_is_a_gap_in_every_mode() -> Result<()> {
     for (mode, shared) in [("auto", false), ("auto", true), ("chain", false)] {
-        made_anew(newest().await?, mode, EVENTS as usize, shared).await?;
+        recreated(newest().await?, mode, EVENTS as usize, shared).await?;
     }
     Ok(())
 }

@@ -232,7 +232,7 @@ async fn a_row_that_moves_to_another_partition_is_published_once_where_the_publi
 
 /// Such a row looks the same as a restored row, which may be an event that was never published.
 #[tokio::test(flavor = "multi_thread")]
-async fn where_nothing_tells_a_moved_row_from_a_new_one_the_log_says_so() -> Result<()> {
+async fn where_nothing_distinguishes_a_moved_row_from_a_new_one_the_log_says_so() -> Result<()> {
     let mut rig = newest().await?;
     let made = rig.waljet(&["init", "--partitioned"]).await?;
     ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));

@@ -180,7 +180,7 @@ async fn no_more_wait_than_may_and_nothing_is_lost_at_the_limit() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_asked_of_a_letter_in_another_state_is_answered_with_that_state() -> Result<()> {
+async fn what_is_asked_of_a_dead_letter_in_another_state_is_answered_with_that_state() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     sql_on(&rig, REFUSED).await?;
@@ -217,7 +217,7 @@ async fn what_is_asked_of_a_letter_in_another_state_is_answered_with_that_state(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_a_producer_writes_has_a_place_in_each_store_and_stops_nobody_else() -> Result<()> {
+async fn whatever_a_producer_writes_fits_into_each_store_and_stops_nobody_else() -> Result<()> {
     for store in ["postgres", "nats"] {
         let mut rig = newest().await?;
         rig.set("dead_letter.store", store)?;

@@ -15,7 +15,7 @@ async fn letters(rig: &Rig, state: &str) -> Result<Vec<u64>> {
 }
 
 /// Waits until the dead letters with these numbers are in the states dead and parked.
-async fn set_aside(rig: &Rig, dead: &[u64], parked: &[u64]) -> Result<()> {
+async fn wait_until_dead(rig: &Rig, dead: &[u64], parked: &[u64]) -> Result<()> {
     wait_for("the dead letters", LIMIT, async || {
         let found = (letters(rig, "dead").await?, letters(rig, "parked").await?);
         ensure!(found == (dead.to_vec(), parked.to_vec()), "{found:?}\n{}", rig.log());
@@ -24,14 +24,14 @@ async fn set_aside(rig: &Rig, dead: &[u64], parked: &[u64]) -> Result<()> {
     .await
 }
 
-async fn goes_on(mut rig: Rig, store: &str) -> Result<()> {
+async fn continues(mut rig: Rig, store: &str) -> Result<()> {
     restore(&mut rig, store).await?;
     let before = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     commit(&connect(&rig.postgres.url()).await?, WAITING).await?;
     rig.start_relay()?;
     rig.ready().await?;
     // The dead letter that was not confirmed is not stored twice.
-    set_aside(&rig, &[1, 5], &[2, 6]).await?;
+    wait_until_dead(&rig, &[1, 5], &[2, 6]).await?;
     ensure!((letters(&rig, "discarded").await?, letters(&rig, "stored").await?) == (vec![3], vec![4]));
 
     rig.relay()?.terminate(LIMIT)?;
@@ -44,7 +44,7 @@ async fn goes_on(mut rig: Rig, store: &str) -> Result<()> {
         does(&rig, &["edit", letter, "--set", "headers={}", "--reason", "a reserved header"]).await?;
         does(&rig, &["retry", letter, "--wait", "90s"]).await?;
     }
-    set_aside(&rig, &[], &[]).await?;
+    wait_until_dead(&rig, &[], &[]).await?;
     let client = connect(&rig.postgres.url()).await?;
     let rows: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
     // Two events have no row, and one was discarded.
@@ -60,10 +60,10 @@ async fn goes_on(mut rig: Rig, store: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_goes_on_from_what_format_1_left_in_each_store() -> Result<()> {
+async fn a_relay_continues_from_what_format_1_left_in_each_store() -> Result<()> {
     for store in STORES {
-        goes_on(newest().await?, store).await?;
-        goes_on(oldest().await?, store).await?;
+        continues(newest().await?, store).await?;
+        continues(oldest().await?, store).await?;
     }
     Ok(())
 }

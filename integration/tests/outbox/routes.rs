@@ -21,7 +21,7 @@ async fn insert(rig: &Rig, kind: &str, what: &str, tenant: &str, headers: &str) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_divert_or_drop_and_a_sample_tells_before() -> Result<()> {
+async fn rules_divert_or_drop_and_a_sample_shows_it_in_advance() -> Result<()> {
     let mut rig = newest().await?;
     rig.set_raw(
         "route.rules",

@@ -8,7 +8,7 @@ use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOpti
 
 use super::schedule::Schedule;
 use super::tally::Tally;
-use super::{LIMIT, length, say, told_seed, turn};
+use super::{LIMIT, length, printed_seed, say, soak_lock};
 
 /// What is done to the cluster.
 #[derive(Debug, Clone, Copy)]
@@ -73,9 +73,9 @@ async fn happen(fault: Fault, cluster: &NatsCluster, rig: &mut Rig, random: &mut
 
 async fn members_die(mode: &str) -> Result<()> {
     let (length, soak) = length();
-    let _turn = turn(soak).await;
+    let _lock = soak_lock(soak).await;
     let run = format!("{mode} on three brokers");
-    let mut random = fastrand::Rng::with_seed(told_seed(&run)?);
+    let mut random = fastrand::Rng::with_seed(printed_seed(&run)?);
     let mut tally = Tally::new(&run);
     let (cluster, mut rig) = start(mode).await?;
     let workload = WorkloadOptions { rate: Some(300.0), ..WorkloadOptions::new(rig.postgres.url()) };

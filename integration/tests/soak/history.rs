@@ -13,7 +13,7 @@ use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::bench::Bench;
 use super::schedule::Schedule;
-use super::{LIMIT, length, say, told_seed, turn};
+use super::{LIMIT, length, printed_seed, say, soak_lock};
 
 /// Copies are sent both within the duplicate window and after it.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -60,14 +60,14 @@ impl Fault {
         match (self, kept) {
             (Database { .. }, Some(kept)) => take_database_back(&bench.rig, &kept).await?,
             (_, Some(kept)) => take_streams_back(&bench.rig, &kept).await?,
-            (_, None) => make_anew(&bench.rig).await?,
+            (_, None) => recreate(&bench.rig).await?,
         }
         pause(random, 1_000).await;
         if seen { Ok(()) } else { bench.rig.relay()?.start_again() }
     }
 }
 
-async fn make_anew(rig: &Rig) -> Result<()> {
+async fn recreate(rig: &Rig) -> Result<()> {
     let context = jetstream::new(async_nats::connect(rig.nats.url()).await?);
     let config = context.get_stream(STREAM).await?.cached_info().config.clone();
     context.delete_stream(STREAM).await?;
@@ -98,9 +98,9 @@ async fn repaired(rig: &mut Rig) -> Result<u32> {
 
 async fn whatever_goes_back(mode: &str, store: &str) -> Result<()> {
     let (length, soak) = length();
-    let _turn = turn(soak).await;
+    let _lock = soak_lock(soak).await;
     let run = format!("{mode}, back to an earlier time");
-    let mut random = fastrand::Rng::with_seed(told_seed(&run)?);
+    let mut random = fastrand::Rng::with_seed(printed_seed(&run)?);
     let mut bench = Bench::start_with(mode, WINDOW, random.u64(..), &[("checkpoint.store", store)]).await?;
     let mut schedule = Schedule::new(&[], Fault::all());
     let (end, mut times) = (Instant::now() + length, 0);

@@ -33,7 +33,7 @@ const RUNS: u32 = 11;
 const SHORT: Duration = Duration::from_secs(12);
 
 /// In a soak, only one run is active at a time.
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static SOAK_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// How long one run lasts, and whether it is a soak.
 fn length() -> (Duration, bool) {
@@ -44,8 +44,8 @@ fn length() -> (Duration, bool) {
 }
 
 /// In a soak, waits until no other run is active.
-async fn turn(soak: bool) -> Option<tokio::sync::MutexGuard<'static, ()>> {
-    if soak { Some(TURN.lock().await) } else { None }
+async fn soak_lock(soak: bool) -> Option<tokio::sync::MutexGuard<'static, ()>> {
+    if soak { Some(SOAK_LOCK.lock().await) } else { None }
 }
 
 /// Prints a line that is visible even if the test passes. The test harness would hide `println!`.
@@ -55,7 +55,7 @@ fn say(text: &str) {
 }
 
 /// The seed of a run.
-fn told_seed(run: &str) -> anyhow::Result<u64> {
+fn printed_seed(run: &str) -> anyhow::Result<u64> {
     let seed = waljet_integration::seed()?;
     say(&format!("{run}: repeat with WALJET_SEED={seed}"));
     Ok(seed)

@@ -10,7 +10,7 @@ use waljet_testbed::{Comparison, Rig, connect, wait_for};
 use super::bench::Bench;
 use super::fault::all;
 use super::schedule::Schedule;
-use super::{LIMIT, length, say, told_seed, turn};
+use super::{LIMIT, length, printed_seed, say, soak_lock};
 use crate::wrong_things::said;
 
 /// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
@@ -49,8 +49,8 @@ async fn fix(rig: &Rig) -> Result<(usize, usize)> {
 
 async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     let (length, soak) = length();
-    let _turn = turn(soak).await;
-    let mut random = fastrand::Rng::with_seed(told_seed(&format!("poison, {mode}, {store}"))?);
+    let _lock = soak_lock(soak).await;
+    let mut random = fastrand::Rng::with_seed(printed_seed(&format!("poison, {mode}, {store}"))?);
     let mut bench = Bench::start_with(mode, WINDOW, random.u64(..), &[("dead_letter.store", store)]).await?;
     let mut schedule = Schedule::new(&[], all(soak, WINDOW + Duration::from_secs(4)));
     let (end, mut fixed) = (Instant::now() + length, 0);

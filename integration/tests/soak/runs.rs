@@ -15,7 +15,7 @@ use super::bench::Bench;
 use super::fault::{Fault, all};
 use super::schedule::Schedule;
 use super::tally::read_backs;
-use super::{LIMIT, length, told_seed, turn};
+use super::{LIMIT, length, printed_seed, soak_lock};
 
 /// The longest delay of a message. It occurs when a relay is frozen until another one takes over.
 const LONGEST_HANG: Duration = Duration::from_secs(20);
@@ -27,8 +27,8 @@ fn window(mode: &str) -> Duration {
 
 async fn whatever_happens(mode: &str) -> Result<Comparison> {
     let (length, soak) = length();
-    let _turn = turn(soak).await;
-    let mut random = fastrand::Rng::with_seed(told_seed(mode)?);
+    let _lock = soak_lock(soak).await;
+    let mut random = fastrand::Rng::with_seed(printed_seed(mode)?);
     let window = window(mode);
     let outage = window + Duration::from_secs(4);
     let mut bench = Bench::start(mode, window, random.u64(..)).await?;
@@ -72,7 +72,7 @@ async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_happens()
 /// The relay is killed at work and PostgreSQL forgets what was confirmed since its last checkpoint; when both are back, the broker has
 /// forgotten the ids. In every mode the stream itself prevents duplicates.
 async fn outage(mode: &str) -> Result<Comparison> {
-    let mut bench = Bench::start(mode, Duration::from_secs(1), told_seed(mode)?).await?;
+    let mut bench = Bench::start(mode, Duration::from_secs(1), printed_seed(mode)?).await?;
     for _ in 0..2 {
         let before = bench.rig.stored().await?;
         wait_for("events to be stored", LIMIT, async || {
@@ -94,21 +94,21 @@ async fn outage(mode: &str) -> Result<Comparison> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_fast_mode_an_outage_past_the_duplicate_window_doubles_nothing() -> Result<()> {
+async fn in_fast_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
     outage("fast").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_chain_mode_an_outage_past_the_duplicate_window_doubles_nothing() -> Result<()> {
+async fn in_chain_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
     outage("chain").await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_lanes_mode_an_outage_past_the_duplicate_window_doubles_nothing() -> Result<()> {
+async fn in_lanes_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
     outage("lanes").await?.check_by_key()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_serial_mode_an_outage_past_the_duplicate_window_doubles_nothing() -> Result<()> {
+async fn in_serial_mode_an_outage_past_the_duplicate_window_duplicates_nothing() -> Result<()> {
     outage("serial").await?.check()
 }

@@ -125,12 +125,12 @@ async fn rows_while_it_was_dropped(mut rig: Rig, first: First, way_out: WayOut) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_word_on_the_newest_servers() -> Result<()> {
+async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_decision_on_the_newest_servers() -> Result<()> {
     rows_while_it_was_dropped(newest().await?, First::Either, WayOut::Advance).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_word_on_the_oldest_servers() -> Result<()> {
+async fn rows_of_a_dropped_publication_are_a_gap_that_needs_a_decision_on_the_oldest_servers() -> Result<()> {
     rows_while_it_was_dropped(oldest().await?, First::Either, WayOut::CatchUp).await
 }
 
@@ -145,7 +145,7 @@ async fn rows_after_the_relay_saw_that_the_publication_is_gone_are_a_gap_on_the_
 }
 
 /// Runs the relay until it reports that the WAL cannot be decoded, then again with the operator's decision.
-async fn goes_on_with_the_word(rig: &mut Rig) -> Result<()> {
+async fn continues_after_the_decision(rig: &mut Rig) -> Result<()> {
     rig.start_relay()?;
     let exit = rig.relay()?.wait(LIMIT)?;
     let log = rig.log();
@@ -175,7 +175,7 @@ async fn dropped_while_no_relay_runs(mut rig: Rig) -> Result<()> {
     client.batch_execute("CREATE TABLE migrations AS SELECT 1 AS version").await?;
     client.batch_execute(DROPPED.fix).await?;
     commit_singly(&client, 10).await?;
-    goes_on_with_the_word(&mut rig).await?;
+    continues_after_the_decision(&mut rig).await?;
     commit_singly(&client, 10).await?;
     stored(&rig, 41).await.with_context(|| rig.log())?;
     let found = stored_ids(&rig.nats.url(), STREAM).await?;
@@ -207,7 +207,7 @@ async fn wal_that_cannot_be_decoded_is_gone_past_also_where_no_event_is_missing(
     client.batch_execute(DROPPED.sql).await?;
     client.batch_execute("CREATE TABLE migrations AS SELECT 1 AS version").await?;
     client.batch_execute(DROPPED.fix).await?;
-    goes_on_with_the_word(&mut rig).await?;
+    continues_after_the_decision(&mut rig).await?;
     commit_singly(&client, 10).await?;
     all_in_order(&rig, &client, 20).await
 }

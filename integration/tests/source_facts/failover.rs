@@ -80,7 +80,7 @@ async fn primary_and_copy() -> Result<(Rig, Postgres)> {
 
 /// A slot that no standby copies is gone with the primary, and whoever makes a new one makes it at the end of the WAL.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_was_made_anew_after_a_failover_is_a_gap_that_the_table_closes() -> Result<()> {
+async fn a_slot_that_was_recreated_after_a_failover_is_a_gap_that_the_table_closes() -> Result<()> {
     let (mut rig, standby) = primary_and_standby_of(&["init"]).await?;
     let said = String::from_utf8_lossy(&rig.waljet(&["check"]).await?.stdout).into_owned();
     ensure!(said.contains("there is a standby without a copy of slot \"waljet\": a failover loses the slot"), "{said}");
@@ -168,7 +168,7 @@ async fn all_once(rig: &Rig, standby: &Postgres, events: u64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_relay_goes_on_at_a_promoted_standby_from_its_copy_of_the_slot() -> Result<()> {
+async fn the_relay_continues_at_a_promoted_standby_from_its_copy_of_the_slot() -> Result<()> {
     let (rig, standby) = primary_and_copy().await?;
     let client = fail_over(&rig, &standby).await?;
     commit_singly(&client, 50).await?;

@@ -14,7 +14,7 @@ async fn impatient() -> Result<Rig> {
 }
 
 /// Waits until another walsender serves the slot.
-async fn served_anew(rig: &Rig, before: u32) -> Result<()> {
+async fn served_again(rig: &Rig, before: u32) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     wait_for("another walsender", LIMIT, async || {
         let now = walsender(&client).await?;
@@ -42,7 +42,7 @@ async fn a_frozen_walsender_is_noticed_and_left() -> Result<()> {
     };
     wait_for("the reason", LIMIT, held).await?;
     rig.postgres.thaw_backend(frozen).await?;
-    served_anew(&rig, frozen).await?;
+    served_again(&rig, frozen).await?;
     rig.settle(LIMIT).await?;
     rig.compare().await?.check()
 }
@@ -71,7 +71,7 @@ async fn a_walsender_that_was_terminated_is_replaced() -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     let gone = walsender(&client).await?;
     client.execute("SELECT pg_terminate_backend($1)", &[&(gone as i32)]).await?;
-    served_anew(&rig, gone).await?;
+    served_again(&rig, gone).await?;
     commit_singly(&client, 10).await?;
     rig.settle(LIMIT).await?;
     rig.ready().await?;
@@ -92,7 +92,7 @@ async fn a_network_that_swallows_everything_is_noticed_from_both_sides() -> Resu
     let reason = rig.not_ready(LIMIT).await?;
     ensure!(reason.starts_with("source: "), "{reason}");
     proxy.set(Mode::Pass)?;
-    served_anew(&rig, before).await?;
+    served_again(&rig, before).await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
 
@@ -100,7 +100,7 @@ async fn a_network_that_swallows_everything_is_noticed_from_both_sides() -> Resu
     let before = walsender(&client).await?;
     proxy.strand_server()?;
     commit_singly(&client, 10).await?;
-    served_anew(&rig, before).await?;
+    served_again(&rig, before).await?;
     rig.settle(LIMIT).await?;
     rig.ready().await?;
     rig.compare().await?.check()

@@ -315,7 +315,7 @@ async fn rows_that_the_publication_filters_out_do_not_come_from_the_table_either
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_may_not_read_the_table_is_told_what_to_grant_and_goes_on_then() -> Result<()> {
+async fn a_role_that_may_not_read_the_table_gets_the_grant_as_a_hint_and_continues_then() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -395,7 +395,7 @@ async fn a_row_filter_beside_the_tables_schema_filters_nothing() -> Result<()> {
 
 /// Events from the table are not in the part of the stream that is searched for the slot's events.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_while_it_brings_skipped_rows_doubles_none() -> Result<()> {
+async fn a_relay_that_is_killed_while_it_brings_skipped_rows_duplicates_none() -> Result<()> {
     const EACH: u32 = 10_000;
     let mut rig = newest().await?;
     rig.set("nats.duplicate_window", "1s")?;

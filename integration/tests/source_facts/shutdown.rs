@@ -65,11 +65,11 @@ async fn the_last_position(mut rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clean_stop_tells_the_last_position_on_the_newest_servers() -> Result<()> {
+async fn a_clean_stop_reports_the_last_position_on_the_newest_servers() -> Result<()> {
     the_last_position(newest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clean_stop_tells_the_last_position_on_the_oldest_servers() -> Result<()> {
+async fn a_clean_stop_reports_the_last_position_on_the_oldest_servers() -> Result<()> {
     the_last_position(oldest().await?).await
 }

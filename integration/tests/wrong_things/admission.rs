@@ -39,7 +39,7 @@ async fn walsender(rig: &Rig) -> Result<i32> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password_of_nats_is_told_without_showing_it_and_waited_for() -> Result<()> {
+async fn a_wrong_password_of_nats_is_reported_without_showing_it_and_waited_for() -> Result<()> {
     let mut rig = with_user("publish: [\">\"]").await?;
     rig.set("nats.password", "wrong-secret")?;
     let address = format!("nats://127.0.0.1:{}", rig.nats.port());

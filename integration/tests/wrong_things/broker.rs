@@ -6,7 +6,7 @@ use waljet_integration::{broker, newest};
 use super::{LIMIT, fails, found, good, insert, not_ready, rig, stands_before, wal_end};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_does_not_answer_is_told_at_once_and_waited_for() -> Result<()> {
+async fn a_broker_that_does_not_answer_is_reported_at_once_and_waited_for() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     rig.nats.stop().await?;

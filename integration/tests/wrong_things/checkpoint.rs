@@ -58,17 +58,17 @@ async fn new_slot(rig: Rig, store: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_was_made_anew_while_no_relay_ran_is_a_gap() -> Result<()> {
+async fn a_slot_that_was_recreated_while_no_relay_ran_is_a_gap() -> Result<()> {
     new_slot(newest().await?, "postgres").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_was_made_anew_is_a_gap_with_the_checkpoint_in_jetstream_too() -> Result<()> {
+async fn a_slot_that_was_recreated_is_a_gap_with_the_checkpoint_in_jetstream_too() -> Result<()> {
     new_slot(newest().await?, "nats").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_was_made_anew_is_a_gap_on_the_oldest_servers_too() -> Result<()> {
+async fn a_slot_that_was_recreated_is_a_gap_on_the_oldest_servers_too() -> Result<()> {
     new_slot(oldest().await?, "nats").await
 }
 
@@ -94,7 +94,7 @@ async fn a_slot_that_somebody_moved_is_a_gap_and_one_that_the_operator_moved_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_was_made_anew_while_no_relay_ran_is_a_gap() -> Result<()> {
+async fn a_stream_that_was_recreated_while_no_relay_ran_is_a_gap() -> Result<()> {
     let mut rig = delivered(newest().await?, "postgres").await?;
     let context = jetstream::new(async_nats::connect(rig.nats.url()).await?);
     let config = context.get_stream(STREAM).await?.cached_info().config.clone();
@@ -111,7 +111,7 @@ async fn a_stream_that_was_made_anew_while_no_relay_ran_is_a_gap() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_forgets_what_it_was_told_sends_nothing_twice_after_a_checkpoint() -> Result<()> {
+async fn a_database_that_forgets_what_was_confirmed_sends_nothing_twice_after_a_checkpoint() -> Result<()> {
     let mut options = waljet_integration::options(&Pair::newest()?)?;
     options.postgres.durability = Durability::Durable;
     let mut rig = Rig::start(options).await?;
@@ -185,7 +185,7 @@ async fn the_checkpoint_is_written_at_most_once_in_an_interval_and_not_when_idle
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_may_not_write_is_told_what_to_grant_and_the_events_flow() -> Result<()> {
+async fn a_role_that_may_not_write_gets_the_grant_as_a_hint_and_the_events_flow() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     sql_on(&rig, "CREATE ROLE relay LOGIN REPLICATION").await?;

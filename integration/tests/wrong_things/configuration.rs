@@ -6,7 +6,7 @@ use waljet_integration::newest;
 use super::{Told, fails, said, said_with};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_mistakes_are_told_at_once_with_the_nearest_key_and_what_a_key_takes() -> Result<()> {
+async fn all_mistakes_are_reported_at_once_with_the_nearest_key_and_what_a_key_takes() -> Result<()> {
     let mut rig = newest().await?;
     rig.set("postgres.slto", "a")?;
     rig.set_raw("window.max_event", "7")?;

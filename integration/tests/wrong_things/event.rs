@@ -14,7 +14,7 @@ const LOOKED_AT_AGAIN: Duration = Duration::from_secs(150);
 
 /// Asserts that the relay is blocked: nothing more is stored, nothing is confirmed past the end that the WAL had before the event, and it
 /// does not end.
-async fn stands(rig: &mut Rig, stored: u64, end: &str) -> Result<()> {
+async fn is_blocked(rig: &mut Rig, stored: u64, end: &str) -> Result<()> {
     wait_for("the later events to be received", LIMIT, async || {
         let status = waljet_integration::status(rig).await?;
         ensure!(status["window"]["events"].as_u64() >= Some(4), "{}", status["window"]);
@@ -48,7 +48,7 @@ async fn an_event_that_is_too_large_holds_the_line_until_the_limit_is_raised() -
     let reason = not_ready(&rig, "[message-too-large]", LIMIT).await?;
     assert!(reason.contains("the server's max_payload is 65536"), "{reason}");
     assert!(!reason.contains("xxx") && !rig.log().contains("xxx"), "the payload is shown");
-    stands(&mut rig, 3, &end).await?;
+    is_blocked(&mut rig, 3, &end).await?;
 
     // The broker announces neither limit to a connected client.
     rig.nats.reload("max_payload: 1MB").await?;
@@ -90,7 +90,7 @@ async fn a_row_with_a_header_that_is_not_for_rows_holds_the_line_until_it_is_gon
         let reason = not_ready(&rig, "[header-", LIMIT).await?;
         assert!(reason.contains(why) && reason.contains("table public.outbox"), "{reason}");
         assert!(!reason.contains("all") || row.contains("Nats-Rollup\": "), "{reason}");
-        stands(&mut rig, stored, &end).await?;
+        is_blocked(&mut rig, stored, &end).await?;
 
         // Skip the event as docs/errors.md describes.
         rig.relay()?.terminate(LIMIT)?;

@@ -72,7 +72,7 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_is_advanced_or_dropped_only_when_told_so_twice() -> Result<()> {
+async fn a_slot_is_advanced_or_dropped_only_after_a_confirmation() -> Result<()> {
     let rig = delivered(2).await?;
     let before = confirmed(&rig).await?;
     insert(&rig, 3..=4).await?;

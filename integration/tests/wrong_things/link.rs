@@ -40,7 +40,7 @@ async fn a_role_without_replication_is_named_with_the_statement_that_lets_it() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_postgresql_that_does_not_answer_is_told_at_once_and_waited_for() -> Result<()> {
+async fn a_postgresql_that_does_not_answer_is_reported_at_once_and_waited_for() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     rig.postgres.stop_fast().await?;
@@ -56,7 +56,7 @@ async fn a_postgresql_that_does_not_answer_is_told_at_once_and_waited_for() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password_and_an_unknown_database_are_told_without_showing_the_password() -> Result<()> {
+async fn a_wrong_password_and_an_unknown_database_are_reported_without_showing_the_password() -> Result<()> {
     let mut rig = rig(|options| options.postgres.auth = Auth::Scram("right-secret".into())).await?;
     let right = rig.postgres.url();
     ensure!(right.contains("right-secret"), "the password is not in the URL");

@@ -92,7 +92,7 @@ async fn what_a_publication_hides_or_sends_besides_is_a_warning_with_the_stateme
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_that_is_newer_than_the_place_of_the_slot_is_a_warning() -> Result<()> {
+async fn a_publication_that_is_newer_than_the_position_of_the_slot_is_a_warning() -> Result<()> {
     let rig = newest().await?;
     rig.init().await?;
     assert!(!good(&rig).await?.contains("created or changed after"));

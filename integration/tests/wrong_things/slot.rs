@@ -173,7 +173,7 @@ async fn no_walsender_free_is_waited_for_and_named_with_its_limit() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_lost_its_wal_is_a_gap_whether_the_relay_starts_or_only_looks() -> Result<()> {
+async fn a_slot_that_lost_its_wal_is_a_gap_whether_the_relay_starts_or_only_checks() -> Result<()> {
     let mut rig = rig(|options| {
         settings(options, &[("max_slot_wal_keep_size", "1MB"), ("max_wal_size", "2MB"), ("min_wal_size", "2MB")]);
         options.postgres.initdb.push("--wal-segsize=1".into());

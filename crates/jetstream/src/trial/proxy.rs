@@ -201,9 +201,9 @@ mod tests {
 
     #[test]
     fn a_client_learns_of_no_other_server() {
-        let told = from_broker(frame("INFO {\"connect_urls\":[\"a:1\"],\"port\":1}\r\n"), &Fixed(Answer::Pass));
-        assert_eq!(told, "INFO {\"port\":1}\r\n");
-        let told = from_broker(frame("INFO {\"port\":1}\r\n"), &Fixed(Answer::Pass));
-        assert_eq!(told, "INFO {\"port\":1}\r\n");
+        let forwarded = from_broker(frame("INFO {\"connect_urls\":[\"a:1\"],\"port\":1}\r\n"), &Fixed(Answer::Pass));
+        assert_eq!(forwarded, "INFO {\"port\":1}\r\n");
+        let forwarded = from_broker(frame("INFO {\"port\":1}\r\n"), &Fixed(Answer::Pass));
+        assert_eq!(forwarded, "INFO {\"port\":1}\r\n");
     }
 }

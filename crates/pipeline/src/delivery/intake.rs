@@ -155,7 +155,7 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         let known = self.assembler.known.last().filter(|_| !self.keeper.in_database() && !self.hold.is_on());
         let shown = known.map_or(reached, |last| reached.min(Lsn(last.lsn.0 + 1)));
         let start = identity.slot_confirmed.max(shown);
-        let begins_anew = start < reached;
+        let restarts = start < reached;
         let History { system_id, timeline } = identity.history;
         // If a connection is lost again and again, log its return only after its loss was logged.
         if self.logged.is_over() || self.resume.is_none() || identity.handed_over {
@@ -180,8 +180,8 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         self.keeper.forget_horizon();
         if identity.handed_over {
             self.assembler.forget();
-        } else if begins_anew {
-            self.keeper.begin_anew(start);
+        } else if restarts {
+            self.keeper.restart_from(start);
             self.assembler.forget();
             identity.handed_over |= self.resume.is_some();
         }
@@ -427,9 +427,10 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         Some(Confirmed { history, lsn: lsn.map_or(resumed, |lsn| lsn.max(resumed)) })
     }
 
-    /// Returns the last position to report to the server, in the form of [`confirmed_as`](Self::confirmed_as).
-    pub(crate) fn last_told(&mut self, lsn: Option<Lsn>) -> Option<Confirmed> {
-        let last = self.confirmed_as(lsn).filter(|_| self.assembler.known.is_proven())?;
+    /// Returns the last position to report to the server, in the form of [`confirmed_as`](Self::confirmed_as). There is none
+    /// after a lost connection: the database may have gone back since.
+    pub(crate) fn last_reported(&mut self, lsn: Option<Lsn>) -> Option<Confirmed> {
+        let last = self.confirmed_as(lsn).filter(|_| self.keeper.is_proven())?;
         let now = Instant::now();
         self.hold.confirm(last.lsn, now);
         Some(Confirmed { lsn: self.hold.released(now), ..last }).filter(|last| last.lsn > Lsn::ZERO)

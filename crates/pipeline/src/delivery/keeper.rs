@@ -191,7 +191,7 @@ impl<C: Checkpoints> Keeper<C> {
     }
 
     /// Starts at a position before the stored one: the next events may be before that, and are not stored yet.
-    pub(crate) fn begin_anew(&self, from: Lsn) {
+    pub(crate) fn restart_from(&self, from: Lsn) {
         if let Some(saved) = &mut self.lock().saved {
             saved.confirmed.lsn = from;
         }

@@ -162,7 +162,7 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         }
         let lsn = *confirmed.borrow();
         // After a fault, it is unknown what a position would mean to the server, so nothing more is reported.
-        let last = if result.is_ok() { intake.last_told(lsn) } else { None };
+        let last = if result.is_ok() { intake.last_reported(lsn) } else { None };
         if let Err(fault) = intake.source.close(last).await {
             warn!(code = %fault.code, error = fault.summary(), "the server has perhaps not received the last position");
         }

@@ -203,7 +203,7 @@ impl Broker {
     }
 
     /// Deletes the stream, and creates it again.
-    pub fn make_anew(&self, others: usize) {
+    pub fn recreate(&self, others: usize) {
         let mut state = self.lock();
         state.made += 1;
         state.restart(0, others);

@@ -94,10 +94,10 @@ impl Server {
         match (self.attempt(more).await, expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{more}: encrypted?"),
             (Err(fault), Err((code, parts))) => {
-                let said = format!("{}; hint: {}", fault.summary(), fault.hint.unwrap_or_default());
-                assert_eq!(fault.code, code, "{more}: {said}");
+                let printed = format!("{}; hint: {}", fault.summary(), fault.hint.unwrap_or_default());
+                assert_eq!(fault.code, code, "{more}: {printed}");
                 for part in parts {
-                    assert!(said.contains(part), "{more}: expected {part:?} in {said}");
+                    assert!(printed.contains(part), "{more}: expected {part:?} in {printed}");
                 }
             }
             (found, expected) => panic!("{more}: expected {expected:?}, found {found:?}"),

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_encoded_is_told_and_never_shown() {
+    fn what_was_not_encoded_is_reported_and_never_shown() {
         for (text, part) in [
             ("postgres://u:hunter%2@h/d", "the password"),
             ("postgres://u:100%@h/d", "the password"),

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn several_hosts_look_for_the_primary_unless_told_otherwise() {
+    fn several_hosts_look_for_the_primary_by_default() {
         let target = |text: &str| ConnectOptions::parse(text).unwrap().target;
         assert_eq!(target("host=a,b user=u"), TargetSessionAttrs::ReadWrite);
         assert_eq!(target("host=a user=u"), TargetSessionAttrs::Any);
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_libpq_are_taken_passed_over_or_refused() {
+    fn options_of_libpq_are_taken_ignored_or_refused() {
         let why = |text: &str| ConnectOptions::parse(&format!("host=h user=u {text}")).err().map(|fault| fault.message);
         assert_eq!(why("gssencmode=prefer sslsni=1 client_encoding=auto load_balance_hosts=random"), None);
         assert_eq!(why("gssencmode=require").unwrap(), "gssencmode: expected disable or prefer, found \"require\"");

@@ -344,7 +344,7 @@ mod tests {
     use crate::error::{SLOT_MOVED, WAL_BEHIND};
 
     #[test]
-    fn a_start_that_the_server_would_take_without_a_word_is_refused() {
+    fn a_start_that_the_server_would_accept_silently_is_refused() {
         let history = |system_id, timeline| History { system_id, timeline };
         let server = |timeline, slot_confirmed, handed_over| Identity {
             publication: None,

@@ -189,11 +189,11 @@ fn row(arg: &Arg) -> String {
     let words = if words.is_empty() { String::new() } else { format!(" One of {}.", words.join(", ")) };
     let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     // A default that is not a constant is written at the end of the help text.
-    let (help, said) = match help.strip_suffix(']').and_then(|help| help.rsplit_once(" [default: ")) {
-        Some((help, said)) => (help, said.to_owned()),
+    let (help, from_help) = match help.strip_suffix(']').and_then(|help| help.rsplit_once(" [default: ")) {
+        Some((help, from_help)) => (help, from_help.to_owned()),
         None => (help.as_str(), String::new()),
     };
-    let default = if takes_value && !defaults.is_empty() { format!("`{}`", defaults.join(",")) } else { said };
+    let default = if takes_value && !defaults.is_empty() { format!("`{}`", defaults.join(",")) } else { from_help };
     let help = sentence(help).replace('|', "\\|").replace('\n', " ");
     format!("| `{name}` | {default} | {help}{words} |\n")
 }

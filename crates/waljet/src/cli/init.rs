@@ -156,15 +156,16 @@ async fn create_all(
     roles: &Roles,
     new_slot: &mut bool,
 ) -> Result<(), Failure> {
-    let said = |done: &waljet_jetstream::Done| say(done.outcome == waljet_jetstream::Outcome::Created, &done.what);
+    let print_done =
+        |done: &waljet_jetstream::Done| print_step(done.outcome == waljet_jetstream::Outcome::Created, &done.what);
     for done in waljet_jetstream::init(&config.nats, &config.stream).await? {
-        said(&done)?;
+        print_done(&done)?;
     }
     if let Store::Nats(bucket) = Store::new(config, SharedControl::default()) {
-        said(&bucket.init(&config.stream).await?)?;
+        print_done(&bucket.init(&config.stream).await?)?;
     }
     if let Letters::Nats(bucket) = Letters::new(config) {
-        said(&bucket.init(&config.stream).await?)?;
+        print_done(&bucket.init(&config.stream).await?)?;
     }
     let mut written = Ok(());
     let each = |done: &Done| {
@@ -173,7 +174,7 @@ async fn create_all(
         if written.is_ok() {
             written = match done.outcome {
                 Outcome::Replaced => data(&format!("replaced  {}\n", done.what)),
-                outcome => say(outcome == Outcome::Created, &done.what),
+                outcome => print_step(outcome == Outcome::Created, &done.what),
             };
         }
     };
@@ -207,7 +208,7 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
     });
     Ok(match Box::pin(prepared.run(&mut shutdown, progress)).await? {
         Ended::Done => {
-            say(true, &format!("slot {name}"))?;
+            print_step(true, &format!("slot {name}"))?;
             Exit::Done
         }
         Ended::Stopped => {
@@ -218,7 +219,7 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
 }
 
 /// Writes one line about one step.
-fn say(created: bool, what: &str) -> Result<(), Failure> {
+fn print_step(created: bool, what: &str) -> Result<(), Failure> {
     data(&format!("{}  {what}\n", if created { "created" } else { "exists " }))
 }
 

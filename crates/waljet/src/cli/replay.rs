@@ -90,14 +90,14 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         let (mut shutdown, _signals) = signal::listen()?;
         let mut counting = Progress::new("counting");
         let mut first = None;
-        let tell = |at: Lsn, to: Lsn| {
+        let on_progress = |at: Lsn, to: Lsn| {
             let first = *first.get_or_insert(at);
             counting.show(at.bytes_since(first).min(to.bytes_since(first)), to.bytes_since(first));
         };
         let prepared = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Exit::Failed),
-            prepared = Box::pin(replay::prepare(&config, asked, tell)) => prepared?,
+            prepared = Box::pin(replay::prepare(&config, asked, on_progress)) => prepared?,
         };
         drop(counting);
         let mut report = report(&prepared);
@@ -129,11 +129,11 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
             progress.show(views.settled().min(events), events);
             progress.waits_for(views.reason());
         }));
-        let goes_on = || note(&format!("to continue without duplicates: waljet replay {again} --yes"));
+        let show_how_to_continue = || note(&format!("to continue without duplicates: waljet replay {again} --yes"));
         let (ended, views) = match published.await {
             Ok(published) => published,
             Err(failure) => {
-                goes_on();
+                show_how_to_continue();
                 return Err(failure);
             }
         };
@@ -158,7 +158,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
             }
             Ended::Done => Ok(Exit::Done),
             Ended::Stopped => {
-                goes_on();
+                show_how_to_continue();
                 Ok(Exit::Failed)
             }
         }
@@ -170,16 +170,16 @@ fn report(prepared: &Prepared) -> Value {
     let Survey { events, bytes, first, last, refused } = &prepared.survey;
     let (stream, subjects) = prepared.destination();
     let wal = prepared.is_from_wal();
-    let place = |place: &Option<(Lsn, Timestamp)>| {
-        place.map(|(lsn, time)| json!({ "commit_lsn": lsn.to_string(), "commit_time": headers::commit_time(time) }))
+    let position = |position: &Option<(Lsn, Timestamp)>| {
+        position.map(|(lsn, time)| json!({ "commit_lsn": lsn.to_string(), "commit_time": headers::commit_time(time) }))
     };
     json!({
         "run": prepared.run(),
         "from": if wal { "wal" } else { "table" },
         "events": events,
         "bytes": wal.then_some(bytes),
-        "first": place(first),
-        "last": place(last),
+        "first": position(first),
+        "last": position(last),
         "again": prepared.again(),
         "refused": refused,
         // The estimated number of events in the range that only the stream has, because their rows were removed.
@@ -202,11 +202,11 @@ fn text(prepared: &Prepared) -> String {
         line("from", if prepared.is_from_wal() { "the WAL" } else { "the table" }.to_owned()),
         line("events", format!("{}{size}", survey.events)),
     ];
-    let place = |(lsn, time): (Lsn, Timestamp)| {
+    let position = |(lsn, time): (Lsn, Timestamp)| {
         format!("{lsn}, committed {}", headers::commit_time(time).unwrap_or_else(|| "at an unknown time".to_owned()))
     };
-    rows.extend(survey.first.map(|first| line("first", place(first))));
-    rows.extend(survey.last.map(|last| line("last", place(last))));
+    rows.extend(survey.first.map(|first| line("first", position(first))));
+    rows.extend(survey.last.map(|last| line("last", position(last))));
     if survey.refused > 0 {
         rows.push(line("left out", format!("{} rows that can never be published", survey.refused)));
     }

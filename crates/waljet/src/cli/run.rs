@@ -115,7 +115,7 @@ fn start_traces(config: &Config) -> Option<Traces> {
 }
 
 /// Reports that the process is alive while it waits for `other`, such as a server that does not answer.
-async fn turning<F: Future>(views: &Views, other: F) -> F::Output {
+async fn staying_alive<F: Future>(views: &Views, other: F) -> F::Output {
     let mut ticks = tokio::time::interval(Duration::from_secs(1));
     tokio::pin!(other);
     loop {
@@ -170,7 +170,7 @@ async fn caught_up(
         warn!(code = %fault.code, error = fault.summary(), "publishing the missing events from the table");
         process.changes.note(Part::Relay, Some(fault.code.name()), "publishing the missing events from the table");
     }
-    let mut told = None;
+    let mut last_warned = None;
     loop {
         let attempt = async {
             let views = assemble(config, Gap::Refuse, process)?.views;
@@ -179,7 +179,7 @@ async fn caught_up(
             let prepared = tokio::select! {
                 biased;
                 () = shutdown.draining() => Err(None),
-                prepared = turning(&views, Box::pin(catch_up::prepare(config, Failover::Off, policy, process))) => prepared.map_err(Some),
+                prepared = staying_alive(&views, Box::pin(catch_up::prepare(config, Failover::Off, policy, process))) => prepared.map_err(Some),
             };
             end_admin(admin).await;
             let prepared = match prepared {
@@ -212,7 +212,7 @@ async fn caught_up(
         }
         for fault in &failure.faults {
             // Some faults last until a person fixes them, so do not repeat the warning.
-            if told.replace(fault.code) != Some(fault.code) {
+            if last_warned.replace(fault.code) != Some(fault.code) {
                 let hint = fault.hint.as_deref();
                 warn!(code = %fault.code, error = fault.summary(), hint, "the catch-up starts again");
             }
@@ -249,7 +249,7 @@ async fn relay(
     let result = tokio::select! {
         biased;
         () = shutdown.draining() => Err(unreached()),
-        checked = turning(&relay.views, checked(config)) => match checked {
+        checked = staying_alive(&relay.views, checked(config)) => match checked {
             Ok(()) => tokio::select! {
                 result = Box::pin(pipeline(relay.pipeline, shutdown)) => {
                     result.and_then(|stopped| confirmed(stopped, &relay.views))
@@ -278,7 +278,7 @@ struct Serving {
     /// An admin endpoint that answers until the sender is dropped.
     answering: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
     /// Reports to systemd until it is dropped.
-    _telling: JoinSet<()>,
+    _notifier: JoinSet<()>,
 }
 
 /// Binds the admin endpoint and answers from the views of a relay.
@@ -297,9 +297,9 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
             sampled.sample();
         }
     };
-    let telling = || notify::tell(&answers.source);
+    let notifier = || notify::tell(&answers.source);
     let Some(listen) = &config.admin_listen else {
-        return Ok(Serving { answering: None, _telling: telling() });
+        return Ok(Serving { answering: None, _notifier: notifier() });
     };
     let admin = Admin::bind(listen).await?;
     let address = admin.address();
@@ -308,7 +308,7 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
         let token = if answers.actions.is_some() { ", and admin.token is sent unencrypted" } else { "" };
         warn!(%address, "the admin endpoint listens on the network: everybody who can reach it can read it{token}");
     }
-    let telling = telling();
+    let notifier = notifier();
     let (sender, receiver) = oneshot::channel::<()>();
     let task = tokio::spawn(async move {
         let end = async move { drop(receiver.await) };
@@ -320,7 +320,7 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
             warn!(%error, "admin endpoint ended");
         }
     });
-    Ok(Serving { answering: Some((sender, task)), _telling: telling })
+    Ok(Serving { answering: Some((sender, task)), _notifier: notifier })
 }
 
 /// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the start.
@@ -385,10 +385,10 @@ fn confirmed(stopped: Stopped, views: &Views) -> Result<Exit, Failure> {
     }
     let events = status["window"]["events"].as_u64().filter(|events| *events > 0);
     let events = events.map_or_else(|| "events".to_owned(), |events| format!("{events} events"));
-    let place = stopped
+    let position = stopped
         .confirmed
         .map_or_else(|| "none was confirmed".to_owned(), |lsn| format!("all before {lsn} are confirmed"));
-    let fault = Fault::new(NOT_DRAINED, format!("stopped with {events} unconfirmed; {place}"));
+    let fault = Fault::new(NOT_DRAINED, format!("stopped with {events} unconfirmed; {position}"));
     Err(fault.hint(NOTHING_LOST).into())
 }
 

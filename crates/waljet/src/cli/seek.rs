@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_is_looked_for() {
+    fn one_position_is_looked_for() {
         let typed = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
         assert!(typed("waljet seek --lsn 0/1") && typed("waljet seek --time 5m --consumer a --yes"));
         assert!(
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_past_the_last_event_is_the_end_of_the_stream() {
+    fn a_position_past_the_last_event_is_the_end_of_the_stream() {
         let found = Found { sequence: 8, last_sequence: 7, ..Found::default() };
         let report = report("OUTBOX", &found);
         assert_eq!(report["messages"], 0);

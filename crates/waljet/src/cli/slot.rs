@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_tells_how_long_the_slot_is_safe() {
+    fn growth_shows_how_long_the_slot_is_safe() {
         let at = |restart, retained, safe| SlotState {
             restart_lsn: Some(Lsn(restart)),
             retained_bytes: Some(retained),

@@ -99,8 +99,8 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
             };
             lost = false;
             let fields = templates.read(&message);
-            if !args.takes(&fields) {
-                if args.cannot_tell(&fields) && !std::mem::replace(&mut unknown, true) {
+            if !args.matches(&fields) {
+                if args.lacks_field(&fields) && !std::mem::replace(&mut unknown, true) {
                     note(
                         "skipped messages whose headers and subject do not contain the type or aggregate: set \
                          headers.aggregate_type = true and headers.event_type = true, or use --subject",
@@ -118,13 +118,13 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
 
 impl Tail {
     /// Whether an event matches the filters.
-    fn takes(&self, fields: &Fields) -> bool {
+    fn matches(&self, fields: &Fields) -> bool {
         let is = |wanted: &Option<String>, found: Option<&String>| wanted.is_none() || wanted.as_ref() == found;
         is(&self.event_type, fields.event_type.as_ref()) && is(&self.aggregate, fields.aggregate().as_ref())
     }
 
     /// Whether a filter needs a field that neither the headers nor the subject contain.
-    fn cannot_tell(&self, fields: &Fields) -> bool {
+    fn lacks_field(&self, fields: &Fields) -> bool {
         self.event_type.is_some() && fields.event_type.is_none()
             || self.aggregate.is_some() && (fields.aggregate_type.is_none() || fields.aggregate_id.is_none())
     }
@@ -222,10 +222,10 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let by_type = typed("waljet tail --type b");
-        assert!(by_type.takes(&fields(Some("b"))) && !by_type.takes(&fields(Some("c"))));
-        assert!(by_type.cannot_tell(&fields(None)) && !by_type.cannot_tell(&fields(Some("c"))));
-        assert!(typed("waljet tail --aggregate a/\u{1b}[2J4").takes(&fields(None)));
-        assert!(!typed("waljet tail --aggregate a/5").takes(&fields(None)));
+        assert!(by_type.matches(&fields(Some("b"))) && !by_type.matches(&fields(Some("c"))));
+        assert!(by_type.lacks_field(&fields(None)) && !by_type.lacks_field(&fields(Some("c"))));
+        assert!(typed("waljet tail --aggregate a/\u{1b}[2J4").matches(&fields(None)));
+        assert!(!typed("waljet tail --aggregate a/5").matches(&fields(None)));
         assert!(Cli::try_parse_from(["waljet", "tail", "--subject", "a b"]).is_err());
         assert!(Cli::try_parse_from(["waljet", "tail", "--count", "0"]).is_err());
     }

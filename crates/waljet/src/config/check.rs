@@ -17,14 +17,14 @@ use crate::secret::{Printable, has_split_url, printable_urls};
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
 
 /// The minimum length of the admin token: longer than the passwords that people invent.
-const LEAST_TOKEN: usize = 16;
+const MIN_TOKEN_LENGTH: usize = 16;
 
 /// Adds all faults in combinations of keys. A key with an invalid value counts as set.
 pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
     let rules = Rules { effective };
     let postgres = rules.postgres();
-    let mut amiss = effective.faulty.iter().chain(&effective.misspelt);
-    if postgres.is_empty() && !amiss.any(|path| path.starts_with("postgres.")) {
+    let mut invalid = effective.faulty.iter().chain(&effective.misspelt);
+    if postgres.is_empty() && !invalid.any(|path| path.starts_with("postgres.")) {
         faults.extend(libpq::connect(effective).err());
     }
     faults.extend(postgres);
@@ -359,8 +359,8 @@ impl Rules<'_> {
     fn admin_token(&self) -> Option<Fault> {
         let Some(Value::Secret(token)) = self.value("admin.token") else { return None };
         let token = token.expose();
-        let fits = token.len() >= LEAST_TOKEN && token.bytes().all(|byte| byte.is_ascii_graphic());
-        let what = format!("expected at least {LEAST_TOKEN} visible ASCII characters, without spaces");
+        let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
+        let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
         (!fits).then(|| self.wrong("admin.token", &what).hint("create a token with: openssl rand -hex 16"))
     }
 
@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_behind_a_url_is_no_part_of_the_database() {
+    fn a_comment_after_a_url_is_no_part_of_the_database() {
         let found = faults("[postgres]\nurl = \"postgres://a@b/c  # d\"\n");
         assert_eq!(found, ["postgres.url (w.toml:2): expected a URL, found a comment after it"]);
     }
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_breaks_the_url_of_a_broker_is_told_once_and_not_shown() {
+    fn a_password_that_breaks_the_url_of_a_broker_is_reported_once_and_not_shown() {
         for url in ["nats://u:hunter,2@h", "nats://u:12,hunter2@h", "nats://u:hunter/2@h:4222", "nats://h:hunter2"] {
             let found = faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n[nats]\nurl = \"{url}\"\n"));
             assert_eq!(found.len(), 1, "{found:?}");
@@ -613,8 +613,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_of_a_connection_string_is_told_without_its_secrets() {
-        for (url, told) in [
+    fn what_cannot_be_read_of_a_connection_string_is_reported_without_its_secrets() {
+        for (url, expected) in [
             ("postgres://u:hunter@x?y=1@h/d", "cannot be read"),
             ("postgres://u:hunter@x?y=%zz@h/d", "cannot be read"),
             ("host=h user=u password='hunter'y=1", "cannot be read"),
@@ -624,7 +624,7 @@ mod tests {
             let found = faults(&format!("[postgres]\nurl = \"{url}\"\n"));
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(
-                found[0].contains(told) && !found[0].contains("hunter") && !found[0].contains("\"y\""),
+                found[0].contains(expected) && !found[0].contains("hunter") && !found[0].contains("\"y\""),
                 "{found:?}"
             );
         }

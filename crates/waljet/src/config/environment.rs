@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_adds_for_a_service_is_passed_over() {
+    fn what_kubernetes_adds_for_a_service_is_ignored() {
         let links = [
             "WALJET_SERVICE_HOST",
             "WALJET_SERVICE_PORT",

@@ -154,7 +154,7 @@ fn discreet(effective: &Effective, fault: Fault) -> Fault {
 
 /// Prevents an error from showing a password that was read as something else, because it was not percent-encoded or quoted.
 fn without_password(url: &str, name: &str, fault: Fault) -> Fault {
-    if !Printable::new(url).is_told_by(&fault.summary()) {
+    if !Printable::new(url).is_revealed_by(&fault.summary()) {
         return fault;
     }
     halt(fault.code, format!("{name} cannot be read: a user or password in it has special characters that must be escaped")).hint(
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_beside_a_url_goes_before_what_the_url_says() {
+    fn a_key_beside_a_url_overrides_what_the_url_says() {
         let beside = "password = \"p&w\"\nsslmode = \"require\"\n";
         for url in ["postgres://a:x@b/c?sslmode=disable", "host=b user=a password=x dbname=c"] {
             let (effective, _) = filled(&format!("[postgres]\nurl = \"{url}\"\n{beside}"), &[]);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_goes_before_keys_of_a_source_that_counts_less() {
+    fn a_url_overrides_keys_of_a_source_with_lower_priority() {
         let text = "[postgres]\nurl = \"postgres://a@b/c\"\npassword_file = \"/f\"\nsslmode = \"require\"\n";
         let of = |url: &str| {
             let (mut given, mut faults) = (file::read("w.toml", text).unwrap(), Vec::new());
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_become_one_place() {
+    fn parts_become_one_address() {
         let text = "[postgres]\nhost = [\"a\", \"b\"]\nport = [1, 2]\nuser = \"o'x\"\ndbname = \"d\"\npassword = \"p w\\\\\"\n";
         assert_eq!(described(text, &[]), "o'x@a:1,b:2/d p w\\");
         assert_eq!(filled(&text.replace("[1, 2]", "[1, 2, 3]"), &[]).1.len(), 1);

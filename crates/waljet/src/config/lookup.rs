@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_section_stand_together() {
+    fn keys_of_a_section_are_listed_together() {
         let mut sections: Vec<&str> =
             KEYS.iter().filter_map(|key| key.path.rsplit_once('.')).map(|(table, _)| table).collect();
         sections.dedup();

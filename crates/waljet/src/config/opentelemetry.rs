@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_is_of_no_use_is_passed_over_and_said() {
+    fn a_variable_that_cannot_be_used_is_ignored_with_a_warning() {
         let unusable = [
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317"),
             ("OTEL_EXPORTER_OTLP_HEADERS", "key"),

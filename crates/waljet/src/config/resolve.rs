@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_goes_before_the_environment_and_that_before_the_file() {
+    fn a_flag_overrides_the_environment_which_overrides_the_file() {
         let file = in_file("log.format", Raw::Text("text".into()));
         let env = in_env("log.format", "json");
         let flag = Given {
@@ -362,16 +362,16 @@ mod tests {
 
     #[test]
     fn an_empty_secret_and_a_value_of_another_type_are_called_that() {
-        let said = |given: Given| {
+        let reported = |given: Given| {
             let mut faults = Vec::new();
             resolve(&[given], &no_file, &mut faults);
             faults.into_iter().map(|fault| (fault.message, fault.hint.unwrap_or_default())).collect::<Vec<_>>()
         };
-        let empty = said(in_env("postgres.password", ""));
+        let empty = reported(in_env("postgres.password", ""));
         assert_eq!(empty[0].0, "postgres.password (environment WALJET_POSTGRES__PASSWORD) is empty");
-        assert_eq!(said(in_file("nats.tls.first", Raw::Text("true".into())))[0].1, "write it without quotes");
-        assert_eq!(said(in_file("postgres.dbname", Raw::Integer(5)))[0].1, "write it in quotes");
-        assert_eq!(said(in_file("nats.tls.first", Raw::Text("yes".into())))[0].1, "");
+        assert_eq!(reported(in_file("nats.tls.first", Raw::Text("true".into())))[0].1, "write it without quotes");
+        assert_eq!(reported(in_file("postgres.dbname", Raw::Integer(5)))[0].1, "write it in quotes");
+        assert_eq!(reported(in_file("nats.tls.first", Raw::Text("yes".into())))[0].1, "");
     }
 
     #[test]

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_a_file_keep_all_but_a_line_break_behind_a_secret() {
+    fn values_of_a_file_keep_all_but_a_line_break_after_a_secret() {
         let file = ValueOrigin::File { path: "w.toml".into(), line: 1 };
         let given = [("postgres.dbname", " 'a' "), ("nats.password", "pw \n"), ("nats.credentials", "~/a.creds")];
         assert_eq!(tidied(&given, &file), [" 'a' ", "pw ", "/home/me/a.creds"]);

@@ -87,7 +87,7 @@ pub(crate) struct PipelineParts<S, C> {
 /// The metrics could not be registered.
 pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
     config: &Config,
-    ends: PipelineParts<S, C>,
+    parts: PipelineParts<S, C>,
     gap: Gap,
 ) -> Result<Relay<S, C>, Fault> {
     let registry = Registry::new();
@@ -99,24 +99,24 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         window: config.window,
         source: database.clone(),
         sink: config.nats.describe(),
-        changes: ends.process.changes.clone(),
+        changes: parts.process.changes.clone(),
         clock: now,
     };
     let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
-    let lane = LaneOptions { matching: ends.matching, ..config.lane };
+    let lane = LaneOptions { matching: parts.matching, ..config.lane };
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
     let views = Views {
         monitor: Arc::clone(&monitor),
-        source: ends.watch,
+        source: parts.watch,
         sink: sink.watch(),
         database,
         catch_up: OnceLock::new(),
         metrics: relay_metrics,
         registry,
-        process: ends.process.clone(),
-        stands: AtomicBool::new(false),
+        process: parts.process.clone(),
+        stalled: AtomicBool::new(false),
     };
-    let dead_letters = match ends.republish {
+    let dead_letters = match parts.republish {
         Some(_) => Letters::None(NoDeadLetters),
         None => Letters::new(config),
     };
@@ -129,17 +129,17 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         replay_window: config.replay_window,
         retry: config.retry,
         // Events from the table have no position in the WAL.
-        dead_letters: DeadLetterOptions { by_id: ends.matching == Matching::Id, ..config.dead_letters },
+        dead_letters: DeadLetterOptions { by_id: parts.matching == Matching::Id, ..config.dead_letters },
         drain_timeout: config.drain_timeout,
         accept_gap: gap == Gap::Accept,
         // Catch-ups and replays end by themselves.
-        endless: ends.matching == Matching::Place,
-        republish: ends.republish,
-        pause: ends.process.pause,
+        endless: parts.matching == Matching::Place,
+        republish: parts.republish,
+        pause: parts.process.pause,
         clock: now,
     };
-    let ends = waljet_pipeline::PipelineParts { source: ends.source, sink, checkpoints: ends.store, dead_letters };
-    let pipeline = Pipeline::new(ends, options, monitor, fastrand::u64(..));
+    let parts = waljet_pipeline::PipelineParts { source: parts.source, sink, checkpoints: parts.store, dead_letters };
+    let pipeline = Pipeline::new(parts, options, monitor, fastrand::u64(..));
     Ok(Relay { pipeline, views: Arc::new(views) })
 }
 
@@ -158,7 +158,7 @@ pub(crate) struct Views {
     /// What it shares with the relays before and after it.
     pub(crate) process: ProcessState,
     /// Whether nothing came from the source at the last sample although it was connected.
-    stands: AtomicBool,
+    stalled: AtomicBool,
 }
 
 /// The whole state, for `/status` and `waljet status --json`. Scripts rely on the member names.
@@ -242,14 +242,14 @@ impl Views {
 
     /// Records a sample of the current state.
     pub(crate) fn sample(&self) {
-        let (status, postgres) = self.look();
-        let stands = source_stands_still(&postgres, Instant::now(), &self.database);
-        let stood = self.stands.swap(stands.is_some(), Ordering::Relaxed);
-        if let Some(fault) = stands {
-            if !stood {
+        let (status, postgres) = self.read_state();
+        let stalled = source_stall(&postgres, Instant::now(), &self.database);
+        let was_stalled = self.stalled.swap(stalled.is_some(), Ordering::Relaxed);
+        if let Some(fault) = stalled {
+            if !was_stalled {
                 self.process.changes.note(Part::Source, Some(&fault.code), fault.message);
             }
-        } else if stood {
+        } else if was_stalled {
             self.process.changes.note(Part::Source, None, "the database answers and sends again");
         }
         let EventCounts { stored, duplicate, skipped } = status.events;
@@ -263,7 +263,7 @@ impl Views {
     }
 
     /// Reads the part of the state that all views share.
-    fn look(&self) -> (Status, SourceState) {
+    fn read_state(&self) -> (Status, SourceState) {
         let mut status = self.monitor.status();
         let postgres = self.source.borrow().clone();
         // With a full window nothing is received, and the lag grows nevertheless.
@@ -283,9 +283,9 @@ impl Views {
 
     /// Takes a snapshot and sets the gauges from it.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let (mut status, postgres) = self.look();
-        let still = source_stands_still(&postgres, Instant::now(), &self.database).filter(|_| status.ready);
-        if let Some(StandsStill { code, message, hint }) = still {
+        let (mut status, postgres) = self.read_state();
+        let stall = source_stall(&postgres, Instant::now(), &self.database).filter(|_| status.ready);
+        if let Some(Stall { code, message, hint }) = stall {
             (status.ready, status.reason, status.hint) = (false, Some(format!("source: {message} [{code}]")), hint);
             status.code = Some(code);
         }
@@ -329,26 +329,26 @@ const SILENT_AFTER: Duration = Duration::from_secs(8);
 
 /// Why nothing comes from a source that is connected.
 #[derive(Debug, PartialEq, Eq)]
-struct StandsStill {
+struct Stall {
     code: String,
     message: String,
     hint: Option<String>,
 }
 
 /// Says why nothing comes from the source although it is connected, and what fixes it.
-fn source_stands_still(source: &SourceState, now: Instant, database: &str) -> Option<StandsStill> {
+fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<Stall> {
     // Rows are being skipped, and the position does not move.
     if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
-        return Some(StandsStill { code, message, hint });
+        return Some(Stall { code, message, hint });
     }
     if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up) {
-        return Some(StandsStill { code: fault.code.to_string(), message: fault.message, hint: fault.hint });
+        return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.hint });
     }
     let silent = now.saturating_duration_since(source.refreshed?);
     (silent >= SILENT_AFTER).then(|| {
         let why = source.control_fault.as_ref().map(|fault| format!(": {fault}")).unwrap_or_default();
         let message = format!("the database at {database} has not answered for {} s{why}", silent.as_secs());
-        StandsStill { code: SILENT.to_string(), message, hint: None }
+        Stall { code: SILENT.to_string(), message, hint: None }
     })
 }
 
@@ -381,8 +381,8 @@ mod tests {
         let read = Instant::now();
         let watch = SourceState { refreshed: Some(read), ..SourceState::default() };
         let why = |source: &SourceState, seconds| {
-            let still = source_stands_still(source, read + Duration::from_secs(seconds), "b:5432")?;
-            Some((still.code, still.message, still.hint))
+            let stall = source_stall(source, read + Duration::from_secs(seconds), "b:5432")?;
+            Some((stall.code, stall.message, stall.hint))
         };
         assert_eq!(why(&watch, 7), None);
         let silent = SourceState { control_fault: Some("connection closed".to_owned()), ..watch.clone() };
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_that_are_known_at_once_are_told_at_once() {
+    fn metrics_that_are_known_at_once_are_reported_at_once() {
         let relay =
             assemble(&parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"), Gap::Refuse, &ProcessState::default())
                 .unwrap();

@@ -58,8 +58,8 @@ pub(crate) async fn prepare(
     }
     let config = config.fitted().await?;
     // Everything is checked again: another relay may have published what was missing.
-    let turn = Arc::new(CatchUpLock::take(&config.source).await?);
-    let mut servers = Servers::new(config, failover, turn);
+    let lock = Arc::new(CatchUpLock::take(&config.source).await?);
+    let mut servers = Servers::new(config, failover, lock);
     let Some(recovery) = Recovery::prepare(&mut servers, policy).await? else { return Ok(None) };
     let tables = servers.tables(&recovery, process)?;
     Ok(Some(Prepared { recovery, servers, tables }))
@@ -71,9 +71,9 @@ impl Servers {
         let source = self.take_source()?;
         let (done, store) = (source.done(), Held::new(self, recovery));
         let watch = watch::channel(SourceState::default()).1;
-        let ends =
+        let parts =
             PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process: process.clone() };
-        let relay = assemble_with(&without_window(&self.config), ends, Gap::Refuse)?;
+        let relay = assemble_with(&without_window(&self.config), parts, Gap::Refuse)?;
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
         relay.views.catches_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });
@@ -96,14 +96,14 @@ impl Prepared {
         let Self { recovery, servers, tables } = self;
         let snapshot = recovery.snapshot().clone();
         info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
-        let turn = Arc::clone(&servers.turn);
+        let lock = Arc::clone(&servers.lock);
         let views = Arc::clone(&tables.relay.views);
         let store = Held::new(&servers, &recovery);
         let mut publisher = Publisher { servers: &servers, tables: Some(tables), store, shutdown, progress, views };
         let recovered = tokio::select! {
             biased;
             // What another relay publishes in the meantime is found by its ids when this starts again.
-            fault = turn.lost() => return Err(fault.into()),
+            fault = lock.lost() => return Err(fault.into()),
             recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered?,
         };
         if recovered == Recovered::Stopped {

@@ -23,7 +23,7 @@ pub(crate) enum Ended {
     Stopped,
 }
 
-/// Runs a relay until its source is `done`. `tell` is called now and then with its state.
+/// Runs a relay until its source is `done`. `on_progress` is called now and then with its state.
 ///
 /// # Errors
 ///
@@ -32,7 +32,7 @@ pub(crate) async fn drive<S: Source, C: Checkpoints>(
     relay: Relay<S, C>,
     mut done: watch::Receiver<bool>,
     shutdown: &mut Shutdown,
-    mut tell: impl FnMut(&Views),
+    mut on_progress: impl FnMut(&Views),
 ) -> Result<(Ended, Arc<Views>), Failure> {
     let finished = done.clone();
     let (stop, stopped) = watch::channel(false);
@@ -48,7 +48,7 @@ pub(crate) async fn drive<S: Source, C: Checkpoints>(
             }
             () = shutdown.draining(), if !*stop.borrow() => drop(stop.send_replace(true)),
             _ = done.wait_for(|done| *done), if !*stop.borrow() => drop(stop.send_replace(true)),
-            _ = ticks.tick() => tell(&relay.views),
+            _ = ticks.tick() => on_progress(&relay.views),
             ended = &mut running => {
                 ended?;
                 let ended = if *finished.borrow() { Ended::Done } else { Ended::Stopped };

@@ -45,12 +45,12 @@ pub(crate) async fn moved(config: &Config) -> Option<Fault> {
     if history.system_id != stored.confirmed.history.system_id {
         return Some(other_cluster(stored.confirmed.history.system_id, history.system_id));
     }
-    let (stands, confirmed) = (slot.and_then(|slot| slot.confirmed_flush), stored.confirmed.lsn);
+    let (slot_lsn, confirmed) = (slot.and_then(|slot| slot.confirmed_flush), stored.confirmed.lsn);
     // After a promotion the timeline's history decides, which a relay reads when it starts.
-    let moved =
-        stands.filter(|stands| history == stored.confirmed.history && stands.bytes_since(confirmed) > store.own_wal());
-    let moved = moved.map(|stands| {
-        let mut fault = slot_moved(&config.source.slot, stands, confirmed);
+    let moved = slot_lsn
+        .filter(|slot_lsn| history == stored.confirmed.history && slot_lsn.bytes_since(confirmed) > store.own_wal());
+    let moved = moved.map(|slot_lsn| {
+        let mut fault = slot_moved(&config.source.slot, slot_lsn, confirmed);
         date(&mut fault, &stored);
         fault
     });
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_that_is_gone_names_the_last_stored_position_and_how_to_go_on() {
+    fn a_slot_that_is_gone_names_the_last_stored_position_and_how_to_continue() {
         let last = "7431:1:0/16B3748:0".parse().unwrap();
         let mut fault = Fault::new(SLOT_MISSING, "slot \"w\" does not exist").hint("waljet init");
         name(&mut fault, "w", "OUTBOX", &last);

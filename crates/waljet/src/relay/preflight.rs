@@ -300,7 +300,7 @@ FAULT  nats      stream      stream \"O\" is sealed [stream-sealed]
     }
 
     #[test]
-    fn faults_that_may_heal_are_told_from_those_that_end_a_start() {
+    fn faults_that_may_heal_are_separated_from_those_that_end_a_start() {
         assert!(preflight().has_fault());
         let (ends, heals) = preflight().into_faults();
         let codes = |faults: Vec<Fault>| faults.into_iter().map(|fault| fault.code.name()).collect::<Vec<_>>();

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_five_minutes_are_told_in_columns() {
+    fn the_last_five_minutes_are_reported_in_columns() {
         let process = ProcessState::default();
         for second in 0..400 {
             let at = Timestamp::from_unix_micros(second * 1_000_000);

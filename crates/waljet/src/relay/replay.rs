@@ -35,7 +35,7 @@ use crate::render::Failure;
 use crate::signal::Shutdown;
 
 /// The longest name of a run: it is part of each copy's message id.
-const MOST_OF_RUN: usize = 64;
+const MAX_RUN_LENGTH: usize = 64;
 /// The length of a generated run name.
 const RUN_LETTERS: usize = 8;
 
@@ -138,7 +138,7 @@ enum ReplayOrigin {
     Table(Box<TableSource>),
 }
 
-/// Finds the range and counts what is in it; publishes nothing. `tell` gets the LSN that is reached, and the end.
+/// Finds the range and counts what is in it; publishes nothing. `on_progress` gets the LSN that is reached, and the end.
 ///
 /// # Errors
 ///
@@ -146,7 +146,7 @@ enum ReplayOrigin {
 pub(crate) async fn prepare(
     relay: &Config,
     asked: Asked,
-    mut tell: impl FnMut(Lsn, Lsn) + Send,
+    mut on_progress: impl FnMut(Lsn, Lsn) + Send,
 ) -> Result<Prepared, Fault> {
     let run = asked.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
     let relay = &relay.fitted().await?;
@@ -158,7 +158,7 @@ pub(crate) async fn prepare(
         let from_lsn = asked.from_lsn.or(begins);
         let from = Asked { from_lsn, ..asked.clone() };
         let selection = selection(&from, end_of_wal(&config.source.connect).await?);
-        match from_wal(&config, &from, &selection, &mut tell).await {
+        match from_wal(&config, &from, &selection, &mut on_progress).await {
             Ok((origin, survey)) => {
                 let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
                 asked = Asked { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..asked };
@@ -254,10 +254,10 @@ async fn from_wal(
     config: &Config,
     asked: &Asked,
     selection: &Selection,
-    tell: &mut (impl FnMut(Lsn, Lsn) + Send),
+    on_progress: &mut (impl FnMut(Lsn, Lsn) + Send),
 ) -> Result<(ReplayOrigin, Survey), Fault> {
     let mut kept = ReplaySource::new(config.source.clone(), asked.from_lsn, selection.to);
-    let survey = survey(&mut kept, config.making(), selection, |_| {}, |at| tell(at, selection.to)).await?;
+    let survey = survey(&mut kept, config.making(), selection, |_| {}, |at| on_progress(at, selection.to)).await?;
     let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
     let options = waljet_postgres::SourceOptions { slot, ..config.source.clone() };
     let source = ReplaySource::new(options, asked.from_lsn, selection.to);
@@ -381,10 +381,10 @@ fn new_run() -> String {
 
 fn checked_run(run: String) -> Result<String, Fault> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if !run.is_empty() && run.len() <= MOST_OF_RUN && run.chars().all(fits) {
+    if !run.is_empty() && run.len() <= MAX_RUN_LENGTH && run.chars().all(fits) {
         return Ok(run);
     }
-    let what = format!("--run {run:?}: expected up to {MOST_OF_RUN} letters, digits, '-', '_' and '.'");
+    let what = format!("--run {run:?}: expected up to {MAX_RUN_LENGTH} letters, digits, '-', '_' and '.'");
     Err(halt(REPLAY, what).hint("use the name that the interrupted replay printed"))
 }
 
@@ -414,7 +414,7 @@ impl Prepared {
         matches!(self.origin, ReplayOrigin::Wal(..))
     }
 
-    /// Publishes the range. `tell` is called now and then with its state.
+    /// Publishes the range. `on_progress` is called now and then with its state.
     ///
     /// # Errors
     ///
@@ -422,7 +422,7 @@ impl Prepared {
     pub(crate) async fn publish(
         self,
         shutdown: &mut Shutdown,
-        tell: impl FnMut(&Views),
+        on_progress: impl FnMut(&Views),
     ) -> Result<(Ended, Arc<Views>), Failure> {
         let Self { config, origin, republish, matching, .. } = self;
         let watch = watch::channel(SourceState::default()).1;
@@ -430,7 +430,7 @@ impl Prepared {
         match origin {
             ReplayOrigin::Wal(source, kept) => {
                 let done = source.done();
-                let ends = PipelineParts {
+                let parts = PipelineParts {
                     source: *source,
                     watch,
                     store: NoCheckpoints,
@@ -438,13 +438,13 @@ impl Prepared {
                     republish,
                     process: ProcessState::default(),
                 };
-                let ended = drive(assemble_with(&config, ends, Gap::Refuse)?, done, shutdown, tell).await;
+                let ended = drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await;
                 drop(kept);
                 ended
             }
             ReplayOrigin::Table(source) => {
                 let done = source.done();
-                let ends = PipelineParts {
+                let parts = PipelineParts {
                     source: *source,
                     watch,
                     store: NoCheckpoints,
@@ -452,7 +452,7 @@ impl Prepared {
                     republish,
                     process: ProcessState::default(),
                 };
-                drive(assemble_with(&config, ends, Gap::Refuse)?, done, shutdown, tell).await
+                drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await
             }
         }
     }
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_gone_on_with_by_what_it_was_about_and_not_by_what_was_typed() {
+    fn a_run_is_continued_with_its_resolved_range_and_not_with_what_was_typed() {
         let table = Asked {
             run: Some("r".to_owned()),
             from: From::Table,

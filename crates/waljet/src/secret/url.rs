@@ -63,7 +63,7 @@ const SCHEMES: [&str; 8] = ["postgres", "postgresql", "nats", "tls", "ws", "wss"
 enum Name {
     Public,
     /// A misspelt public option, or `password`: the name is shown, the value is hidden.
-    Told,
+    ValueHidden,
     Unknown,
 }
 
@@ -92,12 +92,12 @@ impl Printable {
     }
 
     /// Returns whether a message contains something that is hidden here.
-    pub(crate) fn is_told_by(&self, message: &str) -> bool {
+    pub(crate) fn is_revealed_by(&self, message: &str) -> bool {
         let words = |text: &str| -> Vec<String> {
             text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_owned).collect()
         };
-        let told = words(message);
-        self.hidden.iter().flat_map(|text| words(text)).any(|word| told.contains(&word))
+        let found = words(message);
+        self.hidden.iter().flat_map(|text| words(text)).any(|word| found.contains(&word))
     }
 
     fn hide(&mut self, text: &str) {
@@ -170,8 +170,8 @@ impl Printable {
         match kind(name) {
             Name::Public => self.shown.push_str(&format!("{name}{between}{value}")),
             Name::Unknown if self.in_secret => self.hide(&format!("{name}{between}{value}")),
-            told => {
-                self.in_secret |= told == Name::Unknown || name.contains("password");
+            found => {
+                self.in_secret |= found == Name::Unknown || name.contains("password");
                 self.shown.push_str(&format!("{name}{}", between.trim_end()));
                 self.hide(value);
             }
@@ -186,15 +186,15 @@ impl Printable {
             self.shown.push_str(&rest[..start]);
             rest = &rest[start..];
             let name = &rest[..rest.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(rest.len())];
-            let behind = &rest[name.len()..];
-            let value = behind.trim_start().strip_prefix('=').map(str::trim_start);
+            let after = &rest[name.len()..];
+            let value = after.trim_start().strip_prefix('=').map(str::trim_start);
             let Some((value, end)) = value.and_then(|value| Some((value, value_end(value)?))) else {
                 return self.hide(rest);
             };
             if self.in_secret && kind(name) == Name::Unknown {
                 return self.hide(rest);
             }
-            self.option(name, &behind[..behind.len() - value.len()], &value[..end]);
+            self.option(name, &after[..after.len() - value.len()], &value[..end]);
             rest = &value[end..];
         }
     }
@@ -231,8 +231,8 @@ fn kind(name: &str) -> Name {
     let is_near = |known: &&str| name.len() > 4 && distance(name, known) <= 1 + name.len() / 6;
     match name {
         _ if PUBLIC.contains(&name) => Name::Public,
-        "password" | "sslpassword" => Name::Told,
-        _ if PUBLIC.iter().any(is_near) => Name::Told,
+        "password" | "sslpassword" => Name::ValueHidden,
+        _ if PUBLIC.iter().any(is_near) => Name::ValueHidden,
         _ => Name::Unknown,
     }
 }
@@ -384,8 +384,8 @@ mod tests {
             ] {
                 let urls: Vec<String> = text.split(',').map(str::to_owned).collect();
                 for shown in [shown(&text), printable_urls(&urls).join(",")] {
-                    let told = shown.find(|c| CHARACTERS[..8].contains(c));
-                    assert_eq!(told, None, "seed {seed}: {text:?} is shown as {shown:?}");
+                    let found = shown.find(|c| CHARACTERS[..8].contains(c));
+                    assert_eq!(found, None, "seed {seed}: {text:?} is shown as {shown:?}");
                 }
             }
         }

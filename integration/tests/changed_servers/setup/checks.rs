@@ -86,7 +86,7 @@ const BY_STATUS: &str = "
     CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES IN ('old')";
 
 /// The recommended fix prevents moved rows from being published again.
-async fn moved_rows_are_told(mut rig: Rig) -> Result<()> {
+async fn moved_rows_are_reported(mut rig: Rig) -> Result<()> {
     rig.set("outbox.preset", "debezium")?;
     rig.set("nats.duplicate_window", "100ms")?;
     sql_on(&rig, BY_STATUS).await?;
@@ -115,8 +115,8 @@ async fn moved_rows_are_told(mut rig: Rig) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_check_recommends_for_rows_that_move_between_partitions_keeps_them_from_being_published_again()
 -> Result<()> {
-    moved_rows_are_told(newest().await?).await?;
-    moved_rows_are_told(oldest().await?).await
+    moved_rows_are_reported(newest().await?).await?;
+    moved_rows_are_reported(oldest().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tells_moved_rows_is_named_where_people_may_move_them() {
+    fn what_identifies_moved_rows_is_named_where_people_may_move_them() {
         let hint = |also: &[&str], tables: &[Table]| publication(also).moves(tables, 0).map(|(_, hint)| hint);
         assert_eq!(hint(&[], &[plain()]), None);
         assert_eq!(hint(&[], &[Table { by_time: true, ..by_status() }]), None);

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_nothing_of_rows_is_passed_over_and_what_is_not_committed_is_refused() {
+    fn what_says_nothing_of_rows_is_ignored_and_what_is_not_committed_is_refused() {
         let begin = Begin { final_lsn: Lsn(9), commit_time: Timestamp(3), xid: Xid(1) };
         let begun = SourceChange::Begin { commit_lsn: Lsn(9), commit_time: Timestamp(3), xid: Xid(1) };
         assert_eq!(taken(&Message::Begin(begin)).unwrap(), Some(begun));

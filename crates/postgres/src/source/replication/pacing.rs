@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_stands_still_keeps_more_than_little() {
+    fn a_reader_that_is_frozen_keeps_more_than_little() {
         let (begin, stream) = (Instant::now(), Recorded::default());
         let mut pacing = ReadPacing::new(begin, &stream);
         // Short interruptions do not count.

@@ -134,7 +134,7 @@ async fn a_keepalive_is_given_out_as_far_as_it_is_proven_and_behind_what_came_be
 }
 
 #[tokio::test(start_paused = true)]
-async fn status_goes_on_while_nobody_takes_frames() {
+async fn status_continues_while_nobody_takes_frames() {
     let mut rig = rig(100);
     for _ in 0..20 {
         rig.send_change(10, b"0123456789").await;
@@ -148,7 +148,7 @@ async fn status_goes_on_while_nobody_takes_frames() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_told_as_flushed_that_was_not_reported_or_not_received() {
+async fn nothing_is_reported_as_flushed_that_was_not_reported_or_not_received() {
     let mut rig = rig(1 << 20);
     rig.send_change(40, b"a").await;
     rig.frames().await;
@@ -230,20 +230,20 @@ async fn frames_before_an_error_are_given_out_first_and_none_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_tells_the_last_position_and_waits_for_an_answer() {
+async fn closing_reports_the_last_position_and_waits_for_an_answer() {
     let mut rig = rig(1 << 20);
     rig.send_change(10, b"a").await;
     rig.frames().await;
-    let (done, mut told) = oneshot::channel();
+    let (done, mut completed) = oneshot::channel();
     rig.closing.take().unwrap().send(Closing { flushed: Lsn(10), done }).unwrap();
     while !rig.status().await.reply_requested {}
     advance(Duration::from_millis(100)).await;
-    assert!(told.try_recv().is_err());
+    assert!(completed.try_recv().is_err());
     rig.send_keepalive(10, false).await;
     rig.send(b'c', b"").await;
     rig.send(b'C', b"COPY 0\0").await;
     rig.send(b'Z', b"I").await;
-    assert!(told.await.unwrap().is_ok());
+    assert!(completed.await.unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_is_renamed_under_the_relay_is_looked_for_anew() {
+    fn a_table_that_is_renamed_under_the_relay_is_looked_for_again() {
         let fault = whose(1, "public.later", AFTER).unwrap_err();
         assert_eq!(fault.code, OUTBOX_RENAMED);
         assert!(fault.hint.unwrap().contains("outbox.table = \"public.later\""));

@@ -30,7 +30,7 @@ impl Consumer {
             None => global.load_quietly()?.source.connect,
         };
         let done = runtime()?.block_on(init_consumer(&connect))?;
-        super::say(done.outcome == Outcome::Created, &done.what)?;
+        super::print_step(done.outcome == Outcome::Created, &done.what)?;
         Ok(Exit::Done)
     }
 }

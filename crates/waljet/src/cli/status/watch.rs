@@ -13,7 +13,7 @@ use crate::render::{Exit, Failure, Style, data, fault_text};
 use crate::signal;
 
 /// The shortest pause if no relay answers, because then each refresh opens new connections to the servers.
-const SPARE: Duration = Duration::from_secs(5);
+const PAUSE_WITHOUT_RELAY: Duration = Duration::from_secs(5);
 
 /// How each refresh is shown.
 enum Screen {
@@ -47,7 +47,7 @@ pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Re
     let screen = Screen::new(json);
     let mut before = None;
     loop {
-        let look = async {
+        let refresh = async {
             let (status, faults) = gather(config).await;
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
@@ -66,13 +66,13 @@ pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Re
                 }
             }
             before = settled;
-            tokio::time::sleep(if settled.is_some() { interval } else { interval.max(SPARE) }).await;
+            tokio::time::sleep(if settled.is_some() { interval } else { interval.max(PAUSE_WITHOUT_RELAY) }).await;
             Ok::<_, Failure>(())
         };
         tokio::select! {
             biased;
             () = shutdown.draining() => break,
-            looked = look => looked?,
+            refreshed = refresh => refreshed?,
         }
     }
     if let Screen::Terminal(screen) = screen {
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_look_fits_into_a_line() {
+    fn a_refresh_fits_into_a_line() {
         let status = json!({
             "ready": false, "reason": "sink: no stream [stream-missing]", "lag_bytes": 2048, "lag_seconds": 3.25,
             "window": { "events": 7 }, "events": { "stored": 5, "duplicate": 1, "skipped": 0 },

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_tells_what_its_template_names() {
+    fn a_subject_contains_what_its_template_names() {
         let all = ["outbox.{aggregate_type}.{event_type}", "fixed.{column.a.b}.x-{id}"].map(tokens);
         assert_eq!(all[1], ["fixed", "{column.a.b}", "x-{id}"]);
         let templates = Templates(all.into());
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_goes_before_the_subject_and_a_copy_has_the_id_of_its_event() {
+    fn a_header_overrides_the_subject_and_a_copy_has_the_id_of_its_event() {
         let templates = Templates(vec![tokens("outbox.{event_type}")]);
         let headers = [("Event-Type", "=?UTF-8?Q?a_b?="), ("Nats-Msg-Id", "7:replay:r"), ("Waljet-Replay-Id", "7")];
         let found = templates.read(&message("outbox.other", &headers));

@@ -59,8 +59,8 @@ impl Publisher<'_> {
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
         let (watch, done) = (watch::channel(SourceState::default()).1, source.done());
         let (store, process) = (self.store.clone(), self.views.process.clone());
-        let ends = PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process };
-        let relay = assemble_with(&without_window(&self.servers.config), ends, Gap::Refuse)?;
+        let parts = PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process };
+        let relay = assemble_with(&without_window(&self.servers.config), parts, Gap::Refuse)?;
         let views = &self.views;
         match Box::pin(drive(relay, done, self.shutdown, |_| views.turn())).await {
             Ok((Ended::Done, _)) => Ok(Passed::All),
@@ -82,7 +82,7 @@ impl Passes for Publisher<'_> {
             Pass::Slot(slot, to) => self.slot(slot, self.servers.slot_source(&slot, to)).await,
             Pass::FormerTables(slot, to) => {
                 let source = self.servers.slot_source(&slot, to);
-                let source = match &self.servers.turn.server().publication {
+                let source = match &self.servers.lock.server().publication {
                     Some(now) => source.skipping_tables_of(now),
                     None => source,
                 };

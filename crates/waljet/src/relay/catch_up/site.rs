@@ -33,7 +33,7 @@ const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
 pub(super) struct Servers {
     pub(super) config: Config,
     failover: Failover,
-    pub(super) turn: Arc<CatchUpLock>,
+    pub(super) lock: Arc<CatchUpLock>,
     pub(super) store: Store,
     /// The relay's slot as it was found.
     slot: Option<SlotState>,
@@ -42,9 +42,9 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(config: Config, failover: Failover, turn: Arc<CatchUpLock>) -> Self {
+    pub(super) fn new(config: Config, failover: Failover, lock: Arc<CatchUpLock>) -> Self {
         let store = Store::new(&config, SharedControl::default());
-        Self { config, failover, turn, store, slot: None, source: None }
+        Self { config, failover, lock, store, slot: None, source: None }
     }
 
     /// Takes the rows of the snapshot.
@@ -85,7 +85,7 @@ impl Servers {
     async fn unsettled(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
         let config = &self.config;
         let mut ids = HashSet::new();
-        for ((table, name), filter) in config.tables().zip(self.turn.filters()) {
+        for ((table, name), filter) in config.tables().zip(self.lock.filters()) {
             let rows = self.rows(table, name, stored);
             // A row that is not committed yet may have been written while the server skipped it.
             wait_for_writers(&rows.connect, &rows.table, OLDER_TRANSACTIONS).await?;
@@ -105,7 +105,7 @@ impl Servers {
     }
 
     /// Refuses to compare all rows with a stream that has lost messages, because their events would be sent again.
-    async fn stream_tells_all(&self) -> Result<(), Fault> {
+    async fn require_whole_stream(&self) -> Result<(), Fault> {
         if self.stream_is_whole().await? {
             return Ok(());
         }
@@ -154,22 +154,22 @@ impl Site for Servers {
         });
         let tables = &self.config.outbox.tables;
         Ok(Found {
-            server: self.turn.server().clone(),
+            server: self.lock.server().clone(),
             slot,
-            standby: self.turn.is_on_standby(),
+            standby: self.lock.is_on_standby(),
             rows_have_xid: tables.iter().all(|table| table.columns.xid.is_some()),
         })
     }
 
     async fn check_alone(&self) -> Result<(), Fault> {
-        self.turn.check().await
+        self.lock.check().await
     }
 
     async fn has_all(&mut self, slot: &KeptSlot, stored: &Visible) -> Result<bool, Fault> {
         let config = &self.config;
         let mut ids = self.unsettled(stored).await?;
         let client = waljet_jetstream::connect(&config.nats).await?;
-        let after = Position { history: self.turn.server().history, commit_lsn: stored.after, ordinal: 0 };
+        let after = Position { history: self.lock.server().history, commit_lsn: stored.after, ordinal: 0 };
         let known = waljet_jetstream::ids_since(&client, &config.nats, self.place(), &after).await?;
         ids.retain(|id| !known.contains(id));
         if !ids.is_empty() {
@@ -248,7 +248,7 @@ impl Site for Servers {
                 return Err(halt(CATCH_UP, what).hint(hint));
             }
         }
-        if stored.is_none() { self.stream_tells_all().await } else { Ok(()) }
+        if stored.is_none() { self.require_whole_stream().await } else { Ok(()) }
     }
 
     async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
@@ -257,7 +257,7 @@ impl Site for Servers {
             let sequence = table.columns.sequence.clone().unwrap_or_default();
             TableRows { table: Clone::clone(name), sequence, stored: known, filter: filter.clone() }
         };
-        let tables = self.config.tables().zip(self.turn.filters()).map(rows).collect();
+        let tables = self.config.tables().zip(self.lock.filters()).map(rows).collect();
         let (slot, wait) = if kept {
             // Nothing can continue without the snapshot, so wait for older transactions even if they take long.
             (SlotLifetime::Temporary, OLDER_TRANSACTIONS)

@@ -25,7 +25,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const RETRY: RetryOptions = RetryOptions { min: Duration::from_millis(100), max: Duration::from_secs(30) };
 
 /// The export counts as healthy again when no span was lost for this long.
-const WELL_AFTER: Duration = Duration::from_secs(30);
+const HEALTHY_AFTER: Duration = Duration::from_secs(30);
 
 /// Takes spans from the queue until the queue is closed.
 pub(super) struct Exporter {
@@ -90,7 +90,7 @@ impl Exporter {
         let body = Bytes::from(self.requests.make(batch).encode_to_vec());
         while let Err(refusal) = self.collector.send(body.clone()).await {
             let Refusal { fault, again, rejected } = refusal;
-            self.tell(Some(*fault));
+            self.log_change(Some(*fault));
             // The end of the process does not wait for a collector that is gone.
             let Some(least) = again.filter(|_| self.open.has_changed().is_ok()) else {
                 let rejected = rejected.unwrap_or(count).min(count);
@@ -112,11 +112,11 @@ impl Exporter {
             let what = "spans were created faster than the collector accepted them, and some were dropped";
             Fault::new(TRACE_EXPORT, what).hint("let the producers sample fewer traces")
         });
-        self.tell(overrun);
+        self.log_change(overrun);
     }
 
     /// Logs once when spans begin to get lost, and once when that is over.
-    fn tell(&mut self, fault: Option<Fault>) {
+    fn log_change(&mut self, fault: Option<Fault>) {
         let now = Instant::now();
         match (fault, self.trouble) {
             (Some(fault), before) => {
@@ -126,7 +126,7 @@ impl Exporter {
                 }
                 self.trouble = Some(now);
             }
-            (None, Some(last)) if now.duration_since(last) >= WELL_AFTER => {
+            (None, Some(last)) if now.duration_since(last) >= HEALTHY_AFTER => {
                 info!(dropped = self.dropped.get(), "traces are exported again");
                 self.trouble = None;
             }

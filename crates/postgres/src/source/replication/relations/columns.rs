@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_column_is_the_one_that_stands_in_its_place() {
+    fn a_renamed_column_is_the_one_at_the_same_position() {
         for (before, now, expected) in [
             ("id kind Payload note", "id kind Payload note", ""),
             ("id kind Payload note", "id kind Body note", "Payload>Body"),
