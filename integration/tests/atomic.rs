@@ -19,7 +19,7 @@ use waljet_testbed::{
     large_transaction, wait_for,
 };
 
-use crate::dead_letters::aside;
+use crate::dead_letters::wait_for_dead_letters;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -313,7 +313,7 @@ async fn in_atomic_mode_an_id_that_is_used_twice_stops_no_other_event() -> Resul
     let split: Vec<&str> = messages.iter().filter(|message| message.split).map(|message| message.id.as_str()).collect();
     ensure!(split == [&one, &two, &three, &four, &five, &six], "{split:?}");
     ensure!(messages.len() == 11, "{} messages", messages.len());
-    aside(&rig, 3, 0).await?;
+    wait_for_dead_letters(&rig, 3, 0).await?;
     ensure!(rig.log().contains("publish-batch-duplicate"), "it does not say why");
     Ok(())
 }
@@ -359,8 +359,8 @@ async fn atomic_mode_waits_for_a_stream_that_allows_it() -> Result<()> {
     rig.start_relay()?;
     not_ready_for(&rig, "stream-without-atomic-batches").await?;
     let check = rig.waljet(&["check"]).await?;
-    let said = String::from_utf8_lossy(&check.stdout).into_owned();
-    ensure!(check.status.code() == Some(3) && said.contains("allow_atomic"), "{said}");
+    let printed = String::from_utf8_lossy(&check.stdout).into_owned();
+    ensure!(check.status.code() == Some(3) && printed.contains("allow_atomic"), "{printed}");
     edit_stream(&rig.nats.url(), |config| config.allow_atomic_publish = true).await?;
     rig.ready().await?;
     large_transaction(&rig.postgres.url(), 5, 10).await?;
@@ -375,8 +375,8 @@ async fn atomic_mode_says_that_the_broker_is_too_old() -> Result<()> {
     rig.start_relay()?;
     not_ready_for(&rig, "stream-without-atomic-batches").await?;
     let check = rig.waljet(&["check"]).await?;
-    let said = String::from_utf8_lossy(&check.stdout).into_owned();
-    ensure!(check.status.code() == Some(3) && said.contains("expected 2.12.1 or newer"), "{said}");
-    ensure!(said.contains("upgrade nats-server"), "{said}");
+    let printed = String::from_utf8_lossy(&check.stdout).into_owned();
+    ensure!(check.status.code() == Some(3) && printed.contains("expected 2.12.1 or newer"), "{printed}");
+    ensure!(printed.contains("upgrade nats-server"), "{printed}");
     Ok(())
 }

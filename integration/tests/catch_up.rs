@@ -279,9 +279,9 @@ async fn a_table_without_transaction_ids_is_compared_with_the_whole_stream_or_no
 
 async fn backfill(rig: &Rig) -> Result<String> {
     let output = rig.waljet(&["init", "--backfill"]).await?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{said}");
-    Ok(said)
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "{printed}");
+    Ok(printed)
 }
 
 async fn rows_from_before(mut rig: Rig) -> Result<()> {
@@ -291,8 +291,8 @@ async fn rows_from_before(mut rig: Rig) -> Result<()> {
     sql(&rig, "TRUNCATE waljet.checkpoint").await?;
     large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
     let workload = load(&rig).await?;
-    let said = backfill(&rig).await?;
-    ensure!(said.contains("backfill: "), "{said}");
+    let printed = backfill(&rig).await?;
+    ensure!(printed.contains("backfill: "), "{printed}");
     rig.start_relay()?;
     rig.ready().await?;
     progress(&rig).await?;
@@ -304,8 +304,8 @@ async fn rows_from_before(mut rig: Rig) -> Result<()> {
     // An existing slot already has the events that were committed since it was created.
     rig.relay()?.terminate(LIMIT)?;
     let output = rig.waljet(&["init", "--backfill"]).await?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(!output.status.success() && said.contains("slot \"waljet\" exists"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(!output.status.success() && printed.contains("slot \"waljet\" exists"), "{printed}");
     Ok(())
 }
 

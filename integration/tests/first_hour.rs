@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{broker, newest, oldest};
 use waljet_testbed::{Auth, Pair, Rig, STREAM, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, Said, fails, good, insert, rig, said, said_with, settings, sql_on};
+use crate::wrong_things::{CliOutput, LIMIT, fails, good, insert, rig, run_cli, run_cli_with, settings, sql_on};
 
 /// The password of the superuser.
 const ADMIN: &str = "top secret";
@@ -22,24 +22,24 @@ fn usual() -> Result<Pair> {
 }
 
 /// Returns the hints that a command printed.
-fn hints(said: &Said) -> Vec<String> {
-    let lines = said.out.lines().chain(said.err.lines());
+fn hints(printed: &CliOutput) -> Vec<String> {
+    let lines = printed.out.lines().chain(printed.err.lines());
     lines.filter_map(|line| line.trim_start().strip_prefix("hint: ")).map(str::to_owned).collect()
 }
 
 /// Returns the command that `check` names as the next one.
-fn next(said: &Said) -> &str {
-    said.out.lines().last().and_then(|line| line.split_once("; next: ")).map_or("", |(_, next)| next)
+fn next(printed: &CliOutput) -> &str {
+    printed.out.lines().last().and_then(|line| line.split_once("; next: ")).map_or("", |(_, next)| next)
 }
 
 /// Runs a command from a hint: variables, the program's name and arguments, with the real password filled in.
-async fn typed(rig: &Rig, hint: &str) -> Result<Said> {
+async fn typed(rig: &Rig, hint: &str) -> Result<CliOutput> {
     let (before, after) = hint.split_once("waljet init").context("there is no command in the hint")?;
     let (name, value) =
         before.rsplit(' ').nth(1).and_then(|word| word.split_once('=')).context("there is no variable")?;
     let value = value.trim_matches('\'').replace("PASSWORD", "top%20secret");
     let args: Vec<&str> = after.split(';').next().unwrap_or_default().split_whitespace().collect();
-    said_with(rig, &[(name, value.as_str())], &[&["init"], args.as_slice()].concat()).await
+    run_cli_with(rig, &[(name, value.as_str())], &[&["init"], args.as_slice()].concat()).await
 }
 
 /// A user who knows SQL and a little NATS types what the messages say, and nothing else.
@@ -59,13 +59,13 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
     rig.set("postgres.url", &admin_url.replace("postgres:top%20secret@", "waljet:hush@"))?;
 
     // Whichever command comes first, it changes nothing unless it can do everything.
-    let refused = said(&rig, &["init"]).await?;
+    let refused = run_cli(&rig, &["init"]).await?;
     ensure!(refused.code == 1 && refused.err.starts_with("nothing was created or changed"), "{}", refused.err);
     for code in ["[postgres-wal-level]", "[jetstream-unavailable]", "[postgres-privilege]"] {
         ensure!(refused.err.contains(code), "{code} is missing in\n{}", refused.err);
     }
 
-    let first = said(&rig, &["check"]).await?;
+    let first = run_cli(&rig, &["check"]).await?;
     println!("{}", first.out);
     ensure!(first.code == 3 && next(&first) == "do what the hints say, then type: waljet check", "{}", first.out);
     for hint in hints(&first) {
@@ -82,7 +82,7 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
     drop(admin);
     rig.postgres.restart().await?;
 
-    let second = said(&rig, &["check"]).await?;
+    let second = run_cli(&rig, &["check"]).await?;
     println!("{}", second.out);
     ensure!(second.code == 3 && next(&second) == "waljet init", "{}", second.out);
     let denied = fails(&rig, &["init"], 1, "postgres-privilege").await?.says(&["table public.outbox"]);
@@ -91,7 +91,7 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
     ensure!(created.code == 0 && created.err.ends_with("next, as role \"waljet\": waljet check\n"), "{}", created.err);
     ensure!(created.out.contains("granted  SELECT on table public.outbox to waljet"), "{}", created.out);
 
-    let third = said(&rig, &["check"]).await?;
+    let third = run_cli(&rig, &["check"]).await?;
     ensure!(third.code == 0 && next(&third) == "waljet run", "{}", third.out);
     rig.start_relay()?;
     rig.ready().await?;
@@ -99,11 +99,11 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
     // A service with a role of its own.
     let as_admin = [("WALJET_POSTGRES__URL", admin_url.as_str())];
     let producer = ["init", "--producer", "app"];
-    let missing = said_with(&rig, &as_admin, &producer).await?;
+    let missing = run_cli_with(&rig, &as_admin, &producer).await?;
     let create =
         hints(&missing).into_iter().find(|hint| hint.starts_with("CREATE ROLE \"app\"")).context(missing.err)?;
     connect(&admin_url).await?.batch_execute(&create).await?;
-    let granted = said_with(&rig, &as_admin, &producer).await?;
+    let granted = run_cli_with(&rig, &as_admin, &producer).await?;
     ensure!(
         granted.code == 0 && granted.out.contains("granted  INSERT on table public.outbox to app"),
         "{}",
@@ -114,14 +114,14 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
                VALUES ('order', '42', 'created', '{\"total\": 99.5}') RETURNING id::text";
     let id: String = service.query_one(sql, &[]).await?.try_get(0)?;
 
-    let tail = said(&rig, &["tail", "--count", "1"]).await?;
+    let tail = run_cli(&rig, &["tail", "--count", "1"]).await?;
     println!("{}", tail.out);
     ensure!(
         tail.out == format!("outbox.order.created  aggregate=order/42  id={id}  {{\"total\": 99.5}}\n"),
         "{}",
         tail.out
     );
-    let fourth = said(&rig, &["check"]).await?;
+    let fourth = run_cli(&rig, &["check"]).await?;
     ensure!(fourth.code == 0 && next(&fourth) == "waljet status", "{}", fourth.out);
     Ok(())
 }
@@ -139,7 +139,7 @@ async fn granted_privileges(mut rig: Rig, store: &str) -> Result<()> {
     )
     .await?;
     for words in ["granted  ", "exists   privileges of role relay"] {
-        let init = said(&rig, &["init", "--grant-to", "relay"]).await?;
+        let init = run_cli(&rig, &["init", "--grant-to", "relay"]).await?;
         ensure!(init.code == 0 && init.out.contains(words), "{}{}", init.out, init.err);
     }
     let admin = connect(&rig.postgres.url()).await?;
@@ -177,18 +177,18 @@ async fn what_init_grants_is_enough_and_no_more() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn init_says_which_rows_will_not_be_published_and_how_they_are() -> Result<()> {
     let rig = newest().await?;
-    ensure!(said(&rig, &["init"]).await?.err == "next: waljet check\n");
-    let drop = said(&rig, &["slot", "drop", "--yes"]).await?;
+    ensure!(run_cli(&rig, &["init"]).await?.err == "next: waljet check\n");
+    let drop = run_cli(&rig, &["slot", "drop", "--yes"]).await?;
     ensure!(drop.code == 0, "{}", drop.err);
     insert(&rig, 1..=3).await?;
-    let init = said(&rig, &["init"]).await?;
+    let init = run_cli(&rig, &["init"]).await?;
     let warning = "warning: public.outbox had 3 rows before slot \"waljet\" was created: they will not be published";
     ensure!(init.code == 0 && init.err.starts_with(warning), "{}", init.err);
     let (_, commands) = init.err.split_once("to publish them, too: waljet ").context("it names no commands")?;
     let (first, second) =
         commands.lines().next().and_then(|line| line.split_once(", then waljet ")).context("one command")?;
     for command in [first, second] {
-        let done = said(&rig, &command.split(' ').collect::<Vec<_>>()).await?;
+        let done = run_cli(&rig, &command.split(' ').collect::<Vec<_>>()).await?;
         ensure!(done.code == 0, "{command}: {}", done.err);
     }
     ensure!(rig.stored().await? == 3, "the rows were not published");
@@ -200,14 +200,14 @@ async fn init_reports_what_it_created_before_a_step_that_fails() -> Result<()> {
     let rig = newest().await?;
     let other = connect(&rig.postgres.url()).await?;
     other.batch_execute("CREATE TABLE elsewhere (id int); BEGIN; INSERT INTO elsewhere VALUES (1)").await?;
-    let stopped = said(&rig, &["init"]).await?;
+    let stopped = run_cli(&rig, &["init"]).await?;
     ensure!(stopped.code == 1 && stopped.err.contains("[slot-blocked]"), "{}", stopped.err);
     for step in ["created  stream \"OUTBOX\"", "created  table public.outbox", "created  publication waljet"] {
         ensure!(stopped.out.contains(step), "{step:?} is missing in\n{}", stopped.out);
     }
     ensure!(stopped.err.starts_with("stopped: the steps above are done"), "{}", stopped.err);
     other.batch_execute("COMMIT").await?;
-    let done = said(&rig, &["init"]).await?;
+    let done = run_cli(&rig, &["init"]).await?;
     ensure!(done.code == 0 && done.out.contains("exists   table public.outbox\n"), "{}{}", done.out, done.err);
     ensure!(done.out.contains("created  slot waljet\n"), "{}", done.out);
     Ok(())

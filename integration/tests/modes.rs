@@ -195,8 +195,8 @@ async fn where_the_broker_knows_no_batches_automatic_mode_is_chain() -> Result<(
     rig.up().await?;
     assert_eq!(mode(&rig).await?, "chain");
     let check = rig.waljet(&["check"]).await?;
-    let said = String::from_utf8_lossy(&check.stdout).into_owned();
-    ensure!(said.contains("auto is chain"), "{said}");
+    let printed = String::from_utf8_lossy(&check.stdout).into_owned();
+    ensure!(printed.contains("auto is chain"), "{printed}");
     rig.relay()?.kill()?;
     rig.set("publisher.mode", "fast")?;
     rig.start_relay()?;

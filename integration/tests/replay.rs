@@ -50,13 +50,13 @@ async fn now(client: &Client) -> Result<String> {
     Ok(client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.try_get(0)?)
 }
 
-fn said(output: &Output) -> String {
+fn run_cli(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 fn report(output: &Output) -> Result<Value> {
-    ensure!(output.status.success(), "{}", said(output));
-    serde_json::from_slice(&output.stdout).with_context(|| said(output))
+    ensure!(output.status.success(), "{}", run_cli(output));
+    serde_json::from_slice(&output.stdout).with_context(|| run_cli(output))
 }
 
 async fn copied(rig: &Rig) -> Result<Vec<Copied>> {
@@ -78,8 +78,12 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
         Workload::start(WorkloadOptions { rate: Some(300.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
     progress(&rig).await?;
     let shown = rig.waljet(&["replay", "--from-lsn", &noted]).await?;
-    println!("{}{}", String::from_utf8_lossy(&shown.stdout), said(&shown));
-    ensure!(shown.status.code() == Some(2) && said(&shown).contains("[confirmation-missing]"), "{}", said(&shown));
+    println!("{}{}", String::from_utf8_lossy(&shown.stdout), run_cli(&shown));
+    ensure!(
+        shown.status.code() == Some(2) && run_cli(&shown).contains("[confirmation-missing]"),
+        "{}",
+        run_cli(&shown)
+    );
     ensure!(copied(&rig).await?.is_empty(), "nothing is published without --yes");
 
     let committed = ids(&client, "SELECT id::text FROM outbox").await?.len();
@@ -132,11 +136,11 @@ async fn a_relay_that_needs_its_stream_for_itself_is_not_disturbed_by_a_replay()
     all_stored(&rig).await?;
     let args = ["replay", "--from-lsn", noted.as_str(), "--yes"];
     let refused = rig.waljet(&args).await?;
-    println!("{}", said(&refused));
-    ensure!(refused.status.code() == Some(1) && said(&refused).contains("[replay]"), "{}", said(&refused));
+    println!("{}", run_cli(&refused));
+    ensure!(refused.status.code() == Some(1) && run_cli(&refused).contains("[replay]"), "{}", run_cli(&refused));
     rig.relay()?.terminate(LIMIT)?;
     let replayed = rig.waljet(&args).await?;
-    ensure!(replayed.status.success() && copied(&rig).await?.len() == 50, "{}", said(&replayed));
+    ensure!(replayed.status.success() && copied(&rig).await?.len() == 50, "{}", run_cli(&replayed));
     // The relay sees the copies after its last event, and takes the other publisher into account.
     rig.start_relay()?;
     rig.ready().await?;
@@ -206,7 +210,7 @@ async fn a_replay_that_loses_its_connection_ends_and_says_how_to_continue() -> R
     let (_, again) = log.split_once("without duplicates: waljet ").context("it does not say how to continue")?;
     let args: Vec<&str> = again.lines().next().unwrap_or_default().split(' ').collect();
     let went_on = rig.waljet(&args).await?;
-    ensure!(went_on.status.success(), "{}", said(&went_on));
+    ensure!(went_on.status.success(), "{}", run_cli(&went_on));
     let of: Vec<String> = copied(&rig).await?.into_iter().map(|copy| copy.of).collect();
     let expected = ids(&client, "SELECT id::text FROM outbox ORDER BY seq LIMIT 600").await?;
     ensure!(of == expected, "{} copies of 600 events", of.len());
@@ -227,8 +231,8 @@ async fn what_the_wal_no_longer_holds_comes_from_the_table() -> Result<()> {
     rig.settle(LIMIT).await?;
 
     let refused = rig.waljet(&["replay", "--from-lsn", &noted, "--yes"]).await?;
-    println!("{}", said(&refused));
-    ensure!(refused.status.code() == Some(1) && said(&refused).contains("[replay-window]"), "{}", said(&refused));
+    println!("{}", run_cli(&refused));
+    ensure!(refused.status.code() == Some(1) && run_cli(&refused).contains("[replay-window]"), "{}", run_cli(&refused));
 
     let mut expected = Vec::new();
     let mut check = async |args: &[&str], sql: &str| {
@@ -250,9 +254,13 @@ async fn what_the_wal_no_longer_holds_comes_from_the_table() -> Result<()> {
     check(&["--id", second, "--id", first], "SELECT id::text FROM outbox ORDER BY seq OFFSET 42 LIMIT 2").await?;
 
     let nothing = rig.waljet(&["replay", "--aggregate", "single/nobody", "--yes"]).await?;
-    ensure!(nothing.status.success() && said(&nothing).contains("there is nothing to publish"), "{}", said(&nothing));
+    ensure!(
+        nothing.status.success() && run_cli(&nothing).contains("there is nothing to publish"),
+        "{}",
+        run_cli(&nothing)
+    );
     let odd = rig.waljet(&["replay", "--id", "no-uuid", "--yes"]).await?;
-    ensure!(odd.status.code() == Some(1) && said(&odd).contains("invalid input syntax"), "{}", said(&odd));
+    ensure!(odd.status.code() == Some(1) && run_cli(&odd).contains("invalid input syntax"), "{}", run_cli(&odd));
     rig.compare().await?.check()
 }
 
@@ -264,8 +272,8 @@ async fn a_replay_may_go_to_subjects_of_its_own() -> Result<()> {
     all_stored(&rig).await?;
     let args = ["replay", "--from-lsn", noted.as_str(), "--subject", "again.{event_type}", "--yes", "--json"];
     let missing = rig.waljet(&args).await?;
-    println!("{}", said(&missing));
-    ensure!(missing.status.code() == Some(1) && said(&missing).contains("nats stream add"), "{}", said(&missing));
+    println!("{}", run_cli(&missing));
+    ensure!(missing.status.code() == Some(1) && run_cli(&missing).contains("nats stream add"), "{}", run_cli(&missing));
     let config = Config { name: "AGAIN".to_owned(), subjects: vec!["again.>".to_owned()], ..Config::default() };
     let context = broker(&rig).await?;
     context.create_stream(config).await?;

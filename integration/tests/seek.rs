@@ -23,14 +23,14 @@ async fn relayed(mut rig: Rig, events: u32) -> Result<(Rig, Client)> {
     Ok((rig, client))
 }
 
-fn said(output: &Output) -> String {
+fn run_cli(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 async fn asked(rig: &Rig, args: &[&str]) -> Result<Value> {
     let all: Vec<&str> = args.iter().chain([&"--json"]).copied().collect();
     let output = rig.waljet(&all).await?;
-    serde_json::from_slice(&output.stdout).with_context(|| said(&output))
+    serde_json::from_slice(&output.stdout).with_context(|| run_cli(&output))
 }
 
 /// Takes one message from a consumer and acknowledges it; returns the event's id.
@@ -69,14 +69,14 @@ async fn first_past_a_position(rig: Rig) -> Result<()> {
     assert_eq!(take(&rig, "orders").await?, ids[3001]);
     let refused = rig.waljet(&args).await?;
     ensure!(
-        refused.status.code() == Some(2) && said(&refused).contains("[confirmation-missing]"),
+        refused.status.code() == Some(2) && run_cli(&refused).contains("[confirmation-missing]"),
         "{}",
-        said(&refused)
+        run_cli(&refused)
     );
     assert_eq!(take(&rig, "orders").await?, ids[3002]);
     let moved = rig.waljet(&[&args[..], &["--yes"]].concat()).await?;
     println!("{}", String::from_utf8_lossy(&moved.stdout));
-    ensure!(moved.status.success(), "{}", said(&moved));
+    ensure!(moved.status.success(), "{}", run_cli(&moved));
     assert_eq!(take(&rig, "orders").await?, ids[3000]);
     Ok(())
 }
@@ -114,7 +114,7 @@ async fn an_event_is_traced_from_its_commit_to_the_stream_and_out_of_it() -> Res
     let open = "00000000-0000-0000-0000-000000000001";
     let unknown = rig.waljet(&["trace", open]).await?;
     let text = String::from_utf8_lossy(&unknown.stdout);
-    ensure!(unknown.status.code() == Some(3) && text.contains("unknown"), "{text}{}", said(&unknown));
+    ensure!(unknown.status.code() == Some(3) && text.contains("unknown"), "{text}{}", run_cli(&unknown));
     rig.nats.freeze().await?;
     other.batch_execute("COMMIT").await?;
     rig.not_ready(LIMIT).await?;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use waljet_integration::{Browser, commit_singly, newest, status};
 use waljet_testbed::{HttpResponse, Rig, Workload, WorkloadOptions, connect, http_send, wait_for};
 
-use crate::wrong_things::{not_ready, said, sql_on};
+use crate::wrong_things::{not_ready, run_cli, sql_on};
 
 /// For states that last; a browser takes its time.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -49,14 +49,14 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     let workload = Workload::start(workload).await?;
     wait_for("events to flow", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > 100)).await?;
 
-    let told = act(&rig, "pause", json!({ "by": "anna", "reason": "a test" })).await?;
-    ensure!(told["done"] == true, "{told}");
+    let reported = act(&rig, "pause", json!({ "by": "anna", "reason": "a test" })).await?;
+    ensure!(reported["done"] == true, "{reported}");
     let reason = not_ready(&rig, "relay: paused by anna at 127.0.0.1 since ", LIMIT).await?;
     ensure!(reason.contains(": a test; ") && reason.contains(" of WAL wait meanwhile"), "{reason}");
     wait_for("what is under way to be stored", LIMIT, async || {
-        let told = status(&rig).await?;
-        let source = &told["source"];
-        Ok::<_, anyhow::Error>(told["window"]["events"] == 0 && source["received_lsn"] == source["confirmed_lsn"])
+        let reported = status(&rig).await?;
+        let source = &reported["source"];
+        Ok::<_, anyhow::Error>(reported["window"]["events"] == 0 && source["received_lsn"] == source["confirmed_lsn"])
     })
     .await?;
     // What is committed from now on waits in the WAL.
@@ -74,9 +74,9 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     ensure!(rig.stored().await? == stored, "events were published in a pause");
     ensure!(rig.get("/livez").await?.status == 200);
     wait_for("the status to say what waits", LIMIT, async || {
-        let told = status(&rig).await?;
-        ensure!(told["lag_bytes"].as_u64() > Some(10_000), "{}", told["lag_bytes"]);
-        Ok::<_, anyhow::Error>(told["paused"]["by"] == "anna at 127.0.0.1")
+        let reported = status(&rig).await?;
+        ensure!(reported["lag_bytes"].as_u64() > Some(10_000), "{}", reported["lag_bytes"]);
+        Ok::<_, anyhow::Error>(reported["paused"]["by"] == "anna at 127.0.0.1")
     })
     .await?;
 
@@ -136,11 +136,11 @@ async fn dead_letters_are_retried_and_discarded_over_http_and_their_history_says
     let listed = send(&rig, "GET /dead-letters", &good[..1], &Value::Null).await?.body;
     let listed: Value = serde_json::from_str(&listed)?;
     ensure!(listed["letters"][0]["letter"] == 1 && listed["letters"][1]["state"] == "dead", "{listed}");
-    ensure!(!listed.to_string().contains("all"), "a header's value was told: {listed}");
+    ensure!(!listed.to_string().contains("all"), "a header's value was shown: {listed}");
 
-    let told = act(&rig, "discard", json!({ "letters": [1], "by": "anna", "reason": "nobody needs it" })).await?;
-    ensure!(told["letters"][0]["what"] == "is discarded", "{told}");
-    let edited = said(&rig, &["dead-letters", "edit", "2", "--null", "headers", "--reason", "a typo"]).await?;
+    let reported = act(&rig, "discard", json!({ "letters": [1], "by": "anna", "reason": "nobody needs it" })).await?;
+    ensure!(reported["letters"][0]["what"] == "is discarded", "{reported}");
+    let edited = run_cli(&rig, &["dead-letters", "edit", "2", "--null", "headers", "--reason", "a typo"]).await?;
     ensure!(edited.code == 0, "{}", edited.err);
     ensure!(act(&rig, "retry", json!({ "letters": [2], "by": "anna" })).await?["done"] == true);
     dead(&rig, 0).await?;
@@ -148,7 +148,7 @@ async fn dead_letters_are_retried_and_discarded_over_http_and_their_history_says
     for (letter, parts) in
         [("1", ["discard by anna at 127.0.0.1", "nobody needs it"]), ("2", ["retry by anna at 127.0.0.1", "a typo"])]
     {
-        let shown = said(&rig, &["dead-letters", "show", letter]).await?.out;
+        let shown = run_cli(&rig, &["dead-letters", "show", letter]).await?.out;
         ensure!(parts.iter().all(|part| shown.contains(part)), "{shown}");
     }
     let again = act(&rig, "retry", json!({ "letters": [1, 77] })).await?;

@@ -6,8 +6,8 @@ use waljet_integration::{broker, newest, stored};
 use waljet_testbed::{Program, ProgramOptions, Rig, connect, wait_for};
 
 use super::LIMIT;
-use crate::dead_letters::aside;
-use crate::wrong_things::{found_warning, insert, said_with};
+use crate::dead_letters::wait_for_dead_letters;
+use crate::wrong_things::{found_warning, insert, run_cli_with};
 
 /// An event with this id and version, in the transaction that is open.
 async fn with_id(client: &Client, id: &str, version: i64) -> Result<()> {
@@ -28,7 +28,7 @@ async fn used_twice(mode: &str) -> Result<()> {
     stored(&rig, 1).await?;
     client.execute("DELETE FROM outbox", &[]).await?;
     with_id(&client, id, 2).await?;
-    aside(&rig, 1, 0).await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
     assert_eq!(rig.stored().await?, 1);
     client.execute("DELETE FROM outbox", &[]).await?;
 
@@ -39,7 +39,7 @@ async fn used_twice(mode: &str) -> Result<()> {
     insert_ten(&client, 11).await?;
     client.batch_execute("COMMIT").await?;
     stored(&rig, 21).await?;
-    aside(&rig, 1, 1).await
+    wait_for_dead_letters(&rig, 1, 1).await
 }
 
 async fn insert_ten(client: &Client, from: i64) -> Result<()> {
@@ -61,8 +61,8 @@ async fn an_id_that_was_used_before_is_a_dead_letter_in_chain_mode() -> Result<(
 
 /// Starts another relay on the same stream, with this in its environment.
 async fn another(rig: &Rig, env: &[(&str, &str)]) -> Result<Program> {
-    let said = said_with(rig, env, &["init"]).await?;
-    ensure!(said.code == 0, "{}", said.err);
+    let printed = run_cli_with(rig, env, &["init"]).await?;
+    ensure!(printed.code == 0, "{}", printed.err);
     let mut options: ProgramOptions = rig.program_options(&["run"]);
     options.log.set_file_name("another.log");
     let off = [("WALJET_ADMIN__LISTEN", "off")];

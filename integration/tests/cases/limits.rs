@@ -9,7 +9,7 @@ use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::{CONFIRMED, END, LIMIT, position};
 use crate::wrong_things::{
-    fails, found, found_warning, good, insert, not_ready, rig, run_ends, said_with, stream_config,
+    fails, found, found_warning, good, insert, not_ready, rig, run_cli_with, run_ends, stream_config,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,7 +26,7 @@ async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for()
         (Config { no_ack: true, ..stream_config("outbox.>") }, "sends no acknowledgements (no_ack)", false),
     ];
     let mut versions = 1;
-    for (wrong, said, refuses) in edits {
+    for (wrong, printed, refuses) in edits {
         insert(&rig, versions..=versions + 1).await?;
         rig.settle(LIMIT).await?;
         edit_stream(&rig.nats.url(), |config| (config.subjects, config.no_ack) = (wrong.subjects, wrong.no_ack))
@@ -35,12 +35,13 @@ async fn a_stream_that_is_edited_under_a_running_relay_is_named_and_waited_for()
         let pending = position(&rig, END).await?;
         other_event(&rig).await?;
         if refuses {
-            let reason = not_ready(&rig, said, LIMIT).await?;
+            let reason = not_ready(&rig, printed, LIMIT).await?;
             ensure!(reason.contains("OUTBOX"), "{reason}");
-            ensure!(position(&rig, CONFIRMED).await? < pending, "{said}: something was confirmed");
+            ensure!(position(&rig, CONFIRMED).await? < pending, "{printed}: something was confirmed");
         } else {
             // The events are stored although they are not acknowledged. The relay reads them back, and is soon ready again.
-            wait_for("a log line about it", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains(said))).await?;
+            wait_for("a log line about it", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains(printed)))
+                .await?;
         }
         edit_stream(&rig.nats.url(), |config| (config.subjects, config.no_ack) = (subjects("outbox.>"), false)).await?;
         rig.ready().await?;
@@ -175,8 +176,8 @@ async fn a_stream_that_cannot_be_created_is_reported_with_the_reason_and_one_tha
     let broker = broker(&rig).await?;
     let other = Config { name: "OTHER".into(), ..stream_config("outbox.order.>") };
     broker.create_stream(other.clone()).await?;
-    let told = fails(&rig, &["init"], 1, "jetstream-resources").await?;
-    told.hints(&["raise the account's or the server's JetStream limits"]);
+    let reported = fails(&rig, &["init"], 1, "jetstream-resources").await?;
+    reported.hints(&["raise the account's or the server's JetStream limits"]);
     rig.nats.reload(&account.replace("max_streams: 1", "max_streams: 2")).await?;
     let message = "stream OTHER already stores such subjects";
     fails(&rig, &["init"], 1, "stream-overlap").await?.says(&[message]).hints(&["nats.stream", "route.subject"]);
@@ -186,8 +187,8 @@ async fn a_stream_that_cannot_be_created_is_reported_with_the_reason_and_one_tha
     let theirs = Config { duplicate_window: Duration::from_secs(90), max_messages: 77, ..stream_config("outbox.>") };
     broker.create_stream(theirs).await?;
     let before = broker.get_stream(STREAM).await?.cached_info().config.clone();
-    let said = said_with(&rig, &[("WALJET_NATS__MAX_BYTES", "1MiB")], &["init"]).await?;
-    ensure!(said.code == 0, "{}", said.err);
+    let printed = run_cli_with(&rig, &[("WALJET_NATS__MAX_BYTES", "1MiB")], &["init"]).await?;
+    ensure!(printed.code == 0, "{}", printed.err);
     rig.start_relay()?;
     rig.ready().await?;
     insert(&rig, 1..=3).await?;

@@ -23,8 +23,8 @@ async fn a_subscriber_on_the_subject_is_not_taken_for_the_stream() -> Result<()>
     let pending = position(&rig, END).await?;
     insert(&rig, 5..=6).await?;
     not_ready(&rig, "[stream-missing]", LIMIT).await?;
-    let told = async || rig.log().contains("no acknowledgement within 1s; there is no stream");
-    wait_for("the log to say so", LIMIT, told).await.with_context(|| rig.log())?;
+    let reported = async || rig.log().contains("no acknowledgement within 1s; there is no stream");
+    wait_for("the log to say so", LIMIT, reported).await.with_context(|| rig.log())?;
     ensure!(position(&rig, CONFIRMED).await? < pending, "something was confirmed");
 
     // The acknowledged events were lost with the old stream, so a person has to decide.

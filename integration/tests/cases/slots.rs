@@ -49,8 +49,8 @@ async fn a_transaction_that_holds_up_a_new_slot_is_named_and_no_slot_stays_behin
     let other = connect(&rig.postgres.url()).await?;
     other.batch_execute("CREATE TABLE elsewhere (id int); BEGIN; INSERT INTO elsewhere VALUES (1)").await?;
     let pid: i32 = other.query_one("SELECT pg_backend_pid()", &[]).await?.try_get(0)?;
-    let told = fails(&rig, &["init"], 1, "slot-blocked").await?;
-    told.says(&["slot \"waljet\"", &format!("pid {pid}")]).hints(&[&format!("pg_terminate_backend({pid})")]);
+    let reported = fails(&rig, &["init"], 1, "slot-blocked").await?;
+    reported.says(&["slot \"waljet\"", &format!("pid {pid}")]).hints(&[&format!("pg_terminate_backend({pid})")]);
     let client = connect(&rig.postgres.url()).await?;
     let slots: i64 = client.query_one("SELECT count(*) FROM pg_replication_slots", &[]).await?.try_get(0)?;
     ensure!(slots == 0, "{slots} slots were left behind");
@@ -114,8 +114,8 @@ async fn a_publication_of_any_name_serves_at_every_start_and_a_slot_of_any_name_
     }
     rig.set("postgres.slot", "Relay_Slot")?;
     let refused = rig.waljet(&["check"]).await?;
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    ensure!(refused.status.code() == Some(2) && said.contains("Relay_Slot"), "{said}");
+    let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
+    ensure!(refused.status.code() == Some(2) && printed.contains("Relay_Slot"), "{printed}");
     Ok(())
 }
 

@@ -121,7 +121,7 @@ async fn a_row_that_is_too_long_for_the_server_to_send_as_text_holds_up_nothing(
     let message = &messages(&rig).await?[0];
     assert_eq!((message.payload.as_ref(), message.subject.as_str()), (&[0, 0xff][..], "outbox.file.stored"));
     wait_for("the long one to be set aside", LIMIT * 3, async || {
-        let letters = crate::wrong_things::said(&rig, &["dead-letters", "list", "--json"]).await?;
+        let letters = crate::wrong_things::run_cli(&rig, &["dead-letters", "list", "--json"]).await?;
         let letters: serde_json::Value = serde_json::from_str(&letters.out)?;
         ensure!(letters[0]["payload_bytes"] == 600_000_000 && letters[0]["aggregate_id"] == "1", "{letters}");
         Ok::<_, anyhow::Error>(true)

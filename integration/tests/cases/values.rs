@@ -67,10 +67,10 @@ async fn a_payload_of_any_type_is_the_text_that_postgresql_has_for_it_whatever_t
     assert_eq!(message(&rig, next).await?.payload.as_ref(), b"b");
 
     // The commit time is in UTC, whatever the server's time zone.
-    let told = message(&rig, next).await?.headers.get("Waljet-Commit-Time").context("no time")?.as_str().to_owned();
+    let reported = message(&rig, next).await?.headers.get("Waljet-Commit-Time").context("no time")?.as_str().to_owned();
     let sql = "SELECT abs(extract(epoch FROM now() - $1::text::timestamptz)) < 60";
     let client = connect(&rig.postgres.url()).await?;
-    ensure!(told.ends_with('Z') && client.query_one(sql, &[&told]).await?.get::<_, bool>(0), "{told}");
+    ensure!(reported.ends_with('Z') && client.query_one(sql, &[&reported]).await?.get::<_, bool>(0), "{reported}");
     Ok(())
 }
 
@@ -117,10 +117,11 @@ async fn a_payload_column_that_is_generated_is_found_before_the_start() -> Resul
     // Nothing is created for a table that cannot be used.
     let init = rig.waljet(&["init"]).await?;
     let check = rig.waljet(&["check"]).await?;
-    let said = [init.stdout, init.stderr, check.stdout].map(|out| String::from_utf8_lossy(&out).into_owned()).concat();
+    let printed =
+        [init.stdout, init.stderr, check.stdout].map(|out| String::from_utf8_lossy(&out).into_owned()).concat();
     ensure!(
-        check.status.code() == Some(3) && said.contains("[column-unpublished]") && said.contains("payload"),
-        "{said}"
+        check.status.code() == Some(3) && printed.contains("[column-unpublished]") && printed.contains("payload"),
+        "{printed}"
     );
     Ok(())
 }

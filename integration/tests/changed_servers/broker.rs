@@ -125,8 +125,8 @@ async fn a_check_sends_nothing_to_those_who_subscribe_to_the_subjects() -> Resul
     let client = async_nats::connect(rig.nats.url()).await?;
     let mut plain = client.subscribe("outbox.>").await?;
     client.flush().await?;
-    let said = good(&rig).await?;
-    ensure!(said.contains("permission to publish"), "{said}");
+    let printed = good(&rig).await?;
+    ensure!(printed.contains("permission to publish"), "{printed}");
     rig.start_relay()?;
     rig.ready().await?;
     insert(&rig, 1..=1).await?;

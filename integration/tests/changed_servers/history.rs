@@ -12,7 +12,7 @@ use waljet_integration::{
 };
 use waljet_testbed::{Durability, Pair, Rig, STREAM, wait_for};
 
-use crate::wrong_things::{LIMIT, Told, insert, run_ends, sql_on};
+use crate::wrong_things::{LIMIT, PrintedFault, insert, run_ends, sql_on};
 
 /// Every event of the table is in the stream once; what the database lost is there, too.
 async fn complete(rig: &Rig, lost: u64) -> Result<()> {
@@ -56,7 +56,7 @@ async fn database_goes_back_under_a_relay(pair: &Pair, store: &str) -> Result<()
     rig.relay()?.signal(libc::SIGCONT)?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-    Told::find(&rig.log(), "database-changed")?.says(&["went back"]).hints(&["waljet run --catch-up"]);
+    PrintedFault::find(&rig.log(), "database-changed")?.says(&["went back"]).hints(&["waljet run --catch-up"]);
     slot_free(&rig).await?;
     // It does not continue without the operator's decision.
     run_ends(&mut rig, 4, "gap-pending").await?.hints(&["waljet run --catch-up"]);
@@ -153,7 +153,7 @@ async fn stream_goes_back(mut rig: Rig, mode: &str, runs: bool) -> Result<()> {
     insert(&rig, 41..=45).await?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-    Told::find(&rig.log(), "stream-went-back")?.says(&["stream \"OUTBOX\""]).hints(&["waljet run --catch-up"]);
+    PrintedFault::find(&rig.log(), "stream-went-back")?.says(&["stream \"OUTBOX\""]).hints(&["waljet run --catch-up"]);
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 50).await
@@ -217,7 +217,7 @@ async fn a_number_that_a_database_gives_again_is_not_taken_for_the_event_that_it
     rig.start_relay_with(&["run", "--catch-up"])?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-    Told::find(&rig.log(), "same-id")?
+    PrintedFault::find(&rig.log(), "same-id")?
         .says(&["5 rows of table public.outbox", "\"11\""])
         .hints(&["waljet run --catch-up"]);
     ensure!(rig.stored().await? == 20, "something was published");

@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 use waljet_integration::{broker, messages, newest, oldest, options, stored};
 use waljet_testbed::{Direction, Mode, Pair, Proxy, Rig, STREAM, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, said};
+use crate::wrong_things::{LIMIT, run_cli};
 
 /// A typical outbox whose ids are texts, or numbers that count per tenant.
 const TABLE: &str = "CREATE TABLE outbox (id text NOT NULL, aggregate_type text NOT NULL, aggregate_id text NOT NULL,
@@ -34,9 +34,9 @@ async fn insert(client: &Client, events: &[(&str, &str)]) -> Result<()> {
 
 /// Runs a command, which must succeed, and returns what it printed.
 async fn does(rig: &Rig, args: &[&str]) -> Result<String> {
-    let said = said(rig, args).await?;
-    ensure!(said.code == 0, "{args:?} ended with {}: {}{}", said.code, said.out, said.err);
-    Ok(said.out)
+    let printed = run_cli(rig, args).await?;
+    ensure!(printed.code == 0, "{args:?} ended with {}: {}{}", printed.code, printed.out, printed.err);
+    Ok(printed.out)
 }
 
 async fn prints(rig: &Rig, args: &[&str]) -> Result<Value> {
@@ -143,7 +143,7 @@ async fn count_by_tenant(mut rig: Rig, mode: &str) -> Result<()> {
     let expected = ["\"bolt\" \"dead\"", "\"bolt\" \"parked\"", "\"cord\" \"dead\"", "\"dale\" \"dead\""];
     ensure!(states == expected, "{mode}: {found:?}");
     stored(&rig, 3).await?;
-    let trace = said(&rig, &["trace", "1"]).await?.out;
+    let trace = run_cli(&rig, &["trace", "1"]).await?.out;
     ensure!(trace.contains("sequence 1") && trace.contains("same-id"), "{trace}");
 
     for letter in found.iter().filter(|letter| letter["state"] == "dead") {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{newest, program, slot_free, status};
 use waljet_testbed::{Program, Rig, connect, http_get, wait_for};
 
-use crate::wrong_things::{LIMIT, Told, insert, sql_on, start_another};
+use crate::wrong_things::{LIMIT, PrintedFault, insert, sql_on, start_another};
 
 /// An empty folder that is removed on drop.
 struct Folder(PathBuf);
@@ -35,9 +35,9 @@ fn typed(folder: &Path, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
 /// Returns the faults of the configuration in `folder`, whole.
 fn faults(folder: &Path, env: &[(&str, &str)]) -> Result<String> {
     let output = typed(folder, env, &["config", "validate"])?;
-    let said = String::from_utf8(output.stderr)?;
-    ensure!((output.status.code() == Some(2)) == said.contains("error: "), "{}: {said}", output.status);
-    Ok(said)
+    let printed = String::from_utf8(output.stderr)?;
+    ensure!((output.status.code() == Some(2)) == printed.contains("error: "), "{}: {printed}", output.status);
+    Ok(printed)
 }
 
 #[test]
@@ -56,16 +56,16 @@ fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() ->
         (utf16, "config-file", "UTF-8"),
     ] {
         std::fs::write(folder.0.join("waljet.toml"), &file)?;
-        let said = faults(&folder.0, &[])?;
+        let printed = faults(&folder.0, &[])?;
         let shown = String::from_utf8_lossy(&file);
-        ensure!(said.matches("error: ").count() == 1, "{shown}\n{said}");
-        let told = Told::find(&said, code)?;
-        ensure!(told.hint.contains(hint), "{shown}\n{told:?}");
+        ensure!(printed.matches("error: ").count() == 1, "{shown}\n{printed}");
+        let reported = PrintedFault::find(&printed, code)?;
+        ensure!(reported.hint.contains(hint), "{shown}\n{reported:?}");
     }
     for good in [format!("\u{feff}[postgres]\r\n{}", url.replace('\n', "\r\n")), format!("[postgres]\n\t{url}")] {
         std::fs::write(folder.0.join("waljet.toml"), &good)?;
-        let said = faults(&folder.0, &[])?;
-        ensure!(!said.contains("error: "), "{good:?}\n{said}");
+        let printed = faults(&folder.0, &[])?;
+        ensure!(!printed.contains("error: "), "{good:?}\n{printed}");
     }
     Ok(())
 }
@@ -73,13 +73,16 @@ fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() ->
 #[test]
 fn a_folder_without_a_configuration_is_named_and_variables_may_have_quotes_and_line_breaks() -> Result<()> {
     let folder = Folder::new("variables")?;
-    let said = faults(&folder.0, &[])?;
+    let printed = faults(&folder.0, &[])?;
     let place = folder.0.join("waljet.toml").display().to_string();
-    Told::find(&said, "config-missing")?.says(&["postgres.url is not set"]).hints(&[&place, "--config"]);
+    PrintedFault::find(&printed, "config-missing")?.says(&["postgres.url is not set"]).hints(&[&place, "--config"]);
     let url = ("WALJET_POSTGRES__URL", "\"postgres://relay@db.example/shop\"\r");
     ensure!(!faults(&folder.0, &[url, ("WALJET_POSTGRES__PASSWORD", "pw\n")])?.contains("error: "));
-    let said = faults(&folder.0, &[url, ("WALJET_POSTGRES__PASSWORD", "")])?;
-    ensure!(said.matches("error: ").count() == 1 && said.contains("WALJET_POSTGRES__PASSWORD) is empty"), "{said}");
+    let printed = faults(&folder.0, &[url, ("WALJET_POSTGRES__PASSWORD", "")])?;
+    ensure!(
+        printed.matches("error: ").count() == 1 && printed.contains("WALJET_POSTGRES__PASSWORD) is empty"),
+        "{printed}"
+    );
     Ok(())
 }
 
@@ -105,9 +108,9 @@ fn a_password_that_was_not_encoded_is_shown_by_no_command() -> Result<()> {
                 &["status"],
             ] {
                 let Output { stdout, stderr, .. } = typed(&folder.0, &env, args)?;
-                let said = [stdout, stderr].concat();
-                let said = String::from_utf8_lossy(&said);
-                ensure!(!said.contains("XYZ"), "{args:?} with {url} and {nats}:\n{said}");
+                let printed = [stdout, stderr].concat();
+                let printed = String::from_utf8_lossy(&printed);
+                ensure!(!printed.contains("XYZ"), "{args:?} with {url} and {nats}:\n{printed}");
             }
         }
     }
@@ -176,8 +179,8 @@ async fn a_stop_that_leaves_events_unconfirmed_says_so_and_the_next_start_brings
     let exit = rig.relay()?.terminate(LIMIT)?.0;
     let log = rig.log();
     ensure!(exit.code() == Some(1), "{exit}: {log}");
-    let told = Told::find(&log, "not-drained")?;
-    told.says(&["7 events unconfirmed", &confirmed]).hints(&["nothing is lost", "nats.stream"]);
+    let reported = PrintedFault::find(&log, "not-drained")?;
+    reported.says(&["7 events unconfirmed", &confirmed]).hints(&["nothing is lost", "nats.stream"]);
 
     rig.nats.thaw().await?;
     slot_free(&rig).await?;
@@ -203,7 +206,9 @@ async fn a_stop_before_the_database_was_reached_is_not_called_clean() -> Result<
     wait_for("the relay to miss the database", LIMIT, tries).await?;
     let exit = rig.relay()?.terminate(LIMIT)?.0;
     ensure!(exit.code() == Some(1), "{exit}: {}", rig.log());
-    Told::find(&rig.log(), "not-drained")?.says(&["before the database was reached"]).hints(&["nothing is lost"]);
+    PrintedFault::find(&rig.log(), "not-drained")?
+        .says(&["before the database was reached"])
+        .hints(&["nothing is lost"]);
 
     // A standby relay has nothing to confirm.
     rig.postgres.start_again().await?;
@@ -239,7 +244,7 @@ async fn a_stop_in_the_middle_of_a_catch_up_is_not_called_clean() -> Result<()> 
     wait_for("the catch-up to begin", LIMIT, begun).await?;
     let exit = rig.relay()?.terminate(LIMIT)?.0;
     ensure!(exit.code() == Some(1), "{exit}: {}", rig.log());
-    Told::find(&rig.log(), "not-drained")?.says(&["in the middle of a catch-up"]).hints(&["nothing is lost"]);
+    PrintedFault::find(&rig.log(), "not-drained")?.says(&["in the middle of a catch-up"]).hints(&["nothing is lost"]);
 
     older.batch_execute("ROLLBACK").await?;
     rig.relay()?.start_again()?;

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::{edit_stream, newest};
 use waljet_testbed::Rig;
 
-use crate::wrong_things::{LIMIT, insert, not_ready, rig, said_with, sql_on};
+use crate::wrong_things::{LIMIT, insert, not_ready, rig, run_cli_with, sql_on};
 
 /// Values that subjects are made of here.
 const ROW: [&str; 2] = ["jane-doe-4711", "tok-99887766"];
@@ -23,12 +23,12 @@ async fn commit(rig: &Rig) -> Result<()> {
 }
 
 async fn shows_nothing(rig: &Rig) -> Result<()> {
-    let mut said = rig.log();
+    let mut printed = rig.log();
     for path in ["/readyz", "/status", "/metrics"] {
-        said.push_str(&rig.get(path).await?.body);
+        printed.push_str(&rig.get(path).await?.body);
     }
     for value in ROW {
-        ensure!(!said.contains(value), "{value} is shown in\n{said}");
+        ensure!(!printed.contains(value), "{value} is shown in\n{printed}");
     }
     Ok(())
 }
@@ -101,7 +101,7 @@ async fn a_mark_before_a_url_in_a_file_is_no_part_of_it() -> Result<()> {
     std::fs::write(&file, format!("\u{feff}{}\r\n", rig.postgres.url()))?;
     std::fs::set_permissions(&file, Permissions::from_mode(0o600))?;
     let env = [("WALJET_POSTGRES__URL_FILE", file.to_str().unwrap_or_default())];
-    let said = said_with(&rig, &env, &["check"]).await?;
-    ensure!(said.code == 0, "{}{}", said.out, said.err);
+    let printed = run_cli_with(&rig, &env, &["check"]).await?;
+    ensure!(printed.code == 0, "{}{}", printed.out, printed.err);
     Ok(())
 }

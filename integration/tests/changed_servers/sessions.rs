@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use waljet_integration::{commit_singly, confirmed, messages, newest, oldest, slot_free, stored, unrelated_wal};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, fails, good, run_ends, said};
+use crate::wrong_things::{LIMIT, fails, good, run_cli, run_ends};
 
 /// A role like those that people make for a relay: it may do what `check` asks for, and owns nothing.
 const ROLE: &str = "
@@ -65,9 +65,9 @@ async fn hidden_rows(mut rig: Rig, remedy: &str) -> Result<()> {
     ensure!(!exit.success() && log.contains("[postgres-row-security]"), "{exit}: {log}");
     ensure!(log.contains("ALTER ROLE \"relay\" BYPASSRLS"), "the remedy is not named: {log}");
     ensure!(rig.stored().await? == 2, "some rows were published without the others");
-    ensure!(said(&rig, &["check"]).await?.out.contains(HIDES), "check says nothing of it");
+    ensure!(run_cli(&rig, &["check"]).await?.out.contains(HIDES), "check says nothing of it");
     client.batch_execute(remedy).await?;
-    ensure!(!said(&rig, &["check"]).await?.out.contains(HIDES), "check warns of rows that are not hidden");
+    ensure!(!run_cli(&rig, &["check"]).await?.out.contains(HIDES), "check warns of rows that are not hidden");
     rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&rig, 7).await.with_context(|| rig.log())?;
     insert(&client, "seen", 1).await?;
@@ -136,8 +136,8 @@ async fn rows_that_a_policy_hides_keep_a_clean_up_from_going_on() -> Result<()> 
         insert(&client, "hidden", 3).await?;
         insert(&client, "seen", 2).await?;
         wait_for("the clean-up to say why it ends", LIMIT, async || {
-            let told = rig.log().matches("the outbox is not cleaned up").count();
-            ensure!(told == round, "it was reported {told} times, expected {round}\n{}", rig.log());
+            let reported = rig.log().matches("the outbox is not cleaned up").count();
+            ensure!(reported == round, "it was reported {reported} times, expected {round}\n{}", rig.log());
             Ok::<_, anyhow::Error>(true)
         })
         .await?;
@@ -266,8 +266,8 @@ async fn generated_columns_that_are_published_are_sent() -> Result<()> {
     let column = "ALTER TABLE outbox ADD COLUMN kind text GENERATED ALWAYS AS (upper(aggregate_type)) STORED";
     client.batch_execute(column).await?;
     rig.set("outbox.columns.event_type", "kind")?;
-    let told = run_ends(&mut rig, 3, "column-unpublished").await?;
-    ensure!(told.hint.contains("publish_generated_columns"), "{told:?}");
+    let reported = run_ends(&mut rig, 3, "column-unpublished").await?;
+    ensure!(reported.hint.contains("publish_generated_columns"), "{reported:?}");
     let listed =
         "SET TABLE outbox (id, aggregate_type, aggregate_id, kind, payload, headers, tenant_id, schema_version)";
     for publication in ["SET (publish_generated_columns = stored)", "SET (publish_generated_columns = none)", listed] {

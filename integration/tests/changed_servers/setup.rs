@@ -10,13 +10,13 @@ use futures_util::future::try_join_all;
 use waljet_integration::{commit_singly, newest, oldest, slot_free};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, good, insert, said, sql_on};
+use crate::wrong_things::{LIMIT, good, insert, run_cli, sql_on};
 
 /// Runs `init`, which must do its work, and returns what it printed.
 async fn init(rig: &Rig) -> Result<String> {
-    let said = said(rig, &["init"]).await?;
-    ensure!(said.code == 0, "init ended with {}:\n{}{}", said.code, said.out, said.err);
-    Ok(said.out)
+    let printed = run_cli(rig, &["init"]).await?;
+    ensure!(printed.code == 0, "init ended with {}:\n{}{}", printed.code, printed.out, printed.err);
+    Ok(printed.out)
 }
 
 /// As if several instances of a service ran `init` when they start.
@@ -78,7 +78,7 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
     // As if they were created by an earlier version: check names it, and init fixes it.
     rig.relay()?.terminate(LIMIT)?;
     sql_on(&rig, "ALTER TABLE waljet.checkpoint ENABLE ROW LEVEL SECURITY").await?;
-    let out = said(&rig, &["check"]).await?.out;
+    let out = run_cli(&rig, &["check"]).await?.out;
     ensure!(out.contains("ALTER TABLE waljet.checkpoint DISABLE ROW LEVEL SECURITY;"), "{out}");
     let url = rig.postgres.url();
     rig.set("postgres.url", &url)?;

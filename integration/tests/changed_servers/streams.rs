@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use waljet_integration::{broker, edit_stream, messages, newest, not_ready_for, oldest, status};
 use waljet_testbed::{Rig, STREAM, wait_for};
 
-use crate::wrong_things::{LIMIT, Told, confirmed, insert, wal_end};
+use crate::wrong_things::{LIMIT, PrintedFault, confirmed, insert, wal_end};
 
 /// Events that the old stream holds.
 const EVENTS: u32 = 20;
@@ -41,8 +41,12 @@ async fn recreated(mut rig: Rig, mode: &str, of_others: usize, shared: bool) -> 
     insert(&rig, EVENTS + 1..=EVENTS + 5).await?;
     let ended = rig.relay()?.wait(LIMIT)?;
     ensure!(ended.code() == Some(4), "{what}: {ended}\n{}", rig.log());
-    Told::find(&rig.log(), "stream-went-back")?.says(&["was recreated"]);
-    ensure!(crate::wrong_things::stands_before(&rig, &before).await?, "{what}: confirmed {}", confirmed(&rig).await?);
+    PrintedFault::find(&rig.log(), "stream-went-back")?.says(&["was recreated"]);
+    ensure!(
+        crate::wrong_things::confirmed_at_most(&rig, &before).await?,
+        "{what}: confirmed {}",
+        confirmed(&rig).await?
+    );
     let stored = messages(&rig).await?;
     // A message with an expected sequence can be stored in a new stream that has reached exactly that sequence.
     let most = if of_others == EVENTS as usize && matches!(mode, "chain" | "auto") && !shared { 5 } else { 0 };

@@ -7,21 +7,21 @@ use serde_json::Value;
 use waljet_integration::{newest, oldest};
 use waljet_testbed::{Rig, wait_for};
 
-use crate::wrong_things::{LIMIT, insert, not_ready, said, sql_on};
+use crate::wrong_things::{LIMIT, insert, not_ready, run_cli, sql_on};
 
 /// Lists dead letters, in the order of their numbers.
 pub(crate) async fn list(rig: &Rig, args: &[&str]) -> Result<Vec<Value>> {
     let all = [&["dead-letters", "list", "--json", "--limit", "1000000"], args].concat();
-    let said = said(rig, &all).await?;
-    ensure!(said.code == 0, "{all:?} ended with {}: {}", said.code, said.err);
-    serde_json::from_str(&said.out).context("read the list")
+    let printed = run_cli(rig, &all).await?;
+    ensure!(printed.code == 0, "{all:?} ended with {}: {}", printed.code, printed.err);
+    serde_json::from_str(&printed.out).context("read the list")
 }
 
 /// Runs a command about dead letters, which must succeed, and returns what it printed.
 pub(crate) async fn does(rig: &Rig, args: &[&str]) -> Result<String> {
-    let said = said(rig, &[&["dead-letters"], args].concat()).await?;
-    ensure!(said.code == 0, "{args:?} ended with {}: {}{}", said.code, said.out, said.err);
-    Ok(said.out)
+    let printed = run_cli(rig, &[&["dead-letters"], args].concat()).await?;
+    ensure!(printed.code == 0, "{args:?} ended with {}: {}{}", printed.code, printed.out, printed.err);
+    Ok(printed.out)
 }
 
 /// Waits until this many events are stored.
@@ -80,7 +80,7 @@ async fn fix_and_retry(mut rig: Rig) -> Result<()> {
     let states: Vec<&str> = letters.iter().filter_map(|letter| letter["state"].as_str()).collect();
     assert_eq!(states, ["dead", "parked", "parked", "parked"]);
     assert!(letters.iter().all(|letter| letter["reason"] == "header-reserved"), "{letters:?}");
-    aside(&rig, 1, 3).await?;
+    wait_for_dead_letters(&rig, 1, 3).await?;
     assert_eq!(waljet_integration::status(&rig).await?["dead_letters"], 1);
 
     let number = letters[0]["letter"].to_string();
@@ -101,7 +101,7 @@ async fn fix_and_retry(mut rig: Rig) -> Result<()> {
 }
 
 /// Waits for these numbers of dead letters and parked events.
-pub(crate) async fn aside(rig: &Rig, dead: u64, parked: u64) -> Result<()> {
+pub(crate) async fn wait_for_dead_letters(rig: &Rig, dead: u64, parked: u64) -> Result<()> {
     let found = async || {
         let letters = waljet_integration::status(rig).await?["dead_letter_store"].clone();
         ensure!((letters["dead"].as_u64(), letters["parked"].as_u64()) == (Some(dead), Some(parked)), "{letters}");
@@ -134,12 +134,12 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
         ensure!(reason.contains("dead letters: "), "{reason}");
         // Others flow, and nothing past the event is confirmed.
         stored(&rig, before + 1).await?;
-        ensure!(crate::wrong_things::stands_before(&rig, &confirmed).await?, "it was confirmed");
+        ensure!(crate::wrong_things::confirmed_at_most(&rig, &confirmed).await?, "it was confirmed");
         locked.batch_execute(show).await?;
         rig.ready().await?;
-        aside(&rig, 1, 0).await?;
+        wait_for_dead_letters(&rig, 1, 0).await?;
         does(&rig, &["discard", "--all", "--yes", "--reason", "a test"]).await?;
-        aside(&rig, 0, 0).await?;
+        wait_for_dead_letters(&rig, 0, 0).await?;
     }
     Ok(())
 }
@@ -153,7 +153,7 @@ async fn events_may_pass_a_dead_letter_where_that_is_wanted() -> Result<()> {
     sql_on(&rig, REFUSED).await?;
     insert(&rig, 3..=5).await?;
     stored(&rig, 4).await?;
-    aside(&rig, 1, 0).await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
     does(&rig, &["edit", "1", "--null", "headers", "--reason", "a test"]).await?;
     does(&rig, &["retry", "1", "--wait", "90s"]).await?;
     stored(&rig, 5).await
@@ -172,11 +172,11 @@ async fn no_more_wait_than_may_and_nothing_is_lost_at_the_limit() -> Result<()> 
             && reason.contains("dead_letter.max_events"),
         "{reason}"
     );
-    aside(&rig, 1, 2).await?;
+    wait_for_dead_letters(&rig, 1, 2).await?;
     does(&rig, &["discard", "1", "--reason", "a test"]).await?;
     stored(&rig, 4).await?;
     rig.ready().await?;
-    aside(&rig, 0, 0).await
+    wait_for_dead_letters(&rig, 0, 0).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,9 +185,9 @@ async fn what_is_asked_of_a_dead_letter_in_another_state_is_answered_with_that_s
     rig.up().await?;
     sql_on(&rig, REFUSED).await?;
     insert(&rig, 3..=3).await?;
-    aside(&rig, 1, 1).await?;
+    wait_for_dead_letters(&rig, 1, 1).await?;
     let id = list(&rig, &["--state", "dead"]).await?[0]["id"].as_str().context("no id")?.to_owned();
-    let traced = said(&rig, &["trace", &id]).await?;
+    let traced = run_cli(&rig, &["trace", &id]).await?;
     ensure!(
         traced.code == 3 && traced.out.contains("dead-lettered") && traced.out.contains("header-reserved"),
         "{}",
@@ -197,19 +197,19 @@ async fn what_is_asked_of_a_dead_letter_in_another_state_is_answered_with_that_s
     let parked = does(&rig, &["retry", "2"]).await?;
     ensure!(parked.contains("waits for an earlier dead letter"), "{parked}");
     // The retry fails, and is done only once however often it is requested.
-    let vain = said(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
+    let vain = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
     ensure!(vain.code == 1 && vain.out.contains("was refused again"), "{}{}", vain.out, vain.err);
-    let all = said(&rig, &["dead-letters", "discard", "--all", "--reason", "a test"]).await?;
+    let all = run_cli(&rig, &["dead-letters", "discard", "--all", "--reason", "a test"]).await?;
     ensure!(all.code == 2 && all.err.contains("1 letters would be discarded"), "{}", all.err);
-    let mute = said(&rig, &["dead-letters", "discard", "1"]).await?;
+    let mute = run_cli(&rig, &["dead-letters", "discard", "1"]).await?;
     ensure!(mute.code == 2 && mute.err.contains("--reason"), "{}", mute.err);
     does(&rig, &["discard", "1", "--reason", "a test"]).await?;
-    aside(&rig, 0, 0).await?;
+    wait_for_dead_letters(&rig, 0, 0).await?;
     for (command, answer) in [("retry", "was discarded"), ("discard", "was discarded")] {
         let args = [command, "1", "--reason", "again"];
         ensure!(does(&rig, &args).await?.contains(answer), "{command}");
     }
-    let unknown = said(&rig, &["dead-letters", "show", "77"]).await?;
+    let unknown = run_cli(&rig, &["dead-letters", "show", "77"]).await?;
     ensure!(unknown.code == 1 && unknown.err.contains("there is no letter 77"), "{}", unknown.err);
     assert_eq!(list(&rig, &["--all", "--reason", "header-reserved"]).await?.len(), 2);
     assert_eq!(list(&rig, &["--all", "--aggregate", "order/2"]).await?.len(), 0);
@@ -234,10 +234,10 @@ async fn whatever_a_producer_writes_fits_into_each_store_and_stops_nobody_else()
         }
         insert(&rig, 1..=1).await?;
         stored(&rig, 1).await?;
-        aside(&rig, 4, 0).await?;
+        wait_for_dead_letters(&rig, 4, 0).await?;
         rig.ready().await?;
         does(&rig, &["discard", "--all", "--yes", "--reason", "a test"]).await?;
-        aside(&rig, 0, 0).await?;
+        wait_for_dead_letters(&rig, 0, 0).await?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 use waljet_integration::{commit_singly, newest, oldest, server_time};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, found, good, insert, said, said_with, sql_on};
+use crate::wrong_things::{LIMIT, found, good, insert, run_cli, run_cli_with, sql_on};
 
 /// Starts a relay that removes rows as soon as they are stored.
 async fn cleaning_up() -> Result<Rig> {
@@ -23,7 +23,7 @@ async fn a_replay_can_be_looked_at_while_the_relay_needs_its_stream_for_itself()
     rig.up().await?;
     insert(&rig, 1..=5).await?;
     rig.settle(LIMIT).await?;
-    let shown = said(&rig, &["replay", "--since", "1h"]).await?;
+    let shown = run_cli(&rig, &["replay", "--since", "1h"]).await?;
     ensure!(
         shown.code == 2 && shown.out.contains("events        5") || shown.out.contains("events  5"),
         "{}{}",
@@ -48,10 +48,10 @@ async fn a_replay_says_how_many_events_have_lost_their_rows() -> Result<()> {
         Ok::<_, anyhow::Error>(client.query_one("SELECT count(*) FROM outbox", &[]).await?.get::<_, i64>(0) == 0)
     })
     .await?;
-    let shown = said(&rig, &["replay", "--since", &since, "--from", "table", "--json"]).await?;
+    let shown = run_cli(&rig, &["replay", "--since", &since, "--from", "table", "--json"]).await?;
     let report: Value = serde_json::from_str(&shown.out).with_context(|| shown.err.clone())?;
     ensure!(report["events"] == 0 && report["removed"] == 300, "{report}");
-    let shown = said(&rig, &["replay", "--since", &since, "--from", "table"]).await?;
+    let shown = run_cli(&rig, &["replay", "--since", &since, "--from", "table"]).await?;
     ensure!(
         shown.out.contains("about 300 events of that time") && shown.out.contains("waljet seek --time"),
         "{}",
@@ -65,7 +65,7 @@ async fn the_clean_up_can_be_looked_at_while_the_relay_does_it() -> Result<()> {
     let rig = cleaning_up().await?;
     insert(&rig, 1..=3).await?;
     wait_for("the preview", LIMIT, async || {
-        let shown = said(&rig, &["retention"]).await?;
+        let shown = run_cli(&rig, &["retention"]).await?;
         // Before the first checkpoint, it is not known which rows are stored.
         ensure!(shown.code == 0, "{}", shown.err);
         Ok::<_, anyhow::Error>(shown.out.contains("public.outbox"))
@@ -76,9 +76,9 @@ async fn the_clean_up_can_be_looked_at_while_the_relay_does_it() -> Result<()> {
         Ok::<_, anyhow::Error>(client.query_one("SELECT count(*) FROM outbox", &[]).await?.get::<_, i64>(0) == 0)
     })
     .await?;
-    let shown = said(&rig, &["retention"]).await?;
+    let shown = run_cli(&rig, &["retention"]).await?;
     ensure!(shown.code == 0, "{}", shown.err);
-    let done = said(&rig, &["retention", "--yes"]).await?;
+    let done = run_cli(&rig, &["retention", "--yes"]).await?;
     ensure!(done.code == 1 && done.err.contains("the running relay cleans up by itself"), "{}", done.err);
     Ok(())
 }
@@ -87,21 +87,21 @@ async fn the_clean_up_can_be_looked_at_while_the_relay_does_it() -> Result<()> {
 async fn a_relay_that_may_not_delete_what_it_is_to_clean_up_is_found_by_check() -> Result<()> {
     let mut rig = newest().await?;
     sql_on(&rig, "CREATE ROLE relay LOGIN").await?;
-    let init = said(&rig, &["init", "--grant-to", "relay"]).await?;
+    let init = run_cli(&rig, &["init", "--grant-to", "relay"]).await?;
     ensure!(init.code == 0, "{}", init.err);
     let url = rig.postgres.url().replace("postgres@", "relay@");
     rig.set("postgres.url", &url)?;
     good(&rig).await?;
     rig.set("retention.mode", "delete")?;
-    let told = found(&rig, "postgres-privilege").await?.says(&["lacks DELETE on table public.outbox"]);
+    let reported = found(&rig, "postgres-privilege").await?.says(&["lacks DELETE on table public.outbox"]);
     // It still publishes events.
     rig.start_relay()?;
     rig.ready().await?;
-    told.hints(&["GRANT DELETE ON \"public\".\"outbox\" TO \"relay\";"]);
+    reported.hints(&["GRANT DELETE ON \"public\".\"outbox\" TO \"relay\";"]);
     sql_on(&rig, "GRANT DELETE ON outbox TO relay").await?;
     good(&rig).await?;
     sql_on(&rig, "REVOKE DELETE ON waljet.dead_letter FROM relay").await?;
-    let out = said(&rig, &["check"]).await?.out;
+    let out = run_cli(&rig, &["check"]).await?.out;
     ensure!(out.contains("GRANT") && out.contains("waljet.dead_letter"), "{out}");
     rig.set("retention.mode", "partitions")?;
     found(&rig, "postgres-privilege").await?.hints(&["ALTER TABLE \"public\".\"outbox\" OWNER TO \"relay\";"]);
@@ -119,7 +119,7 @@ async fn a_url_in_the_environment_brings_its_own_password() -> Result<()> {
     std::fs::write(&file, "relays\n")?;
     rig.set("postgres.url", &url.replace("postgres:admins@", "relay@"))?;
     rig.set("postgres.password_file", &file.display().to_string())?;
-    let init = said_with(&rig, &[("WALJET_POSTGRES__URL", &url)], &["init", "--grant-to", "relay"]).await?;
+    let init = run_cli_with(&rig, &[("WALJET_POSTGRES__URL", &url)], &["init", "--grant-to", "relay"]).await?;
     ensure!(init.code == 0, "{}", init.err);
     good(&rig).await.map(drop)
 }

@@ -6,13 +6,13 @@ use serde_json::Value;
 use waljet_integration::{broker, newest, oldest};
 use waljet_testbed::{Program, ProgramOptions, Rig, STREAM, wait_for};
 
-use crate::wrong_things::{LIMIT, fails, insert, said, sql_on, stream_config};
+use crate::wrong_things::{LIMIT, fails, insert, run_cli, sql_on, stream_config};
 
 /// Runs `tail` to its end and returns its objects.
 async fn objects(rig: &Rig, args: &[&str]) -> Result<Vec<Value>> {
-    let said = said(rig, &[&["tail", "--json"], args].concat()).await?;
-    ensure!(said.code == 0, "{}", said.err);
-    said.out.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned())).collect()
+    let printed = run_cli(rig, &[&["tail", "--json"], args].concat()).await?;
+    ensure!(printed.code == 0, "{}", printed.err);
+    printed.out.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned())).collect()
 }
 
 async fn is_followed(mut rig: Rig) -> Result<()> {

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use waljet_integration::newest;
 
 use super::{events, header};
-use crate::dead_letters::aside;
-use crate::wrong_things::{said, sql_on};
+use crate::dead_letters::wait_for_dead_letters;
+use crate::wrong_things::{run_cli, sql_on};
 
 /// From the CloudEvents specification 1.0.2, formats/cloudevents.json (Apache-2.0).
 const SCHEMA: &str = include_str!("../fixtures/cloudevents.json");
@@ -69,14 +69,14 @@ async fn in_one_piece_they_are_what_the_schema_and_the_sdk_expect() -> Result<()
     assert_eq!((read[3].data(), read[3].datacontenttype()), (None, None));
 
     // A payload that is not JSON although its content type says so becomes a dead letter, and can get another type.
-    aside(&rig, 1, 0).await?;
-    let letters = said(&rig, &["dead-letters", "list"]).await?.out;
+    wait_for_dead_letters(&rig, 1, 0).await?;
+    let letters = run_cli(&rig, &["dead-letters", "list"]).await?.out;
     ensure!(letters.contains("payload-invalid"), "{letters}");
     let edit =
         ["dead-letters", "edit", "1", "--set", "headers={\"Content-Type\": \"text/plain\"}", "--reason", "its type"];
-    let edited = said(&rig, &edit).await?;
+    let edited = run_cli(&rig, &edit).await?;
     ensure!(edited.out.contains("can be published now"), "{}{}", edited.out, edited.err);
-    said(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
+    run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
     let last: Event = serde_json::from_slice(&events(&rig, 5).await?[4].payload)?;
     assert_eq!(last.data(), Some(&Data::String("no JSON".into())));
     Ok(())

@@ -6,7 +6,7 @@ use waljet_integration::{newest, oldest, slot_free};
 use waljet_testbed::Rig;
 
 use super::{events, header, subjects};
-use crate::wrong_things::{fails, good, said, sql_on};
+use crate::wrong_things::{fails, good, run_cli, sql_on};
 
 /// As Debezium's documentation of its outbox event router has it.
 const DEBEZIUM: &str =
@@ -66,8 +66,8 @@ async fn a_table_of_any_layout_needs_nothing_but_the_names_of_its_columns() -> R
     // The other commands work without the columns that only waljet's own tables have.
     for args in [&["trace", "1"][..], &["route", "--sample", "5"], &["replay", "--from", "table", "--id", "1", "--yes"]]
     {
-        let said = said(&rig, args).await?;
-        ensure!(said.code == 0, "{args:?} ended with {}: {}{}", said.code, said.out, said.err);
+        let printed = run_cli(&rig, args).await?;
+        ensure!(printed.code == 0, "{args:?} ended with {}: {}{}", printed.code, printed.out, printed.err);
     }
     Ok(())
 }
@@ -107,8 +107,8 @@ async fn several_tables_are_one_stream_in_the_order_of_their_rows() -> Result<()
         ensure!(three.iter().all(|message| message.payload == n.to_string().as_bytes()), "{n}");
         assert_eq!(header(&three[0], "X-Currency"), Some("EUR"));
     }
-    let said = good(&rig).await?;
-    ensure!(said.contains("billing.outbox") && said.contains("public.mt_events"), "{said}");
+    let printed = good(&rig).await?;
+    ensure!(printed.contains("billing.outbox") && printed.contains("public.mt_events"), "{printed}");
 
     // What the slot loses comes from all tables.
     rig.relay()?.kill()?;
@@ -162,9 +162,9 @@ async fn tables_that_number_their_events_share_a_stream() -> Result<()> {
     assert_eq!(ids(&events(&rig, 6).await?), [of(1), of(2)].concat());
 
     // An event is found both by its own id and by its row's id.
-    let traced = said(&rig, &["trace", "billing.outbox:2", "--json"]).await?;
+    let traced = run_cli(&rig, &["trace", "billing.outbox:2", "--json"]).await?;
     ensure!(traced.code == 0 && traced.out.contains("\"sequence\": 5"), "{}{}", traced.out, traced.err);
-    let replayed = said(&rig, &["replay", "--from", "table", "--id", "billing.outbox:2", "--yes"]).await?;
+    let replayed = run_cli(&rig, &["replay", "--from", "table", "--id", "billing.outbox:2", "--yes"]).await?;
     ensure!(replayed.code == 0, "{}", replayed.err);
     let messages = events(&rig, 7).await?;
     assert_eq!(

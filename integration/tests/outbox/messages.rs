@@ -5,7 +5,7 @@ use waljet_integration::{newest, oldest, slot_free, status};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{events, header, subjects};
-use crate::wrong_things::{LIMIT, fails, good, said, sql_on};
+use crate::wrong_things::{LIMIT, fails, good, run_cli, sql_on};
 
 /// 10,000 transactions of one session, each with some rows and some messages between them, numbered as they are written.
 const MIXED: &str = "DO $$ DECLARE n bigint := 0; BEGIN
@@ -61,8 +61,8 @@ async fn without_any_table_messages_are_events_of_their_own() -> Result<()> {
     rig.set("outbox.message_prefix", "shop's")?;
     rig.up().await?;
     rig.init().await?;
-    let said = good(&rig).await?;
-    ensure!(said.contains("for logical messages"), "{said}");
+    let printed = good(&rig).await?;
+    ensure!(printed.contains("for logical messages"), "{printed}");
     sql_on(
         &rig,
         r#"SELECT waljet.emit('order', '1', 'paid', '{"b": 1, "a": "ü"}', headers => '{"traceparent": "00-a"}', tenant_id => 'acme');
@@ -93,7 +93,7 @@ async fn without_any_table_messages_are_events_of_their_own() -> Result<()> {
         Ok::<_, anyhow::Error>(true)
     })
     .await?;
-    let shown = crate::wrong_things::said(&rig, &["dead-letters", "show", "1", "--payload"]).await?.out;
+    let shown = run_cli(&rig, &["dead-letters", "show", "1", "--payload"]).await?.out;
     ensure!(shown.contains("message-unreadable") && shown.contains("neither a JSON object"), "{shown}");
     wait_for("the slot to advance", LIMIT, async || {
         let sql = "SELECT confirmed_flush_lsn >= $1::text::pg_lsn FROM pg_replication_slots";
@@ -142,8 +142,8 @@ async fn what_could_not_be_published_fails_in_the_producers_transaction() -> Res
     }
     // With another prefix, the relay would ignore the messages that the functions write.
     rig.set("outbox.message_prefix", "other")?;
-    let told = fails(&rig, &["init"], 1, "message-prefix").await?.says(&["\"outbox\"", "\"other\""]);
-    told.fix(&rig).await?;
-    ensure!(said(&rig, &["init"]).await?.code == 0);
+    let reported = fails(&rig, &["init"], 1, "message-prefix").await?.says(&["\"outbox\"", "\"other\""]);
+    reported.fix(&rig).await?;
+    ensure!(run_cli(&rig, &["init"]).await?.code == 0);
     Ok(())
 }

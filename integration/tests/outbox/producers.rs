@@ -60,12 +60,12 @@ async fn other_languages_write_the_order_and_its_event_where_they_are_on_the_mac
         let run = move || Command::new(folder().join("run")).arg(language).env("DATABASE_URL", url).output();
         let output =
             tokio::task::spawn_blocking(run).await?.with_context(|| format!("run the producer in {language}"))?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stderr);
         if output.status.code() == Some(77) {
-            println!("{language}: {}", said.trim());
+            println!("{language}: {}", printed.trim());
             continue;
         }
-        ensure!(output.status.success(), "the producer in {language} ended with {}:\n{said}", output.status);
+        ensure!(output.status.success(), "the producer in {language} ended with {}:\n{printed}", output.status);
         ran += 1;
         paid(&rig, ran).await.with_context(|| format!("after the producer in {language}"))?;
     }

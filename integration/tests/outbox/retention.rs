@@ -12,7 +12,7 @@ use waljet_integration::{messages, nap, newest, oldest};
 use waljet_testbed::{Pair, Rig, connect, wait_for};
 
 use super::header;
-use crate::wrong_things::{LIMIT, said, sql_on};
+use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 async fn rows(client: &Client, table: &str) -> Result<i64> {
     Ok(client.query_one(&format!("SELECT count(*) FROM {table}"), &[]).await?.get(0))
@@ -319,15 +319,15 @@ async fn a_look_at_what_may_go_removes_nothing() -> Result<()> {
     commit(&client, 1, 300).await?;
     rig.settle(LIMIT).await?;
     let due = wait_for("a checkpoint that tells what is stored", LIMIT, async || {
-        let said = said(&rig, &["retention", "--json"]).await?;
-        ensure!(said.code == 0, "{}", said.err);
-        let report: serde_json::Value = serde_json::from_str(&said.out)?;
+        let printed = run_cli(&rig, &["retention", "--json"]).await?;
+        ensure!(printed.code == 0, "{}", printed.err);
+        let report: serde_json::Value = serde_json::from_str(&printed.out)?;
         ensure!(report[0]["due"] == 300, "{report}");
         Ok::<_, anyhow::Error>(Some(report))
     })
     .await?;
     ensure!(due[0]["deleted"] == 0 && rows(&client, "outbox").await? == 300);
-    let done = said(&rig, &["retention", "--yes"]).await?;
+    let done = run_cli(&rig, &["retention", "--yes"]).await?;
     ensure!(done.code == 0 && done.out.contains("300"), "{}{}", done.out, done.err);
     ensure!(rows(&client, "outbox").await? == 0);
     Ok(())
@@ -352,9 +352,9 @@ async fn a_table_may_take_longer_to_read_than_other_requests() -> Result<()> {
     rig.settle(LIMIT).await?;
     // It is compared with the time only once the checkpoint says that it is stored.
     wait_for("the row to be looked at", LIMIT, async || {
-        let said = said(&rig, &["retention", "--json"]).await?;
-        ensure!(said.code == 0 || said.err.contains("no stored checkpoint"), "{}{}", said.out, said.err);
-        Ok::<_, anyhow::Error>(said.out.contains("\"due\": 1"))
+        let printed = run_cli(&rig, &["retention", "--json"]).await?;
+        ensure!(printed.code == 0 || printed.err.contains("no stored checkpoint"), "{}{}", printed.out, printed.err);
+        Ok::<_, anyhow::Error>(printed.out.contains("\"due\": 1"))
     })
     .await
 }

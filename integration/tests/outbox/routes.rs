@@ -9,8 +9,8 @@ use waljet_integration::{broker, messages_in, newest, oldest};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{events, header, subjects};
-use crate::dead_letters::aside;
-use crate::wrong_things::{LIMIT, said, sql_on};
+use crate::dead_letters::wait_for_dead_letters;
+use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 async fn insert(rig: &Rig, kind: &str, what: &str, tenant: &str, headers: &str) -> Result<()> {
     let sql = format!(
@@ -38,16 +38,16 @@ async fn rules_divert_or_drop_and_a_sample_shows_it_in_advance() -> Result<()> {
     let messages = events(&rig, 3).await?;
     assert_eq!(subjects(&messages), ["outbox.acme.eu%2Ewest.paid", "outbox.order.paid", "outbox.user.left"]);
     rig.ready().await?;
-    aside(&rig, 1, 0).await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
 
-    let sample = said(&rig, &["route", "--sample", "5", "--json"]).await?;
+    let sample = run_cli(&rig, &["route", "--sample", "5", "--json"]).await?;
     assert_eq!(sample.code, 3, "{}", sample.err);
     let found: Vec<Value> = serde_json::from_str(&sample.out)?;
     let outcomes: Vec<&str> = found.iter().filter_map(|event| event["outcome"].as_str()).collect();
     assert_eq!(outcomes, ["dropped", "published", "dropped", "dead letter", "published"]);
     assert_eq!((&found[1]["subject"], &found[1]["stream"]), (&"outbox.order.paid".into(), &"OUTBOX".into()));
     assert!(found[3]["why"].as_str().is_some_and(|why| why.contains("header.region")), "{:?}", found[3]);
-    let text = said(&rig, &["route", "--sample", "1"]).await?;
+    let text = run_cli(&rig, &["route", "--sample", "1"]).await?;
     assert!(text.code == 0 && text.out.contains("outbox.user.left") && !text.out.contains("ping"), "{}", text.out);
     Ok(())
 }

@@ -11,7 +11,7 @@ use super::bench::Bench;
 use super::fault::all;
 use super::schedule::Schedule;
 use super::{LIMIT, length, printed_seed, say, soak_lock};
-use crate::wrong_things::said;
+use crate::wrong_things::run_cli;
 
 /// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
 const WINDOW: Duration = Duration::from_secs(20);
@@ -34,14 +34,15 @@ async fn poison(rig: &Rig, random: &mut fastrand::Rng) -> Result<()> {
 
 /// Fixes each dead letter as an operator would. Returns how many were fixed, and how many are still open.
 async fn fix(rig: &Rig) -> Result<(usize, usize)> {
-    let listed = said(rig, &["dead-letters", "list", "--json", "--limit", "100000"]).await?;
+    let listed = run_cli(rig, &["dead-letters", "list", "--json", "--limit", "100000"]).await?;
     ensure!(listed.code == 0, "{}", listed.err);
     let letters: Vec<Value> = serde_json::from_str(&listed.out)?;
     let mut fixed = 0;
     for letter in letters.iter().filter(|letter| letter["state"] == "dead") {
         let number = letter["letter"].to_string();
-        let edited = said(rig, &["dead-letters", "edit", &number, "--null", "headers", "--reason", "poison"]).await?;
-        let retried = said(rig, &["dead-letters", "retry", &number]).await?;
+        let edited =
+            run_cli(rig, &["dead-letters", "edit", &number, "--null", "headers", "--reason", "poison"]).await?;
+        let retried = run_cli(rig, &["dead-letters", "retry", &number]).await?;
         fixed += usize::from(edited.code == 0 && retried.code == 0);
     }
     Ok((fixed, letters.len()))

@@ -13,7 +13,7 @@ pub(super) struct Tally {
     /// Events that were skipped because the stream held them, over all relays that could still be asked.
     skipped: u64,
     /// From `/status` of the same relays; `None` if it does not report this.
-    told: Option<u64>,
+    reported: Option<u64>,
 }
 
 impl Tally {
@@ -34,8 +34,8 @@ impl Tally {
     /// Takes in the status of a relay that is about to be killed, or at the end.
     pub(super) fn take(&mut self, status: &Value) {
         self.skipped += status["events"]["skipped"].as_u64().unwrap_or(0);
-        if let Some(told) = status["sink"]["read_backs"]["count"].as_u64() {
-            *self.told.get_or_insert(0) += told;
+        if let Some(reported) = status["sink"]["read_backs"]["count"].as_u64() {
+            *self.reported.get_or_insert(0) += reported;
         }
     }
 
@@ -43,9 +43,11 @@ impl Tally {
     pub(super) fn report(&self, log: &str, comparison: &dyn fmt::Display) -> String {
         let faults: Vec<String> = self.faults.iter().map(|(what, count)| format!("{what} {count}")).collect();
         let (times, events) = read_backs(log);
-        let told = self.told.map_or_else(String::new, |told| format!(" ({told} by the last status of each relay)"));
+        let reported = self
+            .reported
+            .map_or_else(String::new, |reported| format!(" ({reported} by the last status of each relay)"));
         format!(
-            "{run}: {faults}\n{run}: read-backs {times}{told} that found {events} \
+            "{run}: {faults}\n{run}: read-backs {times}{reported} that found {events} \
              events, skipped {skipped}\n{run}: {comparison}",
             run = self.run,
             faults = faults.join(", "),

@@ -82,8 +82,11 @@ async fn primary_and_copy() -> Result<(Rig, Postgres)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_was_recreated_after_a_failover_is_a_gap_that_the_table_closes() -> Result<()> {
     let (mut rig, standby) = primary_and_standby_of(&["init"]).await?;
-    let said = String::from_utf8_lossy(&rig.waljet(&["check"]).await?.stdout).into_owned();
-    ensure!(said.contains("there is a standby without a copy of slot \"waljet\": a failover loses the slot"), "{said}");
+    let printed = String::from_utf8_lossy(&rig.waljet(&["check"]).await?.stdout).into_owned();
+    ensure!(
+        printed.contains("there is a standby without a copy of slot \"waljet\": a failover loses the slot"),
+        "{printed}"
+    );
     rig.relay()?.terminate(LIMIT)?;
     let primary = connect(&rig.postgres.url()).await?;
     commit_singly(&primary, 10).await?;
@@ -132,8 +135,8 @@ async fn a_standby_that_events_wait_for_is_named_and_holds_up_no_shutdown() -> R
     let client = connect(&rig.postgres.url()).await?;
     not_ready_for(&rig, "[slot-waits-for-standby]").await?;
     let check = rig.waljet(&["check"]).await?;
-    let said = String::from_utf8_lossy(&check.stdout).into_owned();
-    ensure!(said.contains("nobody reads the standby's slot standby"), "{said}");
+    let printed = String::from_utf8_lossy(&check.stdout).into_owned();
+    ensure!(printed.contains("nobody reads the standby's slot standby"), "{printed}");
     commit_singly(&client, 50).await?;
     rig.postgres.stop_fast().await?;
     ensure!(rig.stored().await? == 50, "an event was published that the standby does not have");

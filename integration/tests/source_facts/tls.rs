@@ -60,10 +60,10 @@ async fn verify_full_wants_the_name_and_verify_ca_only_the_authority() -> Result
     for (host, mode, authority, passes) in cases {
         reach(&mut rig, host, mode, authority)?;
         let output = rig.waljet(&["check"]).await?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert_eq!(output.status.success(), passes, "{host} {mode} {authority:?}: {said}");
-        ensure!(passes || mode == "disable" || said.contains("postgres-tls"), "{host} {mode}: {said}");
-        ensure!(!said.contains(PASSWORD));
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.success(), passes, "{host} {mode} {authority:?}: {printed}");
+        ensure!(passes || mode == "disable" || printed.contains("postgres-tls"), "{host} {mode}: {printed}");
+        ensure!(!printed.contains(PASSWORD));
     }
 
     // Fails closed: a relay that cannot verify ends with the check, and no session was opened.
@@ -88,8 +88,8 @@ async fn verify_full_wants_the_name_and_verify_ca_only_the_authority() -> Result
     std::fs::write(&path, config)?;
     let output = rig.waljet(&["check", "--config", &path.display().to_string()]).await;
     let output = output.context("check")?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success(), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success(), "{printed}");
     ensure!(!rig.log().contains(PASSWORD), "the password is in the log");
     Ok(())
 }

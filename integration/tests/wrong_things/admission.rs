@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::nap;
 use waljet_testbed::{Pair, Rig, connect};
 
-use super::{LIMIT, found, good, insert, not_ready, said, stands_before, wal_end};
+use super::{LIMIT, confirmed_at_most, found, good, insert, not_ready, run_cli, wal_end};
 
 /// The server's users: the tests are the one without credentials.
 fn users(permissions: &str) -> String {
@@ -47,8 +47,13 @@ async fn a_wrong_password_of_nats_is_reported_without_showing_it_and_waited_for(
     rig.start_relay()?;
     not_ready(&rig, "[nats-authentication]", LIMIT).await?;
     for args in [&["check"][..], &["check", "--json"], &["config", "show"], &["status", "--json"]] {
-        let said = said(&rig, args).await?;
-        ensure!(!said.out.contains("-secret") && !said.err.contains("-secret"), "{args:?}: {}{}", said.out, said.err);
+        let printed = run_cli(&rig, args).await?;
+        ensure!(
+            !printed.out.contains("-secret") && !printed.err.contains("-secret"),
+            "{args:?}: {}{}",
+            printed.out,
+            printed.err
+        );
     }
     ensure!(!rig.log().contains("-secret"), "{}", rig.log());
     rig.nats.reload(&users("publish: [\">\"]").replace("right-secret", "wrong-secret")).await?;
@@ -60,8 +65,8 @@ async fn a_wrong_password_of_nats_is_reported_without_showing_it_and_waited_for(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_who_may_not_publish_is_found_by_check() -> Result<()> {
     let rig = with_user("publish: { deny: [\"outbox.>\"] }").await?;
-    let told = found(&rig, "nats-permission").await?.says(&["publish on subject \"outbox."]);
-    told.hints(&["permissions: { publish: { allow: [\"outbox.>\"] } }"]);
+    let reported = found(&rig, "nats-permission").await?.says(&["publish on subject \"outbox."]);
+    reported.hints(&["permissions: { publish: { allow: [\"outbox.>\"] } }"]);
     rig.nats.reload(&users("publish: { allow: [\"outbox.>\", \"$JS.API.>\"] }")).await?;
     good(&rig).await?;
     Ok(())
@@ -88,7 +93,7 @@ async fn taken_away_and_given_back(pair: &Pair) -> Result<()> {
         nap(100).await;
     }
     ensure!(rig.stored().await? == 3, "something was stored");
-    ensure!(stands_before(&rig, &end).await?, "the slot was moved");
+    ensure!(confirmed_at_most(&rig, &end).await?, "the slot was moved");
 
     rig.nats.reload(&users("publish: [\">\"]")).await?;
     rig.ready().await?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waljet_integration::{broker, newest};
 
-use super::{LIMIT, fails, found, good, insert, not_ready, rig, stands_before, wal_end};
+use super::{LIMIT, confirmed_at_most, fails, found, good, insert, not_ready, rig, wal_end};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_that_does_not_answer_is_reported_at_once_and_waited_for() -> Result<()> {
@@ -53,7 +53,7 @@ async fn a_stream_that_is_missing_is_waited_for_and_then_gets_everything_in_orde
         Ok::<_, anyhow::Error>(true)
     })
     .await?;
-    ensure!(stands_before(&rig, &end).await?, "the slot was moved");
+    ensure!(confirmed_at_most(&rig, &end).await?, "the slot was moved");
     rig.init().await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;

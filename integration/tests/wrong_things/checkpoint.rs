@@ -6,7 +6,7 @@ use serde_json::Value;
 use waljet_integration::{nap, newest, oldest, save_no_slot, slot_free, status};
 use waljet_testbed::{Durability, Pair, Postgres, PostgresOptions, Rig, STREAM, connect, wait_for};
 
-use super::{LIMIT, confirmed, found, good, insert, not_ready, run_ends, said, sql_on, stands_before, wal_end};
+use super::{LIMIT, confirmed, confirmed_at_most, found, good, insert, not_ready, run_cli, run_ends, sql_on, wal_end};
 
 const NEW_SLOT: &str = "SELECT pg_drop_replication_slot('waljet');
                         SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')";
@@ -26,7 +26,7 @@ async fn delivered(mut rig: Rig, store: &str) -> Result<Rig> {
 
 /// Returns the position of the checkpoint, from either store. The slot may be past it by the WAL that the checkpoint's write caused.
 async fn stored_position(rig: &Rig) -> Result<String> {
-    let out = said(rig, &["check"]).await?.out;
+    let out = run_cli(rig, &["check"]).await?.out;
     let line = out.lines().find(|line| line.contains("  checkpoint  ")).with_context(|| out.clone())?;
     let (_, lsn) = line.split_once("position ").with_context(|| out.clone())?;
     Ok(lsn.to_owned())
@@ -78,7 +78,7 @@ async fn a_slot_that_somebody_moved_is_a_gap_and_one_that_the_operator_moved_is_
     insert(&rig, 4..=6).await?;
     let sql = "SELECT pg_current_wal_lsn()::text";
     let end: String = connect(&rig.postgres.url()).await?.query_one(sql, &[]).await?.try_get(0)?;
-    let done = said(&rig, &["slot", "advance", "--to", &end, "--yes"]).await?;
+    let done = run_cli(&rig, &["slot", "advance", "--to", &end, "--yes"]).await?;
     ensure!(done.code == 0, "{}", done.err);
     insert(&rig, 7..=7).await?;
     rig.start_relay()?;
@@ -120,12 +120,12 @@ async fn a_database_that_forgets_what_was_confirmed_sends_nothing_twice_after_a_
     insert(&rig, 1..=50).await?;
     rig.settle(LIMIT).await?;
     rig.relay()?.terminate(LIMIT)?;
-    let told = confirmed(&rig).await?;
+    let reported = confirmed(&rig).await?;
     // The slot's position is saved only now and then, the row of the checkpoint with its commit.
     rig.postgres.kill().await?;
     rig.postgres.start_again().await?;
     let kept = confirmed(&rig).await?;
-    ensure!(kept != told, "the slot forgot nothing");
+    ensure!(kept != reported, "the slot forgot nothing");
     rig.start_relay()?;
     rig.ready().await?;
     insert(&rig, 51..=60).await?;
@@ -230,10 +230,10 @@ async fn a_checkpoint_that_cannot_be_written_any_more_holds_the_slot_and_readine
     insert(&rig, 4..=6).await?;
     wait_for("the events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 6)).await?;
     not_ready(&rig, "checkpoint: the role \"relay\" may not read and write waljet.checkpoint", LIMIT * 2).await?;
-    ensure!(stands_before(&rig, &end).await?, "the slot was moved without a checkpoint");
+    ensure!(confirmed_at_most(&rig, &end).await?, "the slot was moved without a checkpoint");
     sql_on(&rig, "GRANT UPDATE ON waljet.checkpoint TO relay").await?;
     rig.ready().await?;
-    wait_for("the slot to move", LIMIT, async || Ok::<_, anyhow::Error>(!stands_before(&rig, &end).await?)).await
+    wait_for("the slot to move", LIMIT, async || Ok::<_, anyhow::Error>(!confirmed_at_most(&rig, &end).await?)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -256,7 +256,7 @@ async fn a_gap_that_another_relay_has_noted_stays_until_it_is_closed() -> Result
     insert(&rig, 4..=6).await?;
     let exit = rig.relay()?.wait(LIMIT)?;
     ensure!(exit.code() == Some(4) && rig.log().contains("seen by another"), "{exit}: {}", rig.log());
-    ensure!(stands_before(&rig, &end).await?, "the slot was moved past it");
+    ensure!(confirmed_at_most(&rig, &end).await?, "the slot was moved past it");
     run_ends(&mut rig, 4, "gap-pending").await?.says(&["seen by another"]);
     rig.start_relay_with(&["run", "--accept-gap"])?;
     rig.ready().await?;

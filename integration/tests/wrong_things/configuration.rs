@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waljet_integration::newest;
 
-use super::{Told, fails, said, said_with};
+use super::{PrintedFault, fails, run_cli, run_cli_with};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_mistakes_are_reported_at_once_with_the_nearest_key_and_what_a_key_takes() -> Result<()> {
@@ -18,8 +18,13 @@ async fn all_mistakes_are_reported_at_once_with_the_nearest_key_and_what_a_key_t
     rig.set("route.subject", "{aggregate_type}")?;
     let env = [("WALJET_POSTGRES__SLTO", "a"), ("WALJET_NATS__STRAEM", "b"), ("WALJET_SLOT", "c")];
     for command in [&["run"][..], &["check"], &["init"], &["config", "validate"]] {
-        let said = said_with(&rig, &env, command).await?;
-        ensure!(said.code == 2 && said.out.is_empty(), "{command:?} ended with {}: {}", said.code, said.out);
+        let printed = run_cli_with(&rig, &env, command).await?;
+        ensure!(
+            printed.code == 2 && printed.out.is_empty(),
+            "{command:?} ended with {}: {}",
+            printed.code,
+            printed.out
+        );
         for part in [
             "postgres.slto",
             "did you mean postgres.slot?",
@@ -36,7 +41,7 @@ async fn all_mistakes_are_reported_at_once_with_the_nearest_key_and_what_a_key_t
             "did you mean WALJET_NATS__STREAM?",
             "WALJET_SLOT: no such key [config-unknown-key]",
         ] {
-            ensure!(said.err.contains(part), "{part:?} is missing after {command:?} in\n{}", said.err);
+            ensure!(printed.err.contains(part), "{part:?} is missing after {command:?} in\n{}", printed.err);
         }
     }
     Ok(())
@@ -48,12 +53,12 @@ async fn a_file_that_was_named_and_is_missing_or_no_toml_is_no_default() -> Resu
     // The file of the rig comes first; the later one counts.
     let missing = rig.config().with_file_name("missing.toml");
     rig.set_raw("window.max_events", "= 1")?;
-    let told = fails(&rig, &["check"], 2, "config-syntax").await?;
-    told.says(&["waljet.toml"]);
+    let reported = fails(&rig, &["check"], 2, "config-syntax").await?;
+    reported.says(&["waljet.toml"]);
     std::fs::remove_file(rig.config())?;
-    let told = fails(&rig, &["check"], 2, "config-file").await?;
-    ensure!(told.causes.contains("No such file"), "{told:?}");
-    told.says(&["waljet.toml\" cannot be read"]);
+    let reported = fails(&rig, &["check"], 2, "config-file").await?;
+    ensure!(reported.causes.contains("No such file"), "{reported:?}");
+    reported.says(&["waljet.toml\" cannot be read"]);
     ensure!(!missing.exists());
     Ok(())
 }
@@ -64,20 +69,25 @@ async fn a_secret_comes_from_its_file_and_is_shown_nowhere() -> Result<()> {
     let file = rig.config().with_file_name("password");
     rig.set("nats.user", "relay")?;
     rig.set("nats.password_file", &file.display().to_string())?;
-    let told = fails(&rig, &["check"], 2, "secret-file").await?;
-    told.says(&["nats.password", &file.display().to_string()]);
+    let reported = fails(&rig, &["check"], 2, "secret-file").await?;
+    reported.says(&["nats.password", &file.display().to_string()]);
     std::fs::write(&file, "right-secret\n")?;
-    let shown = said(&rig, &["config", "show"]).await?;
+    let shown = run_cli(&rig, &["config", "show"]).await?;
     ensure!(shown.code == 0 && shown.out.contains("\npassword = <hidden>"), "{}", shown.out);
     ensure!(shown.out.contains(&format!("from file {}", file.display())), "{}", shown.out);
     let env = [("RUST_LOG", "trace"), ("WALJET_POSTGRES__URL", "postgres://app:other-secret@127.0.0.1:1/x")];
     for args in [&["config", "show", "--json"][..], &["check"], &["status"], &["slot", "show"], &["init"]] {
-        let said = said_with(&rig, &env, args).await?;
-        ensure!(!said.out.contains("-secret") && !said.err.contains("-secret"), "{args:?}: {}{}", said.out, said.err);
+        let printed = run_cli_with(&rig, &env, args).await?;
+        ensure!(
+            !printed.out.contains("-secret") && !printed.err.contains("-secret"),
+            "{args:?}: {}{}",
+            printed.out,
+            printed.err
+        );
     }
     rig.set("nats.password", "third-secret")?;
-    let both = said(&rig, &["check"]).await?;
+    let both = run_cli(&rig, &["check"]).await?;
     ensure!(both.code == 2 && !both.err.contains("-secret"), "{} {}", both.code, both.err);
-    Told::find(&both.err, "config-conflict")?.says(&["nats.password", "nats.password_file"]);
+    PrintedFault::find(&both.err, "config-conflict")?.says(&["nats.password", "nats.password_file"]);
     Ok(())
 }

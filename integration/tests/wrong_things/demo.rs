@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::Told;
+use super::PrintedFault;
 
 #[test]
 fn without_the_program_of_the_demo_its_command_says_how_to_get_it() -> Result<()> {
@@ -16,7 +16,7 @@ fn without_the_program_of_the_demo_its_command_says_how_to_get_it() -> Result<()
     std::fs::remove_dir_all(&folder)?;
     let output = output?;
     ensure!(output.status.code() == Some(1) && output.stdout.is_empty(), "{output:?}");
-    let told = Told::find(&String::from_utf8(output.stderr)?, "demo-failed")?;
-    ensure!(told.message.contains("waljet-demo") && told.hint.contains("./demo"), "{told:?}");
+    let reported = PrintedFault::find(&String::from_utf8(output.stderr)?, "demo-failed")?;
+    ensure!(reported.message.contains("waljet-demo") && reported.hint.contains("./demo"), "{reported:?}");
     Ok(())
 }

@@ -7,7 +7,7 @@ use async_nats::jetstream::stream::Config;
 use waljet_integration::{broker, newest, slot_free};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use super::{LIMIT, insert, not_ready, rig, said, sql_on, stands_before, stream_config, wal_end};
+use super::{LIMIT, confirmed_at_most, insert, not_ready, rig, run_cli, sql_on, stream_config, wal_end};
 
 /// A refused event is tried again every 30 s.
 const LOOKED_AT_AGAIN: Duration = Duration::from_secs(150);
@@ -23,7 +23,7 @@ async fn is_blocked(rig: &mut Rig, stored: u64, end: &str) -> Result<()> {
     .await?;
     let now = rig.stored().await?;
     ensure!(now == stored, "expected {stored} stored, found {now}");
-    ensure!(stands_before(rig, end).await?, "the slot was moved past {end}");
+    ensure!(confirmed_at_most(rig, end).await?, "the slot was moved past {end}");
     ensure!(rig.get("/livez").await?.status == 200);
     ensure!(rig.relay()?.ended()?.is_none(), "the relay ended:\n{}", rig.log());
     Ok(())
@@ -95,7 +95,7 @@ async fn a_row_with_a_header_that_is_not_for_rows_holds_the_line_until_it_is_gon
         // Skip the event as docs/errors.md describes.
         rig.relay()?.terminate(LIMIT)?;
         slot_free(&rig).await?;
-        let done = said(&rig, &["slot", "advance", "--to", &past, "--yes"]).await?;
+        let done = run_cli(&rig, &["slot", "advance", "--to", &past, "--yes"]).await?;
         ensure!(done.code == 0, "{}", done.err);
         rig.relay()?.start_again()?;
         rig.ready().await?;
@@ -137,16 +137,16 @@ async fn nothing_that_a_row_says_is_in_logs_reports_or_metrics() -> Result<()> {
         };
         wait_for("the dead letter", LIMIT, async || Ok::<_, anyhow::Error>(reasons().await?[code].is_object())).await?;
         // A retry, which fails, too.
-        let retried = said(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
+        let retried = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
         ensure!(retried.code == 1 && retried.out.contains("refused again"), "{}{}", retried.out, retried.err);
         let mut shown = rig.log();
         for path in ["/readyz", "/status", "/metrics"] {
             shown.push_str(&rig.get(path).await?.body);
         }
         for command in ["status", "check"] {
-            let said = said(&rig, &[command]).await?;
-            shown.push_str(&said.out);
-            shown.push_str(&said.err);
+            let printed = run_cli(&rig, &[command]).await?;
+            shown.push_str(&printed.out);
+            shown.push_str(&printed.err);
         }
         let line = shown.lines().find(|line| line.contains(SECRET));
         ensure!(line.is_none(), "{}", line.unwrap_or_default());

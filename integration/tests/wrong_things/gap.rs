@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::{newest, slot_free, stored};
 use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, connect};
 
-use super::{LIMIT, confirmed, fails, found, good, insert, run_ends, said, sql_on};
+use super::{LIMIT, confirmed, fails, found, good, insert, run_cli, run_ends, sql_on};
 
 /// Starts everything, delivers events and stops cleanly.
 async fn delivered(events: u32) -> Result<Rig> {
@@ -29,8 +29,10 @@ async fn a_slot_that_was_dropped_after_events_were_stored_is_a_gap() -> Result<(
     stored(&rig, 3).await?;
 
     // A slot that `init` recreates is not treated as the old one.
-    let told = said(&rig, &["init"]).await?;
-    ensure!(told.code == 0 && told.err.starts_with("warning: slot \"waljet\" is new, and the last event in stream"));
+    let reported = run_cli(&rig, &["init"]).await?;
+    ensure!(
+        reported.code == 0 && reported.err.starts_with("warning: slot \"waljet\" is new, and the last event in stream")
+    );
     rig.start_relay_with(&["run", "--accept-gap"])?;
     rig.ready().await?;
     insert(&rig, 7..=9).await?;
@@ -55,8 +57,9 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
     let insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '{}')";
     client.batch_execute(insert).await?;
 
-    let told = run_ends(&mut rig, 4, "stream-not-of-this-database").await?;
-    told.says(&["stream \"OUTBOX\"", &position, &format!("{new}:1")])
+    let reported = run_ends(&mut rig, 4, "stream-not-of-this-database").await?;
+    reported
+        .says(&["stream \"OUTBOX\"", &position, &format!("{new}:1")])
         .hints(&["another stream", "waljet run --accept-gap"]);
     stored(&rig, 3).await?;
     rig.start_relay_with(&["run", "--accept-gap"])?;
@@ -81,13 +84,13 @@ async fn a_slot_is_advanced_or_dropped_only_after_a_confirmation() -> Result<()>
     let range = format!("from {before} to {end}");
 
     let advance = ["slot", "advance", "--to", end.as_str()];
-    let told = fails(&rig, &advance, 2, "confirmation-missing").await?;
-    told.says(&["nothing was done", "slot \"waljet\"", &range]).hints(&["--yes"]);
-    let told = fails(&rig, &["slot", "drop"], 2, "confirmation-missing").await?;
-    told.says(&["nothing was done", "slot \"waljet\"", &format!("from {before} to ")]).hints(&["--yes"]);
+    let reported = fails(&rig, &advance, 2, "confirmation-missing").await?;
+    reported.says(&["nothing was done", "slot \"waljet\"", &range]).hints(&["--yes"]);
+    let reported = fails(&rig, &["slot", "drop"], 2, "confirmation-missing").await?;
+    reported.says(&["nothing was done", "slot \"waljet\"", &format!("from {before} to ")]).hints(&["--yes"]);
     ensure!(confirmed(&rig).await? == before, "the slot was moved");
 
-    let done = said(&rig, &["slot", "advance", "--to", &end, "--yes"]).await?;
+    let done = run_cli(&rig, &["slot", "advance", "--to", &end, "--yes"]).await?;
     ensure!(
         done.code == 0 && done.err.contains(&format!("advanced slot \"waljet\" from {before} to ")),
         "{}",
@@ -97,7 +100,7 @@ async fn a_slot_is_advanced_or_dropped_only_after_a_confirmation() -> Result<()>
     let back = ["slot", "advance", "--to", before.as_str(), "--yes"];
     fails(&rig, &back, 1, "slot-advance").await?.says(&["slot \"waljet\" cannot be moved back from", &before]);
 
-    let done = said(&rig, &["slot", "drop", "--yes"]).await?;
+    let done = run_cli(&rig, &["slot", "drop", "--yes"]).await?;
     ensure!(done.code == 0 && done.err == "dropped slot \"waljet\"\n", "{}", done.err);
     found(&rig, "slot-missing").await?;
     Ok(())

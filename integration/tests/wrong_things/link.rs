@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::newest;
 use waljet_testbed::Auth;
 
-use super::{LIMIT, fails, found, good, insert, not_ready, rig, run_ends, said, settings, sql_on};
+use super::{LIMIT, fails, found, good, insert, not_ready, rig, run_cli, run_ends, settings, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wal_level_that_is_too_low_is_named_with_the_statement_that_raises_it() -> Result<()> {
@@ -64,22 +64,27 @@ async fn a_wrong_password_and_an_unknown_database_are_reported_without_showing_t
     good(&rig).await?;
 
     rig.set("postgres.url", &right.replace("right-secret", "wrong-secret"))?;
-    let told = found(&rig, "postgres-authentication").await?;
-    ensure!(told.causes.contains("password authentication failed for user \"postgres\""), "{told:?}");
-    ensure!(told.hint.contains("postgres.password") && told.hint.contains("pg_hba.conf"), "{told:?}");
+    let reported = found(&rig, "postgres-authentication").await?;
+    ensure!(reported.causes.contains("password authentication failed for user \"postgres\""), "{reported:?}");
+    ensure!(reported.hint.contains("postgres.password") && reported.hint.contains("pg_hba.conf"), "{reported:?}");
     run_ends(&mut rig, 3, "postgres-authentication").await?;
 
     let server = right.rsplit_once('/').context("a URL with a database")?.0;
     rig.set("postgres.url", &format!("{server}/shop"))?;
-    let told = found(&rig, "postgres-database-missing").await?;
-    ensure!(told.causes.contains("database \"shop\" does not exist"), "{told:?}");
-    ensure!(told.hint.contains("postgres.url"), "{told:?}");
+    let reported = found(&rig, "postgres-database-missing").await?;
+    ensure!(reported.causes.contains("database \"shop\" does not exist"), "{reported:?}");
+    ensure!(reported.hint.contains("postgres.url"), "{reported:?}");
     run_ends(&mut rig, 3, "postgres-database-missing").await?;
 
     for args in [&["check"][..], &["check", "--json"], &["config", "show"], &["config", "show", "--json"], &["status"]]
     {
-        let said = said(&rig, args).await?;
-        ensure!(!said.out.contains("-secret") && !said.err.contains("-secret"), "{args:?}: {}{}", said.out, said.err);
+        let printed = run_cli(&rig, args).await?;
+        ensure!(
+            !printed.out.contains("-secret") && !printed.err.contains("-secret"),
+            "{args:?}: {}{}",
+            printed.out,
+            printed.err
+        );
     }
     ensure!(!rig.log().contains("-secret"), "{}", rig.log());
     Ok(())
@@ -92,8 +97,9 @@ async fn a_server_without_tls_is_not_talked_to_in_the_clear_where_tls_is_require
     let url = rig.postgres.url();
     for mode in ["require", "verify-full"] {
         rig.set("postgres.url", &format!("{url}?sslmode={mode}"))?;
-        let told = found(&rig, "postgres-tls").await?.says(&["127.0.0.1 does not offer TLS, but sslmode requires it"]);
-        told.hints(&["set ssl = on on the server", "sslmode=prefer"]);
+        let reported =
+            found(&rig, "postgres-tls").await?.says(&["127.0.0.1 does not offer TLS, but sslmode requires it"]);
+        reported.hints(&["set ssl = on on the server", "sslmode=prefer"]);
         run_ends(&mut rig, 3, "postgres-tls").await?;
     }
     rig.set("postgres.url", &format!("{url}?sslmode=prefer"))?;

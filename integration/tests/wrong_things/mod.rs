@@ -26,46 +26,46 @@ pub(crate) use slot::start_another;
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 
 /// The exit code and the output of a command.
-pub(crate) struct Said {
+pub(crate) struct CliOutput {
     pub(crate) code: i32,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-pub(crate) async fn said(rig: &Rig, args: &[&str]) -> Result<Said> {
-    said_with(rig, &[], args).await
+pub(crate) async fn run_cli(rig: &Rig, args: &[&str]) -> Result<CliOutput> {
+    run_cli_with(rig, &[], args).await
 }
 
-pub(crate) async fn said_with(rig: &Rig, env: &[(&str, &str)], args: &[&str]) -> Result<Said> {
+pub(crate) async fn run_cli_with(rig: &Rig, env: &[(&str, &str)], args: &[&str]) -> Result<CliOutput> {
     let Output { status, stdout, stderr } = rig.waljet_with(env, args).await?;
     let code = status.code().context("it was killed")?;
-    Ok(Said { code, out: String::from_utf8(stdout)?, err: String::from_utf8(stderr)? })
+    Ok(CliOutput { code, out: String::from_utf8(stdout)?, err: String::from_utf8(stderr)? })
 }
 
 /// One fault as a command printed it.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct PrintedFault {
     pub(crate) message: String,
     pub(crate) causes: String,
     pub(crate) hint: String,
 }
 
-impl Told {
+impl PrintedFault {
     /// Finds the fault with this code, and the causes and the hint below it.
     pub(crate) fn find(text: &str, code: &str) -> Result<Self> {
         let mut lines = text.lines().skip_while(|line| !line.ends_with(&format!("[{code}]")));
         let message = lines.next().with_context(|| format!("expected a fault of code {code}, found\n{text}"))?;
-        let mut told = Self { message: message.to_owned(), causes: String::new(), hint: String::new() };
+        let mut reported = Self { message: message.to_owned(), causes: String::new(), hint: String::new() };
         for line in lines.map(str::trim_start) {
             if let Some(cause) = line.strip_prefix("cause: ") {
-                told.causes.push_str(cause);
+                reported.causes.push_str(cause);
             } else if let Some(hint) = line.strip_prefix("hint: ") {
-                told.hint = hint.to_owned();
+                reported.hint = hint.to_owned();
             } else {
                 break;
             }
         }
-        Ok(told)
+        Ok(reported)
     }
 
     /// Asserts what the message holds: the object, what was expected and what was found.
@@ -99,38 +99,44 @@ impl Told {
 }
 
 /// Runs `check`, which must find a fault of this code and so end with 3.
-pub(crate) async fn found(rig: &Rig, code: &str) -> Result<Told> {
-    let said = said(rig, &["check"]).await?;
-    ensure!(said.code == 3, "check ended with {}:\n{}{}", said.code, said.out, said.err);
-    let told = Told::find(&said.out, code)?;
-    assert!(told.message.starts_with("FAULT"), "{told:?}");
-    Ok(told)
+pub(crate) async fn found(rig: &Rig, code: &str) -> Result<PrintedFault> {
+    let printed = run_cli(rig, &["check"]).await?;
+    ensure!(printed.code == 3, "check ended with {}:\n{}{}", printed.code, printed.out, printed.err);
+    let reported = PrintedFault::find(&printed.out, code)?;
+    assert!(reported.message.starts_with("FAULT"), "{reported:?}");
+    Ok(reported)
 }
 
 /// Runs `check`, which must find no fault, and returns what it printed.
 pub(crate) async fn good(rig: &Rig) -> Result<String> {
-    let said = said(rig, &["check"]).await?;
-    ensure!(said.code == 0, "check ended with {}:\n{}{}", said.code, said.out, said.err);
-    Ok(said.out)
+    let printed = run_cli(rig, &["check"]).await?;
+    ensure!(printed.code == 0, "check ended with {}:\n{}{}", printed.code, printed.out, printed.err);
+    Ok(printed.out)
 }
 
 /// Runs a command, which must end with this exit code and this fault.
-pub(crate) async fn fails(rig: &Rig, args: &[&str], exit: i32, code: &str) -> Result<Told> {
-    let said = said(rig, args).await?;
-    ensure!(said.code == exit, "{args:?} ended with {}, expected {exit}:\n{}{}", said.code, said.out, said.err);
-    let told = Told::find(&said.err, code)?;
-    assert!(told.message.starts_with("error: "), "{told:?}");
-    Ok(told)
+pub(crate) async fn fails(rig: &Rig, args: &[&str], exit: i32, code: &str) -> Result<PrintedFault> {
+    let printed = run_cli(rig, args).await?;
+    ensure!(
+        printed.code == exit,
+        "{args:?} ended with {}, expected {exit}:\n{}{}",
+        printed.code,
+        printed.out,
+        printed.err
+    );
+    let reported = PrintedFault::find(&printed.err, code)?;
+    assert!(reported.message.starts_with("error: "), "{reported:?}");
+    Ok(reported)
 }
 
 /// Starts the relay, which must end by itself with this exit code and this fault.
-pub(crate) async fn run_ends(rig: &mut Rig, exit: i32, code: &str) -> Result<Told> {
+pub(crate) async fn run_ends(rig: &mut Rig, exit: i32, code: &str) -> Result<PrintedFault> {
     let before = rig.log().len();
     rig.start_relay()?;
     let status = rig.relay()?.wait(LIMIT)?;
     let log = rig.log().split_off(before);
     ensure!(status.code() == Some(exit), "run ended with {status}, expected {exit}:\n{log}");
-    Told::find(&log, code)
+    PrintedFault::find(&log, code)
 }
 
 /// Waits until the relay is not ready for a reason that holds `part`.
@@ -187,7 +193,7 @@ pub(crate) async fn wal_end(rig: &Rig) -> Result<String> {
 }
 
 /// Returns whether nothing past this position was confirmed. Up to there, the slot may advance at any time because of unrelated WAL.
-pub(crate) async fn stands_before(rig: &Rig, end: &str) -> Result<bool> {
+pub(crate) async fn confirmed_at_most(rig: &Rig, end: &str) -> Result<bool> {
     let sql = "SELECT confirmed_flush_lsn <= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = 'waljet'";
     Ok(connect(&rig.postgres.url()).await?.query_one(sql, &[&end]).await?.try_get(0)?)
 }
@@ -211,7 +217,7 @@ pub(crate) async fn found_warning(rig: &Rig, warning: &str, hint: &str) -> Resul
 
 /// Runs `check`, which must give this warning, and returns the hint.
 pub(crate) async fn remedy(rig: &Rig, warning: &str) -> Result<String> {
-    let out = said(rig, &["check"]).await?.out;
+    let out = run_cli(rig, &["check"]).await?.out;
     let mut lines = out.lines().skip_while(|line| !line.contains(warning));
     ensure!(lines.next().is_some(), "expected {warning:?} in\n{out}");
     let remedy = lines.next().and_then(|line| line.trim_start().strip_prefix("hint: "));
@@ -219,7 +225,7 @@ pub(crate) async fn remedy(rig: &Rig, warning: &str) -> Result<String> {
 }
 
 /// Does all that a warning of `check` recommends, from the first statement on, and returns it.
-pub(crate) async fn do_as_told(rig: &Rig, warning: &str) -> Result<String> {
+pub(crate) async fn follow_hint(rig: &Rig, warning: &str) -> Result<String> {
     let remedy = remedy(rig, warning).await?;
     let starts = ["ALTER ", "BEGIN; ", "CREATE "].iter().filter_map(|verb| remedy.find(verb));
     let start = starts.min().with_context(|| format!("there is no statement in {remedy:?}"))?;

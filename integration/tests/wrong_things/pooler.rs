@@ -103,8 +103,8 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
     rig.set("postgres.url", &url)?;
     // Plain SQL passes, so that everything up to the replication connection looks well.
     rig.init().await?;
-    let told = found(&rig, "postgres-pooler").await?.hints(&["connect to PostgreSQL directly, not to a pooler"]);
-    ensure!(told.causes.contains("unsupported startup parameter: replication"), "{told:?}");
+    let reported = found(&rig, "postgres-pooler").await?.hints(&["connect to PostgreSQL directly, not to a pooler"]);
+    ensure!(reported.causes.contains("unsupported startup parameter: replication"), "{reported:?}");
     run_ends(&mut rig, 3, "postgres-pooler").await?;
     task.abort();
 

@@ -4,7 +4,7 @@ use anyhow::Result;
 use waljet_integration::{newest, options};
 use waljet_testbed::{Pair, Rig};
 
-use super::{LIMIT, Told, fails, found, good, insert, run_ends, said, sql_on};
+use super::{LIMIT, PrintedFault, fails, found, good, insert, run_cli, run_ends, sql_on};
 
 /// What is done to the database, the code, the message, and the statement that fixes it.
 const HOLES: [(&str, &str, &str, &str); 4] = [
@@ -98,10 +98,10 @@ async fn a_publication_that_is_newer_than_the_position_of_the_slot_is_a_warning(
     assert!(!good(&rig).await?.contains("created or changed after"));
     sql_on(&rig, "DROP PUBLICATION waljet").await?;
     found(&rig, "publication-missing").await?.fix(&rig).await?;
-    let told = good(&rig).await?;
+    let reported = good(&rig).await?;
     assert!(
-        told.contains("publication \"waljet\" was created or changed after the position of slot \"waljet\""),
-        "{told}"
+        reported.contains("publication \"waljet\" was created or changed after the position of slot \"waljet\""),
+        "{reported}"
     );
     Ok(())
 }
@@ -139,11 +139,12 @@ async fn rows_that_do_not_reach_the_wal_are_found_before_the_first_is_written() 
     let rig = newest().await?;
     sql_on(&rig, "CREATE UNLOGGED TABLE outbox (id int)").await?;
     let message = "rows of public.outbox do not reach the WAL: it is unlogged";
-    let told = fails(&rig, &["init"], 1, "table-kind").await?.says(&[message]);
-    told.hints(&["ALTER TABLE \"public\".\"outbox\" SET LOGGED;"]).fix(&rig).await?;
+    let reported = fails(&rig, &["init"], 1, "table-kind").await?.says(&[message]);
+    reported.hints(&["ALTER TABLE \"public\".\"outbox\" SET LOGGED;"]).fix(&rig).await?;
     rig.init().await?;
     // The table is logged now, and its other faults are reported.
-    let said = said(&rig, &["check"]).await?;
-    Told::find(&said.out, "column-missing")?.says(&["table public.outbox lacks aggregate_type, aggregate_id"]);
+    let printed = run_cli(&rig, &["check"]).await?;
+    PrintedFault::find(&printed.out, "column-missing")?
+        .says(&["table public.outbox lacks aggregate_type, aggregate_id"]);
     Ok(())
 }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{newest, oldest};
 use waljet_testbed::{PortLease, Program, ProgramOptions, Rig, connect};
 
-use super::{LIMIT, confirmed, fails, found, good, insert, not_ready, rig, run_ends, said_with, settings, sql_on};
+use super::{LIMIT, confirmed, fails, found, good, insert, not_ready, rig, run_cli_with, run_ends, settings, sql_on};
 
 /// Starts a relay beside the rig's own one, with this environment.
 pub(crate) fn start_another(rig: &Rig, env: &[(&str, &str)]) -> Result<(Program, PortLease)> {
@@ -136,10 +136,10 @@ async fn a_second_relay_waits_names_the_first_and_takes_over_when_it_dies() -> R
 async fn no_slot_free_is_named_with_its_limit_by_init_and_by_check() -> Result<()> {
     let mut rig = rig(|options| settings(options, &[("max_replication_slots", "1")])).await?;
     sql_on(&rig, "SELECT pg_create_physical_replication_slot('taken')").await?;
-    let told = fails(&rig, &["init"], 1, "postgres-slots-exhausted").await?;
-    told.says(&["all 1 replication slots are in use"]).hints(&["drop an unused slot", "max_replication_slots"]);
-    let told = found(&rig, "postgres-slots-exhausted").await?.says(&["all 1 replication slots are in use"]);
-    told.hints(&["drop an unused slot", "ALTER SYSTEM SET max_replication_slots = 6;"]).fix(&rig).await?;
+    let reported = fails(&rig, &["init"], 1, "postgres-slots-exhausted").await?;
+    reported.says(&["all 1 replication slots are in use"]).hints(&["drop an unused slot", "max_replication_slots"]);
+    let reported = found(&rig, "postgres-slots-exhausted").await?.says(&["all 1 replication slots are in use"]);
+    reported.hints(&["drop an unused slot", "ALTER SYSTEM SET max_replication_slots = 6;"]).fix(&rig).await?;
     run_ends(&mut rig, 3, "slot-missing").await?;
     rig.postgres.restart().await?;
     rig.init().await?;
@@ -156,13 +156,13 @@ async fn no_walsender_free_is_waited_for_and_named_with_its_limit() -> Result<()
         ("WALJET_NATS__STREAM", "OTHER"),
         ("WALJET_ROUTE__SUBJECT", "other.{aggregate_type}"),
     ];
-    let said = said_with(&rig, &other, &["init"]).await?;
-    ensure!(said.code == 0, "{}", said.err);
+    let printed = run_cli_with(&rig, &other, &["init"]).await?;
+    ensure!(printed.code == 0, "{}", printed.err);
     let (mut taker, admin) = start_another(&rig, &other)?;
     another_ready(&admin).await?;
 
-    let told = found(&rig, "postgres-too-many-connections").await?;
-    ensure!(told.causes.contains("max_wal_senders"), "{told:?}");
+    let reported = found(&rig, "postgres-too-many-connections").await?;
+    ensure!(reported.causes.contains("max_wal_senders"), "{reported:?}");
     rig.start_relay()?;
     let reason = not_ready(&rig, "[postgres-too-many-connections]", LIMIT).await?;
     assert!(reason.contains("max_wal_senders"), "{reason}");

@@ -25,8 +25,8 @@ async fn each_stream(mut rig: Rig) -> Result<()> {
     replace(&rig, stream_config("orders.>")).await?;
     let message = "stream \"OUTBOX\" takes orders.>, expected outbox.>";
     run_ends(&mut rig, 3, "stream-subjects").await?.says(&[message]);
-    let told = found(&rig, "stream-subjects").await?.says(&[message]);
-    told.hints(&["nats stream edit OUTBOX --subjects=\"outbox.>\""]);
+    let reported = found(&rig, "stream-subjects").await?.says(&[message]);
+    reported.hints(&["nats stream edit OUTBOX --subjects=\"outbox.>\""]);
     broker(&rig).await?.update_stream(stream_config(space)).await?;
     good(&rig).await?;
 

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{commit_singly, newest, oldest, slot_free, status, stored, unrelated_wal};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, fails, said};
+use crate::wrong_things::{LIMIT, fails, run_cli};
 
 /// So much that the log and the status name what keeps it.
 const MEGABYTES: u64 = 80;
@@ -28,18 +28,18 @@ async fn forgotten(mut rig: Rig) -> Result<()> {
     })
     .await?;
     ensure!(rig.log().contains("the server cannot remove old WAL"), "{}", rig.log());
-    let shown = said(&rig, &["slot", "show"]).await?.out;
+    let shown = run_cli(&rig, &["slot", "show"]).await?.out;
     ensure!(shown.contains("the prepared transaction \"forgotten\" in database \"postgres\""), "{shown}");
     ensure!(shown.contains("ROLLBACK PREPARED 'forgotten'"), "{shown}");
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
-    ensure!(said(&rig, &["slot", "drop", "--yes"]).await?.code == 0, "the slot cannot be dropped");
-    let told = fails(&rig, &["slot", "create"], 1, "slot-blocked").await?;
-    told.says(&["the prepared transaction \"forgotten\""]).hints(&["ROLLBACK PREPARED"]);
+    ensure!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code == 0, "the slot cannot be dropped");
+    let reported = fails(&rig, &["slot", "create"], 1, "slot-blocked").await?;
+    reported.says(&["the prepared transaction \"forgotten\""]).hints(&["ROLLBACK PREPARED"]);
     client.batch_execute("ROLLBACK PREPARED 'forgotten'").await.context("end the transaction")?;
-    ensure!(said(&rig, &["slot", "create"]).await?.code == 0, "the slot cannot be created");
+    ensure!(run_cli(&rig, &["slot", "create"]).await?.code == 0, "the slot cannot be created");
     // The earlier slot keeps WAL that this one no longer needs.
-    let shown = said(&rig, &["slot", "show"]).await?.out;
+    let shown = run_cli(&rig, &["slot", "show"]).await?.out;
     ensure!(shown.contains("slot \"relay_of_before\", which nobody reads"), "{shown}");
     ensure!(shown.contains("pg_drop_replication_slot('relay_of_before')"), "{shown}");
     ensure!(!shown.contains("forgotten"), "{shown}");

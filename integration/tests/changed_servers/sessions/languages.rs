@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{commit_singly, options, slot_free, stored};
 use waljet_testbed::{Pair, Rig, SLOT, connect};
 
-use crate::wrong_things::{LIMIT, fails, run_ends, said};
+use crate::wrong_things::{LIMIT, fails, run_cli, run_ends};
 
 /// A folder of programs that find the locale, and the locale.
 struct Translated(PathBuf);
@@ -94,7 +94,7 @@ async fn speaks(language: &str, word: &str) -> Result<()> {
     // A dropped slot is reported as missing.
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
-    ensure!(said(&rig, &["slot", "drop", "--yes"]).await?.code == 0, "the slot cannot be dropped");
+    ensure!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code == 0, "the slot cannot be dropped");
     run_ends(&mut rig, 4, "slot-missing").await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     commit_singly(&client, 1).await?;

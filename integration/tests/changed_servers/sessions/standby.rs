@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{commit_singly, make_standby, newest, not_ready_for, oldest, stored};
 use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, SLOT, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, fails, said};
+use crate::wrong_things::{LIMIT, fails, run_cli};
 
 /// Makes a standby of the rig's server.
 async fn standby(rig: &Rig, pair: &Pair) -> Result<Postgres> {
@@ -28,8 +28,8 @@ async fn commands_at_a_standby(mut rig: Rig, pair: Pair) -> Result<()> {
     .await?;
     rig.set("postgres.url", &standby.url())?;
     fails(&rig, &["init"], 1, "postgres-standby").await?.hints(&["connect to the primary"]);
-    let told = fails(&rig, &["slot", "create"], 1, "postgres-standby").await?;
-    told.hints(&["connect to the primary"]);
+    let reported = fails(&rig, &["slot", "create"], 1, "postgres-standby").await?;
+    reported.hints(&["connect to the primary"]);
     Ok(())
 }
 
@@ -48,7 +48,7 @@ async fn commands_say_that_a_server_is_a_standby_on_the_oldest_servers() -> Resu
 async fn a_slot_that_a_standby_copies_is_waited_for_until_the_promotion() -> Result<()> {
     let mut rig = newest().await?;
     let standby = standby(&rig, &Pair::newest()?).await?;
-    let init = said(&rig, &["init", "--failover"]).await?;
+    let init = run_cli(&rig, &["init", "--failover"]).await?;
     ensure!(init.code == 0, "{}", init.err);
     rig.start_relay()?;
     rig.ready().await?;
@@ -79,7 +79,7 @@ async fn a_slot_that_a_standby_copies_is_waited_for_until_the_promotion() -> Res
     rig.ready().await.with_context(|| rig.log())?;
     commit_singly(&copy, 5).await?;
     stored(&rig, 10).await?;
-    let shown = said(&rig, &["slot", "show", "--json"]).await?.out;
+    let shown = run_cli(&rig, &["slot", "show", "--json"]).await?.out;
     ensure!(shown.contains("\"synced\": false"), "the mark of a copy means nothing on a primary: {shown}");
     Ok(())
 }

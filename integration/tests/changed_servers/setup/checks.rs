@@ -5,7 +5,7 @@ use waljet_integration::{commit_singly, nap, newest, oldest, stored};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{become_a_plain_role, init};
-use crate::wrong_things::{LIMIT, do_as_told, found, found_warning, good, said, settings, sql_on};
+use crate::wrong_things::{LIMIT, follow_hint, found, found_warning, good, run_cli, settings, sql_on};
 
 /// The end of each table definition, after the common columns, and whether it keeps the ids unique.
 const TABLES: [(&str, bool); 16] = [
@@ -46,11 +46,11 @@ async fn are_judged_rightly(mut rig: Rig) -> Result<()> {
     // A relay can still start: the ids may be unique without a constraint.
     sql_on(&rig, "DROP TABLE outbox; CREATE TABLE outbox (id text, aggregatetype text, aggregateid text, type text, payload text)").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet ADD TABLE outbox").await?;
-    let told =
+    let reported =
         found(&rig, "same-id").await?.hints(&["CREATE UNIQUE INDEX CONCURRENTLY ON \"public\".\"outbox\" (\"id\");"]);
     rig.start_relay()?;
     rig.ready().await?;
-    told.fix(&rig).await?;
+    reported.fix(&rig).await?;
     good(&rig).await.map(drop)
 }
 
@@ -64,8 +64,8 @@ async fn ids_that_nothing_keeps_unique_are_refused_and_no_others() -> Result<()>
 async fn tables_of_init_are_good() -> Result<()> {
     for rig in [newest().await?, oldest().await?] {
         for args in [&["init"][..], &["init", "--partitioned"]] {
-            let said = said(&rig, args).await?;
-            ensure!(said.code == 0, "{}{}", said.out, said.err);
+            let printed = run_cli(&rig, args).await?;
+            ensure!(printed.code == 0, "{}{}", printed.out, printed.err);
             let out = good(&rig).await?;
             ensure!(!out.contains("ids of") && !out.contains("moves a row to another partition"), "{out}");
             sql_on(&rig, "DROP TABLE outbox; DROP PUBLICATION waljet").await?;
@@ -91,13 +91,13 @@ async fn moved_rows_are_reported(mut rig: Rig) -> Result<()> {
     rig.set("nats.duplicate_window", "100ms")?;
     sql_on(&rig, BY_STATUS).await?;
     init(&rig).await?;
-    do_as_told(&rig, MOVES).await?;
+    follow_hint(&rig, MOVES).await?;
     let out = good(&rig).await?;
     ensure!(!out.contains(MOVES) && !out.contains(BESIDES), "{out}");
     // PostgreSQL's default for a publication.
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete, truncate')").await?;
-    let told = do_as_told(&rig, "also publishes update, truncate, which the relay ignores").await?;
-    ensure!(told == "ALTER PUBLICATION \"waljet\" SET (publish = 'insert, delete');", "{told}");
+    let reported = follow_hint(&rig, "also publishes update, truncate, which the relay ignores").await?;
+    ensure!(reported == "ALTER PUBLICATION \"waljet\" SET (publish = 'insert, delete');", "{reported}");
     let out = good(&rig).await?;
     ensure!(!out.contains(MOVES) && !out.contains(BESIDES), "{out}");
 
@@ -130,7 +130,7 @@ async fn a_publication_that_keeps_people_from_changing_rows_is_named() -> Result
     ensure!(!good(&rig).await?.contains(MOVES));
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, delete')").await?;
     ensure!(sql_on(&rig, "DELETE FROM outbox").await.is_err(), "PostgreSQL lets rows go that it cannot tell");
-    do_as_told(&rig, "public.outbox has no primary key: PostgreSQL refuses every DELETE of its rows").await?;
+    follow_hint(&rig, "public.outbox has no primary key: PostgreSQL refuses every DELETE of its rows").await?;
     sql_on(&rig, "DELETE FROM outbox").await?;
     ensure!(!good(&rig).await?.contains(BESIDES));
 
@@ -139,7 +139,7 @@ async fn a_publication_that_keeps_people_from_changing_rows_is_named() -> Result
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, truncate')").await?;
     found_warning(&rig, "also publishes truncate", "if no other subscriber needs more: ALTER PUBLICATION").await?;
     sql_on(&rig, "ALTER PUBLICATION waljet SET TABLE other, outbox WHERE (type = 'a')").await?;
-    do_as_told(&rig, "has a row filter").await?;
+    follow_hint(&rig, "has a row filter").await?;
     ensure!(!good(&rig).await?.contains("has a row filter"));
     let held = "SELECT count(*) FROM pg_publication_tables WHERE pubname = 'waljet'";
     let held: i64 = connect(&rig.postgres.url()).await?.query_one(held, &[]).await?.try_get(0)?;
@@ -159,7 +159,7 @@ async fn are_named(rig: Rig) -> Result<()> {
     sql_on(&rig, "SELECT pg_drop_replication_slot('earlier')").await?;
     sql_on(&rig, "BEGIN; INSERT INTO other VALUES (1); PREPARE TRANSACTION 'it''s'").await?;
     wait_for("the transaction to be named", LIMIT, async || {
-        let out = said(&rig, &["check"]).await?.out;
+        let out = run_cli(&rig, &["check"]).await?.out;
         Ok::<_, anyhow::Error>(
             out.contains("transaction \"it's\" has been prepared for") && out.contains("ROLLBACK PREPARED 'it''s';"),
         )
@@ -184,8 +184,8 @@ async fn what_keeps_wal_is_named_and_another_slot_does_not_make_the_publication_
 /// A privilege on a partitioned table does not apply to its partitions, and new ones are created every day.
 async fn are_cleaned_up_by_the_tables_name(mut rig: Rig) -> Result<()> {
     rig.set("retention.keep", "0s")?;
-    let said = said(&rig, &["init", "--partitioned"]).await?;
-    ensure!(said.code == 0, "{}{}", said.out, said.err);
+    let printed = run_cli(&rig, &["init", "--partitioned"]).await?;
+    ensure!(printed.code == 0, "{}{}", printed.out, printed.err);
     sql_on(&rig, "CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-02-01')")
         .await?;
     become_a_plain_role(&mut rig).await?;
@@ -198,8 +198,8 @@ async fn are_cleaned_up_by_the_tables_name(mut rig: Rig) -> Result<()> {
         .await?;
     rig.settle(LIMIT).await?;
     let lacks = wait_for("a checkpoint that tells what is stored", LIMIT, async || {
-        let said = crate::wrong_things::said(&rig, &["retention", "--yes"]).await?;
-        Ok::<_, anyhow::Error>((!said.err.contains("no stored checkpoint")).then_some(said))
+        let printed = run_cli(&rig, &["retention", "--yes"]).await?;
+        Ok::<_, anyhow::Error>((!printed.err.contains("no stored checkpoint")).then_some(printed))
     })
     .await?;
     ensure!(
@@ -210,8 +210,8 @@ async fn are_cleaned_up_by_the_tables_name(mut rig: Rig) -> Result<()> {
     );
     client.batch_execute("GRANT SELECT, DELETE ON outbox TO relay").await?;
     wait_for("all rows to go", LIMIT, async || {
-        let said = crate::wrong_things::said(&rig, &["retention", "--yes"]).await?;
-        ensure!(said.code == 0, "{}{}", said.out, said.err);
+        let printed = run_cli(&rig, &["retention", "--yes"]).await?;
+        ensure!(printed.code == 0, "{}{}", printed.out, printed.err);
         Ok::<_, anyhow::Error>(client.query_one("SELECT count(*) FROM outbox", &[]).await?.get::<_, i64>(0) == 0)
     })
     .await
@@ -232,8 +232,8 @@ async fn a_row_without_an_end_of_time_is_traced() -> Result<()> {
         let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', '1', 'e', $1::text::timestamptz) RETURNING id::text";
         let id: String = client.query_one(sql, &[&time]).await?.get(0);
         rig.settle(LIMIT).await?;
-        let said = said(&rig, &["trace", &id]).await?;
-        ensure!(said.code == 0 && said.out.contains("stored"), "{time}: {}{}", said.out, said.err);
+        let printed = run_cli(&rig, &["trace", &id]).await?;
+        ensure!(printed.code == 0 && printed.out.contains("stored"), "{time}: {}{}", printed.out, printed.err);
     }
     Ok(())
 }

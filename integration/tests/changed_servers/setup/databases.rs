@@ -6,7 +6,7 @@ use waljet_integration::{newest, oldest};
 use waljet_testbed::{Rig, connect};
 
 use super::init;
-use crate::wrong_things::{LIMIT, fails, said, sql_on};
+use crate::wrong_things::{LIMIT, fails, run_cli, sql_on};
 
 /// An encoding, and a text whose bytes are specific to it.
 pub(super) struct Encoding {
@@ -39,9 +39,9 @@ pub(super) async fn enter(rig: &mut Rig, name: &str, options: &str) -> Result<Cl
 }
 
 async fn init_with(rig: &Rig, args: &[&str]) -> Result<String> {
-    let said = said(rig, args).await?;
-    ensure!(said.code == 0, "{args:?} ended with {}:\n{}{}", said.code, said.out, said.err);
-    Ok(said.out)
+    let printed = run_cli(rig, args).await?;
+    ensure!(printed.code == 0, "{args:?} ended with {}:\n{}{}", printed.code, printed.out, printed.err);
+    Ok(printed.out)
 }
 
 /// A name has 63 bytes at most, so that what belongs to the table needs a shorter one. A backslash means nothing in a name.
@@ -62,8 +62,8 @@ async fn takes_names_as_they_are(mut rig: Rig) -> Result<()> {
     waljet_testbed::wait_for("the event", LIMIT, stored).await.with_context(|| rig.log())?;
     // The partitions that are made ahead have names of their own, too.
     let made = waljet_testbed::wait_for("partitions", LIMIT, async || {
-        let said = said(&rig, &["retention", "--yes", "--json"]).await?;
-        Ok::<_, anyhow::Error>((said.code == 0).then_some(said.out))
+        let printed = run_cli(&rig, &["retention", "--yes", "--json"]).await?;
+        Ok::<_, anyhow::Error>((printed.code == 0).then_some(printed.out))
     })
     .await?;
     let made: serde_json::Value = serde_json::from_str(&made)?;

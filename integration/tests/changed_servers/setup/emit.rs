@@ -7,7 +7,7 @@ use waljet_testbed::{Rig, connect, wait_for};
 
 use super::databases::{Encoding, enter};
 use super::init;
-use crate::wrong_things::{LIMIT, said};
+use crate::wrong_things::{LIMIT, run_cli};
 
 /// Calls `waljet.emit` with an id of an aggregate and headers, and returns the server's error.
 async fn refused(client: &Client, id: &str, headers: &str) -> Result<String> {
@@ -98,11 +98,11 @@ async fn older_ones_are_replaced_by_the_next_init_of_their_owner() -> Result<()>
     let out = init(&rig).await?;
     ensure!(out.contains("exists   functions waljet.emit"), "{out}");
     mean_the_same(&connect(&owner.replace("postgres@", "producer@")).await?, "ü").await?;
-    let said = said(&rig, &["init", "--print"]).await?;
+    let printed = run_cli(&rig, &["init", "--print"]).await?;
     client.batch_execute("DROP SCHEMA waljet CASCADE; DROP TABLE outbox; DROP PUBLICATION waljet").await?;
     client.batch_execute("SELECT pg_drop_replication_slot('waljet')").await?;
     // One after the other, as psql does.
-    for part in said.out.split("\n\n-- ") {
+    for part in printed.out.split("\n\n-- ") {
         client.simple_query(&format!("-- {part}")).await.context(part.to_owned())?;
     }
     Ok(())

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{commit_singly, edit_stream, jetstream_at, nap, newest, oldest};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, said, sql_on};
+use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 /// One id above, and one below those of all transactions here.
 const NUMBERS: [&str; 2] = ["99999999999", "5"];
@@ -87,9 +87,9 @@ async fn rows_of_another_cluster_are_published_once_on_the_oldest_servers() -> R
 
 /// What the clean-up would delete, and how many rows there are.
 async fn due(rig: &Rig) -> Result<(u64, u64)> {
-    let said = said(rig, &["retention", "--json"]).await?;
-    ensure!(said.code == 0, "{}{}", said.out, said.err);
-    let report: serde_json::Value = serde_json::from_str(&said.out)?;
+    let printed = run_cli(rig, &["retention", "--json"]).await?;
+    ensure!(printed.code == 0, "{}{}", printed.out, printed.err);
+    let report: serde_json::Value = serde_json::from_str(&printed.out)?;
     let number = |name| report[0][name].as_u64().with_context(|| format!("{report}"));
     Ok((number("due")?, number("rows")?))
 }
@@ -118,7 +118,7 @@ async fn go_once_they_are_stored(mut rig: Rig, partitioned: bool) -> Result<()> 
     checkpoint_shows_all(&rig).await?;
     let found = due(&rig).await?;
     ensure!(found == (45, 45), "{found:?} may go and are there, expected all");
-    let done = said(&rig, &["retention", "--yes"]).await?;
+    let done = run_cli(&rig, &["retention", "--yes"]).await?;
     ensure!(done.code == 0 && due(&rig).await? == (0, 0), "{}{}", done.out, done.err);
     Ok(())
 }
