@@ -26,7 +26,7 @@ async fn load(rig: &Rig, seed: u64) -> Result<Workload> {
 }
 
 /// Stops the load, waits until all is stored, and reads the comparison.
-async fn of(rig: &Rig, workload: Workload) -> Result<()> {
+async fn compare(rig: &Rig, workload: Workload) -> Result<()> {
     workload.stop().await;
     rig.settle(LIMIT).await?;
     let comparison = rig.compare().await?;
@@ -43,7 +43,7 @@ async fn kill_the_relay(mut rig: Rig) -> Result<()> {
         pause(&mut random, 500).await;
         rig.relay()?.start_again()?;
     }
-    balance(&rig, workload).await
+    compare(&rig, workload).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +66,7 @@ async fn kill_the_broker(mut rig: Rig) -> Result<()> {
         pause(&mut random, 200).await;
         rig.nats.start_again().await?;
     }
-    balance(&rig, workload).await
+    compare(&rig, workload).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,7 +96,7 @@ async fn kill_postgres(pair: &Pair) -> Result<()> {
         }
         rig.postgres.start_again().await?;
     }
-    balance(&rig, workload).await
+    compare(&rig, workload).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,7 +141,7 @@ async fn a_stream_that_is_full_holds_all_back_and_continues_when_room_is_made() 
     let continues = async || Ok::<_, anyhow::Error>(rig.stored().await? > 200);
     wait_for("events to be stored again", LIMIT, continues).await?;
     rig.ready().await?;
-    balance(&rig, workload).await?;
+    compare(&rig, workload).await?;
     ensure!(rig.relay()?.pid() == process && rig.relay()?.ended()?.is_none(), "the relay was restarted");
     Ok(())
 }
@@ -157,7 +157,7 @@ async fn a_frozen_relay_that_wakes_up_neither_duplicates_nor_confirms() -> Resul
     tokio::time::sleep(Duration::from_secs(4)).await;
     rig.relay()?.signal(libc::SIGCONT)?;
     rig.ready().await?;
-    balance(&rig, workload).await
+    compare(&rig, workload).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -181,5 +181,5 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     assert!(rig.relay()?.ended()?.is_none(), "{}", rig.log());
     first.kill()?;
     rig.ready().await?;
-    balance(&rig, workload).await
+    compare(&rig, workload).await
 }

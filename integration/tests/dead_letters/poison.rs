@@ -149,7 +149,7 @@ async fn kill_until<T>(
 }
 
 /// Compares the stream with the table: every event except the discarded ones, once, and in the order of its key.
-async fn of(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> {
+async fn compare(rig: &Rig, client: &Client, given_up: &[String]) -> Result<()> {
     let mut places = HashMap::new();
     for row in client.query("SELECT id, aggregate_id, seq FROM outbox WHERE id IS NOT NULL", &[]).await? {
         places.insert(row.try_get::<_, String>(0)?, (row.try_get::<_, String>(1)?, row.try_get::<_, i64>(2)?));
@@ -250,7 +250,7 @@ async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() 
     kill_until(&mut rig, &mut random, "all dead letters to be closed", settled).await?;
     let total = u64::from(EVENTS) - given_up.len() as u64;
     wait_for("the last events", LONG, async || Ok::<_, anyhow::Error>(rig.stored().await? == total)).await?;
-    balance(&rig, &client, &given_up).await?;
+    compare(&rig, &client, &given_up).await?;
     println!("all was settled after {:.1} s", started.elapsed().as_secs_f64());
     Ok(())
 }
