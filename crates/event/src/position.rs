@@ -39,6 +39,13 @@ pub struct Position {
 }
 
 impl Position {
+    /// Returns whether the event was published from the outbox table. Its commit LSN is then one byte before a WAL record, and those
+    /// begin at multiples of 8.
+    #[must_use]
+    pub fn is_from_table(&self) -> bool {
+        self.commit_lsn.0 % 8 == 7
+    }
+
     /// Returns whether `self` is `other` or before it. This is only meaningful within one cluster, and for timelines that are known to be
     /// connected.
     #[must_use]

@@ -29,7 +29,7 @@ pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
 pub use read::follow::{Arrived, Begin, Follower};
 pub use read::seek::{
-    Consumer, Found, SeekTarget, StoredEvent, commit_times, consumer, find, ids_since, place_consumer, seek,
+    Consumer, Found, SeekTarget, StoredEvent, commits, consumer, find, ids_since, place_consumer, seek,
 };
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use setup::check::check;

@@ -86,6 +86,8 @@ pub const PUBLICATION_MISSING: Code = Code::halt("publication-missing");
 pub const STREAM_WENT_BACK: Code = Code::gap("stream-went-back");
 /// A catch-up from the tables was not finished.
 pub const CATCH_UP: Code = Code::retry("catch-up-unfinished");
+/// A catch-up cannot find out which events are stored.
+pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
 
 /// All codes of this crate, with their meaning and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -267,6 +269,13 @@ pub const CODES: &[(Code, &str)] = &[
         "An earlier run of the relay detected that events may be missing, and no operator has decided how to continue. The \
          message repeats what was detected. `waljet run --catch-up` publishes from the table what the stream lacks, and `waljet \
          run --accept-gap` continues without it.",
+    ),
+    (
+        CATCH_UP_BLIND,
+        "A catch-up or a backfill compares the ids of the table's rows with those of the stream's messages. The \
+         stream no longer has all messages that it received, and the checkpoint does not show which rows are \
+         stored. Some events would be published again, so nothing was done. Compare the table with what consumers \
+         have. Publish what is missing with `waljet replay`, then continue with `waljet run --accept-gap`.",
     ),
     (
         NOT_DRAINED,

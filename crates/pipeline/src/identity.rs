@@ -45,6 +45,12 @@ impl LastCommit {
         Self { lsn: Lsn(end.0.saturating_sub(1)), at: Timestamp(i64::MIN) }
     }
 
+    /// Returns whether a slot at this position shows that the server's history has it. A slot goes back together with its database.
+    #[must_use]
+    pub fn is_proven_by(&self, slot_confirmed: Lsn) -> bool {
+        *self == Self::NONE || slot_confirmed > self.lsn
+    }
+
     /// Whether it is a transaction that a server can show once more.
     #[must_use]
     pub const fn is_transaction(&self) -> bool {

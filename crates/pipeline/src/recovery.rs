@@ -8,9 +8,11 @@
 //!
 //! Before a slot is dropped, created or moved, the stored checkpoint says that a recovery is not finished. It does not change until
 //! everything is stored. After a crash, the next start detects a gap and repeats the recovery; events that are already stored are found
-//! in the stream by their ids. The servers are accessed through [`Site`] and [`Passes`], so that all rules run in the simulation.
+//! in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and [`Passes`]. These report facts and execute steps,
+//! but decide nothing, so that all rules run in the simulation.
 
 mod plan;
+mod rows;
 
 use std::future::Future;
 
@@ -20,6 +22,7 @@ use waljet_fault::Fault;
 
 use self::plan::{Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPlace, closes};
+pub use self::rows::{KnownId, RowId, Rows};
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED};
 use crate::{
     Checkpoint, Checkpoints, Confirmed, Identity, LastCommit, Replace, StreamMark, Visible, publication_changed,
@@ -92,7 +95,7 @@ pub enum Recovered {
 }
 
 /// The servers, as seen by the preparation of a recovery. Only one recovery of a slot runs at a time.
-pub trait Site {
+pub trait Site: Rows {
     /// The store of the checkpoint.
     type Store: Checkpoints;
 
@@ -117,25 +120,11 @@ pub trait Site {
     /// Returns an error if another recovery of this slot has begun.
     fn check_alone(&self) -> impl Future<Output = Result<(), Fault>>;
 
-    /// Returns whether each row that is not visible in the snapshot is in the stream, or will be sent by the slot.
-    fn has_all(&mut self, slot: &KeptSlot, stored: &Visible) -> impl Future<Output = Result<bool, Fault>>;
+    /// Drops the relay's slot, if it exists.
+    fn drop_slot(&mut self) -> impl Future<Output = Result<(), Fault>>;
 
-    /// Returns whether rows were changed since the snapshot, or came from another cluster. These two cases look the same, and only the
-    /// ids in the stream show which of the rows are stored. The same is true if the database `may_have_gone_back` since then.
-    fn only_ids_tell(
-        &mut self,
-        stored: &Visible,
-        may_have_gone_back: bool,
-    ) -> impl Future<Output = Result<bool, Fault>>;
-
-    /// Returns an error if a row has the id of an event that the database lost: the row would be regarded as that event.
-    fn check_ids(&mut self) -> impl Future<Output = Result<(), Fault>>;
-
-    /// Returns an error if the rows cannot be read, or if only the stream could show which of them it contains, and it no longer can.
-    fn check_rows(&mut self, stored: Option<&Visible>) -> impl Future<Output = Result<(), Fault>>;
-
-    /// Takes a snapshot of the rows that are not visible in `stored`. It begins at the position of a slot. With `kept`, that is a
-    /// temporary slot; otherwise it is the relay's own, which is dropped and created again.
+    /// Takes a snapshot of the rows that are not visible in `stored`. It begins at the position of a new slot. With `kept`, that is a
+    /// temporary slot; otherwise it is the relay's own.
     fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> impl Future<Output = Result<Snapshot, Fault>>;
 }
 
@@ -206,6 +195,7 @@ impl Recovery {
         {
             Plan::Nothing => return Ok(None),
             Plan::Slot(checkpoint) => {
+                rows::check_ids_in_slot(site, &found.server, checkpoint.visible.as_ref()).await?;
                 let checkpoint = Checkpoint { at: site.now(), ..*checkpoint };
                 site.store().save(&checkpoint, Replace::Anything).await?;
                 info!(from = %checkpoint.confirmed.lsn, "the slot contains all missing events: continuing at its position");
@@ -213,17 +203,16 @@ impl Recovery {
             }
             Plan::Tables { held, kept, may_be_nothing, history } => (held, kept, may_be_nothing, history),
         };
-        // This snapshot shows which rows are certainly stored.
-        let mut known = held.as_ref().and_then(|held| held.visible.clone()).filter(|_| found.rows_have_xid);
-        if let Some(visible) = &known
-            && site.only_ids_tell(visible, history == Past::Unknown).await?
-        {
-            known = None;
-        }
+        let may_be_of_another_history = history == Past::Unknown && !site.store().in_database();
+        let known = match held.as_deref().filter(|_| found.rows_have_xid) {
+            Some(held) => rows::certainly_stored(site, held, may_be_of_another_history).await?,
+            None => None,
+        };
+        rows::check_unique_ids(site, known.as_ref()).await?;
         if let (Some(kept), Some(visible), Some(held)) = (&kept, &known, &held)
             && may_be_nothing
         {
-            let has_all = site.has_all(kept, visible).await?;
+            let has_all = rows::nothing_is_missing(site, &found.server, kept, visible).await?;
             // The steps before may have taken long.
             site.check_alone().await?;
             if site.store().load().await? != stored {
@@ -241,13 +230,13 @@ impl Recovery {
         if kept.is_none() && policy == Policy::Publication {
             return Err(publication_changed(stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
-        if history != Past::Whole {
-            site.check_ids().await?;
-        }
-        site.check_rows(known.as_ref()).await?;
+        let proven_to = held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
+        let ids = rows::ReusedIds { server: &found.server, history, proven_to };
+        ids.check(site, known.as_ref()).await?;
+        rows::check_comparable(site, known.as_ref()).await?;
         // The next start repeats it for the same reason.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
-        let Found { server, .. } = found;
+        let server = &found.server;
         let stream = stream.or_else(|| held.as_ref().and_then(|held| held.stream.clone()));
         let unread = || Checkpoint {
             confirmed: Confirmed { history: server.history, lsn: Lsn::ZERO },
@@ -267,8 +256,14 @@ impl Recovery {
             ..held.map_or_else(unread, |held| *held)
         };
         site.store().save(&pending, Replace::Anything).await?;
+        if kept.is_none() {
+            site.drop_slot().await?;
+        }
         let snapshot = site.snapshot(kept.is_some(), known.as_ref()).await?;
-        Ok(Some(Self { snapshot, kept, pending, stream, publication: server.publication }))
+        // Services have written more rows meanwhile.
+        rows::check_unique_ids(site, known.as_ref()).await?;
+        ids.check(site, known.as_ref()).await?;
+        Ok(Some(Self { snapshot, kept, pending, stream, publication: found.server.publication }))
     }
 
     /// Returns the rows that are read from the tables.
@@ -322,7 +317,8 @@ impl Recovery {
         let reached = Checkpoint { confirmed, last_commit, visible, publication, stream, at: site.now(), ..pending };
         if kept.is_some() {
             // This WAL lacks the events that the server skipped. If it is read again, that must not count as complete.
-            site.store().save(&reached, Replace::Anything).await?;
+            // The slot is not there yet, which must not look like a database that went back.
+            site.store().save(&Checkpoint { last_commit: None, ..reached.clone() }, Replace::Anything).await?;
             passes.advance(end).await?;
         }
         site.store().save(&Checkpoint { gap: None, ..reached }, Replace::Anything).await?;

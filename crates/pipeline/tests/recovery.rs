@@ -15,8 +15,8 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::recovery::{Policy, closes};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults, Transaction,
-    monitor, options,
+    Broker, BrokerFaults, Database, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults,
+    Transaction, key, monitor, options,
 };
 use waljet_pipeline::{Checkpoints, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
 
@@ -52,6 +52,8 @@ struct World {
     broker: Broker,
     checkpoints: MemoryCheckpoints,
     random: fastrand::Rng,
+    /// The mistake of its recoveries, if they are wrong on purpose.
+    flaw: Option<Flaw>,
     /// The steps, to print them for a failing seed.
     log: Vec<String>,
 }
@@ -69,7 +71,7 @@ impl World {
         }
         let checkpoints = MemoryCheckpoints::new(0.0, random.u64(..));
         let checkpoints = if random.bool() { checkpoints.in_the_database() } else { checkpoints };
-        Self { database, broker, checkpoints, random, log: Vec::new() }
+        Self { database, broker, checkpoints, random, flaw: None, log: Vec::new() }
     }
 
     /// One of the things that operators and power failures do.
@@ -81,20 +83,15 @@ impl World {
             .as_ref()
             .map(|stored| (stored.confirmed.lsn, stored.last_commit.map(|last| last.lsn), stored.visible.as_ref()));
         self.log.push(format!("{what}: slot at {}, stored {state:?}", database.slot_confirmed()));
-        // Outside the database, a checkpoint after a recovery from the tables knows only the position where these end, until the next event.
-        let knows = self.checkpoints.in_database() || stored.as_ref().is_none_or(|stored| stored.last_commit.is_some());
-        let last = stored.as_ref().and_then(|stored| stored.last_commit).filter(|last| !last.is_transaction());
-        let first = last.filter(|_| !self.checkpoints.in_database()).map_or(1, |last| last.lsn.0 + 1);
         match what {
-            0 | 1 if !knows => {}
             0 | 1 => {
-                let kept = database.go_back(Lsn(random.u64(first..database.slot_confirmed().0.max(first + 1) + 2_000)));
+                let kept = database.go_back(Lsn(random.u64(1..database.slot_confirmed().0 + 2_000)));
                 self.checkpoints.go_back(kept);
             }
             2 => self.broker.go_back(random.usize(1..20), random.usize(0..40)),
             3 => self.broker.recreate(random.usize(0..200)),
             4 => database.drop_slot(),
-            // Nor can it detect that a slot was moved if the slot had gone back with the database before.
+            // A checkpoint outside the database does not show that a slot went back with the database and was then moved forward.
             5 if !self.checkpoints.in_database()
                 && stored.is_some_and(|s| database.slot_confirmed() < s.confirmed.lsn) => {}
             5 => database.advance(Lsn(database.slot_confirmed().0 + random.u64(1..5_000))),
@@ -137,15 +134,29 @@ impl World {
     async fn repair(&mut self, fault: Fault) {
         self.log.push(format!("{}: {}", fault.code, fault.message));
         assert!(closes(std::slice::from_ref(&fault), Policy::Any), "no recovery closes {fault:?}");
+        self.catch_up(Policy::Any).await;
+    }
+
+    /// Runs a recovery until one does not crash.
+    async fn catch_up(&mut self, policy: Policy) {
         for _ in 0..20 {
             let mut repair = Repair::new(&self.database, &self.broker, &self.checkpoints, self.random.u64(..));
+            repair.flaw = self.flaw;
             let crash = Duration::from_millis(if self.random.bool() { self.random.u64(1..200) } else { 60_000 });
-            if let Ok(ended) = timeout(crash, repair.run(Policy::Any)).await {
+            if let Ok(ended) = timeout(crash, repair.run(policy)).await {
                 ended.unwrap();
                 return;
             }
         }
         panic!("the recovery does not come to its end");
+    }
+
+    /// Returns whether the events of each key are stored in the order of their commits.
+    fn is_in_order(&self) -> bool {
+        let [mut committed, mut stored] = [self.database.ledger(), self.broker.stored()];
+        committed.sort_by_key(|id| key(id));
+        stored.sort_by_key(|id| key(id));
+        committed == stored
     }
 
     fn totals(&self) -> Totals {
@@ -190,10 +201,15 @@ async fn run(seed: u64) -> (Totals, Vec<String>) {
     (world.totals(), world.log)
 }
 
-/// Runs one seed with a paused clock.
-fn judge(seed: u64) -> (Totals, Vec<String>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(run(seed))
+fn with_paused_clock<T>(run: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(run)
+}
+
+fn seeds() -> std::ops::Range<u64> {
+    match number("WALJET_SIM_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS),
+    }
 }
 
 fn number(variable: &str) -> Option<u64> {
@@ -202,12 +218,8 @@ fn number(variable: &str) -> Option<u64> {
 
 #[test]
 fn whatever_goes_back_every_committed_event_is_stored_once_or_a_gap_is_reported_and_closed() {
-    let seeds = match number("WALJET_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS),
-    };
-    for seed in seeds {
-        let (totals, log) = judge(seed);
+    for seed in seeds() {
+        let (totals, log) = with_paused_clock(run(seed));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it:\n{}", log.join("\n"));
     }
 }
@@ -241,7 +253,88 @@ async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
 #[test]
 fn what_is_written_after_a_database_went_back_behind_a_recovery_is_stored() {
     for seed in 0..20 {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        assert_eq!(runtime.block_on(goes_back_behind_a_recovery(seed)), Totals::default(), "seed {seed}");
+        assert_eq!(with_paused_clock(goes_back_behind_a_recovery(seed)), Totals::default(), "seed {seed}");
+    }
+}
+
+/// Why events have to come from the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Backfill,
+    LostSlot,
+    MovedSlot,
+    TableNotPublished,
+    TableRenamed,
+}
+
+/// One gap while services write, and a recovery that crashes now and then. Gaps of the publication need no operator.
+async fn one_gap(seed: u64, cause: Cause, flaw: Option<Flaw>) -> World {
+    let mut world = World { flaw, ..World::new(seed) };
+    if cause != Cause::Backfill {
+        assert!(world.relay(Duration::from_secs(5), None).await.is_none());
+    }
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let database = &world.database;
+    match cause {
+        Cause::Backfill | Cause::LostSlot => database.drop_slot(),
+        Cause::MovedSlot => database.advance(Lsn(database.slot_confirmed().0 + 2_000)),
+        Cause::TableNotPublished => database.commit_unpublished("unpublished"),
+        Cause::TableRenamed => {
+            database.rename_table();
+            database.commit_unpublished("unpublished");
+        }
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let policy =
+        if matches!(cause, Cause::TableNotPublished | Cause::TableRenamed) { Policy::Publication } else { Policy::Any };
+    if cause == Cause::Backfill {
+        world.catch_up(policy).await;
+    } else if let Some(gap) = world.relay(Duration::from_secs(2), None).await {
+        assert!(closes(std::slice::from_ref(&gap), policy), "{gap:?}");
+        world.catch_up(policy).await;
+    }
+    let gap = world.relay(Duration::from_secs(60), None).await;
+    assert!(gap.is_none(), "seed {seed}, {cause:?}: one recovery was not enough: {gap:?}");
+    world
+}
+
+#[test]
+fn one_recovery_closes_each_kind_of_gap_in_order_wherever_it_crashes() {
+    let causes = [Cause::Backfill, Cause::LostSlot, Cause::MovedSlot, Cause::TableNotPublished, Cause::TableRenamed];
+    for seed in seeds() {
+        let cause = causes[seed as usize % causes.len()];
+        let world = with_paused_clock(one_gap(seed, cause, None));
+        assert_eq!(world.totals(), Totals::default(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
+        assert!(world.is_in_order(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
+    }
+}
+
+#[test]
+fn the_simulation_detects_a_recovery_that_omits_repeats_or_reorders_rows() {
+    let runs = |cause, flaw| (0..50).map(move |seed| with_paused_clock(one_gap(seed, cause, Some(flaw))));
+    assert!(runs(Cause::LostSlot, Flaw::OmitsRow).any(|world| !world.totals().lost.is_empty()));
+    assert!(runs(Cause::LostSlot, Flaw::ForgetsStream).any(|world| !world.totals().duplicated.is_empty()));
+    assert!(runs(Cause::TableRenamed, Flaw::IgnoresRename).any(|world| !world.is_in_order()));
+}
+
+/// Returns whether events are lost if a server goes back between two runs of a relay with this store.
+async fn loses_events(seed: u64, checkpoints: MemoryCheckpoints, go_back: fn(&World)) -> bool {
+    let mut world = World { checkpoints, ..World::new(seed) };
+    world.relay(Duration::from_secs(10), None).await;
+    go_back(&world);
+    while let Some(gap) = world.relay(Duration::from_secs(60), None).await {
+        world.repair(gap).await;
+    }
+    !world.totals().lost.is_empty()
+}
+
+#[test]
+fn the_simulation_detects_a_relay_that_compares_histories_by_numbers() {
+    let faults: [fn(&World); 2] =
+        [|world| _ = world.database.go_back(Lsn(3_000)), |world| world.broker.go_back(20, 40)];
+    for fault in faults {
+        let store = |seed| MemoryCheckpoints::new(0.0, seed);
+        assert!((0..10).any(|seed| with_paused_clock(loses_events(seed, store(seed).with_numbers_only(), fault))));
+        assert!(!(0..10).any(|seed| with_paused_clock(loses_events(seed, store(seed), fault))));
     }
 }

@@ -30,7 +30,10 @@ pub use connect::server_error::ServerError;
 pub use error::CODES;
 pub use options::{Messages, SourceOptions, SourceTable, TableName};
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner};
-pub use outbox::row::{EventRow, RowOptions, event_row, has_copied_rows, ids_not_stored, reused_ids, wait_for_writers};
+pub use outbox::row::{
+    EventRow, RowOptions, event_row, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
+    reusable_ids, wait_for_writers,
+};
 pub use setup::check::before_init::{Grantees, MANY_ROWS, check_init};
 pub use setup::check::check;
 pub use setup::consumer::{CONSUMER_SQL, init_consumer};

@@ -33,9 +33,6 @@ pub(crate) const CONFIRMATION: Code = Code::halt("confirmation-missing");
 /// A second signal ended the relay.
 pub(crate) const ABORTED: Code = Code::halt("aborted");
 
-/// A catch-up cannot tell which events are stored.
-pub(crate) const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
-
 /// A replay that is not possible as requested.
 pub(crate) const REPLAY: Code = Code::halt("replay");
 /// The outbox cannot be cleaned up now.
@@ -111,13 +108,6 @@ pub(crate) const CODES: &[(Code, &str)] = &[
     (
         CONFIRMATION,
         "The command would lose data, or publish events again, so it has only shown what it would do. Read the range and the count that it printed, and add `--yes` to do it.",
-    ),
-    (
-        CATCH_UP_BLIND,
-        "A catch-up or a backfill compares the ids of the table's rows with those of the stream's messages. The \
-         stream no longer has all messages that it received, and the checkpoint does not show which rows are \
-         stored. Some events would be published again, so nothing was done. Compare the table with what consumers \
-         have. Publish what is missing with `waljet replay`, then continue with `waljet run --accept-gap`.",
     ),
     (
         DEAD_LETTER,

@@ -3,16 +3,19 @@
 //! Restoring a server's folder from an earlier copy loses what it wrote since. Services write again at once, so its positions soon reach
 //! their old values.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use waljet_integration::{
-    broker, keep_database, keep_streams, newest, oldest, options, slot_free, take_database_back, take_streams_back,
+    broker, keep_database, keep_streams, newest, oldest, options, slot_free, stored, take_database_back,
+    take_streams_back, unrelated_wal,
 };
-use waljet_testbed::{Durability, Pair, Rig, STREAM, wait_for};
+use waljet_testbed::{Durability, Pair, Rig, STREAM, connect, wait_for};
 
-use crate::wrong_things::{LIMIT, PrintedFault, insert, run_ends, sql_on};
+use crate::wrong_things::{
+    LIMIT, PrintedFault, confirmed, confirmed_at_most, insert, run_cli, run_ends, sql_on, wal_end,
+};
 
 /// Every event of the table is in the stream once; what the database lost is there, too.
 async fn complete(rig: &Rig, lost: u64) -> Result<()> {
@@ -42,14 +45,37 @@ async fn durable(pair: &Pair, store: &str) -> Result<Rig> {
     Ok(rig)
 }
 
+/// Keeps a copy of the database, and then publishes 40 events that the copy lacks. The relay keeps running.
+async fn publish_after_a_copy(rig: &mut Rig) -> Result<PathBuf> {
+    let kept = keep_database(rig).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    insert(rig, 21..=60).await?;
+    rig.settle(LIMIT).await?;
+    Ok(kept)
+}
+
+/// Waits until the slot is past everything that is committed by now.
+async fn wait_for_confirmation(rig: &Rig) -> Result<()> {
+    let end = wal_end(rig).await?;
+    unrelated_wal(&connect(&rig.postgres.url()).await?, 1).await?;
+    wait_for("the slot to move", LIMIT, async || Ok::<_, anyhow::Error>(!confirmed_at_most(rig, &end).await?)).await
+}
+
+/// Runs a catch-up, which must publish nothing and end with exit code 4 and this fault.
+pub(super) async fn catch_up_is_refused(rig: &mut Rig, code: &str) -> Result<PrintedFault> {
+    let (logged, before) = (rig.log().len(), rig.stored().await?);
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    let exit = rig.relay()?.wait(LIMIT)?;
+    ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
+    ensure!(rig.stored().await? == before, "something was published");
+    PrintedFault::find(&rig.log().split_off(logged), code)
+}
+
 /// The relay keeps running. It reaches the database again only after the new WAL is as long as the lost WAL.
 async fn database_goes_back_under_a_relay(pair: &Pair, store: &str) -> Result<()> {
     let mut rig = durable(pair, store).await?;
-    let kept = keep_database(&rig).await?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    insert(&rig, 21..=60).await?;
-    rig.settle(LIMIT).await?;
+    let kept = publish_after_a_copy(&mut rig).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     take_database_back(&rig, &kept).await?;
     insert(&rig, 101..=300).await?;
@@ -85,11 +111,7 @@ async fn a_database_that_went_back_is_a_gap_with_the_checkpoint_in_jetstream_too
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_that_went_back_while_no_relay_ran_is_a_gap_by_what_the_stream_keeps() -> Result<()> {
     let mut rig = durable(&Pair::newest()?, "nats").await?;
-    let kept = keep_database(&rig).await?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    insert(&rig, 21..=60).await?;
-    rig.settle(LIMIT).await?;
+    let kept = publish_after_a_copy(&mut rig).await?;
     rig.relay()?.terminate(LIMIT)?;
     take_database_back(&rig, &kept).await?;
     insert(&rig, 101..=300).await?;
@@ -189,37 +211,87 @@ async fn a_stream_that_was_recreated_gets_every_event_of_the_table() -> Result<(
     rig.compare().await?.check()
 }
 
-/// A table with numbered events uses the numbers of lost events again.
-const NUMBERED: &str =
-    "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregate_type text NOT NULL,
-    aggregate_id text NOT NULL, event_type text NOT NULL, payload jsonb, created_at timestamptz NOT NULL DEFAULT now(),
-    seq bigint GENERATED ALWAYS AS IDENTITY, xid xid8 NOT NULL DEFAULT pg_current_xact_id())";
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_is_stopped_after_the_database_went_back_does_not_move_the_slot() -> Result<()> {
+    let mut rig = durable(&Pair::newest()?, "nats").await?;
+    let kept = publish_after_a_copy(&mut rig).await?;
+    wait_for_confirmation(&rig).await?;
+    rig.relay()?.signal(libc::SIGSTOP)?;
+    take_database_back(&rig, &kept).await?;
+    insert(&rig, 101..=300).await?;
+    let before = confirmed(&rig).await?;
+    rig.relay()?.signal(libc::SIGTERM)?;
+    rig.relay()?.signal(libc::SIGCONT)?;
+    rig.relay()?.wait(LIMIT)?;
+    assert_eq!(confirmed(&rig).await?, before);
+    slot_free(&rig).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    complete(&rig, 40).await
+}
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_number_that_a_database_gives_again_is_not_taken_for_the_event_that_it_lost() -> Result<()> {
-    let mut options = options(&Pair::newest()?)?;
-    options.postgres.durability = Durability::Durable;
-    let mut rig = Rig::start(options).await?;
-    sql_on(&rig, NUMBERED).await?;
-    rig.up().await?;
-    insert(&rig, 1..=10).await?;
-    wait_for("the first events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 10)).await?;
-    rig.relay()?.terminate(LIMIT)?;
+async fn a_database_that_went_back_directly_after_a_catch_up_is_a_gap() -> Result<()> {
+    let mut rig = durable(&Pair::newest()?, "nats").await?;
+    // These survive, and the slot sends them after they have come from the table.
+    insert(&rig, 21..=25).await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox").await?;
+    insert(&rig, 26..=30).await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet ADD TABLE outbox").await?;
     let kept = keep_database(&rig).await?;
+    insert(&rig, 31..=70).await?;
     rig.start_relay()?;
+    rig.settle(LIMIT).await?;
     rig.ready().await?;
-    insert(&rig, 11..=20).await?;
-    wait_for("the lost events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 20)).await?;
     rig.relay()?.terminate(LIMIT)?;
     take_database_back(&rig, &kept).await?;
-    insert(&rig, 101..=105).await?;
-    sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+    insert(&rig, 101..=300).await?;
+    run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet run --catch-up"]);
+    slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
-    let exit = rig.relay()?.wait(LIMIT)?;
-    ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-    PrintedFault::find(&rig.log(), "same-id")?
-        .says(&["5 rows of table public.outbox", "\"11\""])
-        .hints(&["waljet run --catch-up"]);
-    ensure!(rig.stored().await? == 20, "something was published");
+    complete(&rig, 40).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_went_back_directly_after_an_accepted_gap_loses_nothing() -> Result<()> {
+    let mut rig = durable(&Pair::newest()?, "nats").await?;
+    let kept = publish_after_a_copy(&mut rig).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    rig.start_relay_with(&["run", "--accept-gap"])?;
+    rig.ready().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    take_database_back(&rig, &kept).await?;
+    insert(&rig, 101..=300).await?;
+    rig.start_relay()?;
+    complete(&rig, 40).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_in_jetstream_decides_about_rows_only_if_the_database_did_not_go_back() -> Result<()> {
+    for goes_back in [false, true] {
+        let mut rig = durable(&Pair::newest()?, "nats").await?;
+        let kept = publish_after_a_copy(&mut rig).await?;
+        rig.set("retention.keep", "0s")?;
+        wait_for("a checkpoint whose snapshot shows all rows", LIMIT, async || {
+            let report: serde_json::Value = serde_json::from_str(&run_cli(&rig, &["retention", "--json"]).await?.out)?;
+            Ok::<_, anyhow::Error>(report[0]["due"] == 60)
+        })
+        .await?;
+        rig.relay()?.terminate(LIMIT)?;
+        slot_free(&rig).await?;
+        // From now on, the stream alone does not show which rows are stored.
+        broker(&rig).await?.get_stream(STREAM).await?.purge().keep(50).await?;
+        if goes_back {
+            take_database_back(&rig, &kept).await?;
+        }
+        sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+        insert(&rig, 101..=300).await?;
+        if goes_back {
+            catch_up_is_refused(&mut rig, "catch-up-blind").await?;
+        } else {
+            rig.start_relay_with(&["run", "--catch-up"])?;
+            stored(&rig, 250).await?;
+        }
+    }
     Ok(())
 }

@@ -4,6 +4,7 @@ mod broker;
 mod history;
 mod messages;
 mod operators;
+mod reused_ids;
 mod rows_unseen;
 mod sessions;
 mod setup;

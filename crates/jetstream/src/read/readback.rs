@@ -200,6 +200,8 @@ impl Collected {
         }
         if self.from.at_or_before(&position) {
             self.ids.extend(message.id.map(|id| match self.matching {
+                // A slot that went back sends this event with another position.
+                Matching::Place if position.is_from_table() => id,
                 Matching::Place => id.at(position.commit_lsn),
                 Matching::Id | Matching::Copies | Matching::AllCopies => id,
             }));

@@ -181,28 +181,28 @@ pub async fn ids_since(
     Ok(read_back(&api, stream, space, &info, &tail, from, Matching::Id).await?.0.ids)
 }
 
-/// Reads the commit times of all events of the stream, by id.
+/// Reads the positions and commit times of all events of the stream, by id.
 ///
 /// # Errors
 ///
 /// Any fault of a request.
-pub async fn commit_times(
+pub async fn commits(
     client: &Client,
     nats: &NatsOptions,
     (stream, space): (&str, &str),
-) -> Result<HashMap<IdDigest, Timestamp>, Fault> {
+) -> Result<HashMap<IdDigest, (Position, Timestamp)>, Fault> {
     let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
     let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
-    let mut times = HashMap::new();
+    let mut commits = HashMap::new();
     let range = info.state.first_seq.max(1)..=info.state.last_seq;
     if !range.is_empty() {
         let take = |message: &Stored| {
-            times.extend(message.id.zip(message.commit_time));
+            commits.extend(message.id.zip(message.position.or(message.late).zip(message.commit_time)));
             ControlFlow::Continue(())
         };
         Scan::new(&api, stream, space, &info).read(range, take).await?;
     }
-    Ok(times)
+    Ok(commits)
 }
 
 /// A durable consumer, as the broker describes it.

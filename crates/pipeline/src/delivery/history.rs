@@ -37,8 +37,19 @@ impl KnownHistory {
     }
 
     /// Starts a connection to a slot that is at this position.
-    pub(crate) fn connected(&mut self, slot_confirmed: Lsn) {
-        self.expected = self.last.filter(|last| last.is_transaction() && slot_confirmed <= last.lsn);
+    ///
+    /// # Errors
+    ///
+    /// The slot is before the end of a catch-up. No transaction is known that could prove that the WAL up to there is the same.
+    pub(crate) fn connected(&mut self, slot_confirmed: Lsn) -> Result<(), Fault> {
+        self.expected = self.last.filter(|last| !last.is_proven_by(slot_confirmed));
+        match self.expected {
+            Some(end) if !end.is_transaction() => Err(database_went_back(&format!(
+                "its slot is at {slot_confirmed}, although a catch-up had moved it past {}",
+                end.lsn
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the connection has proven the known history. Nothing may be confirmed before that.
@@ -148,15 +159,16 @@ mod tests {
     #[test]
     fn a_slot_past_the_last_transaction_proves_it() {
         let mut history = known(100);
-        history.connected(Lsn(101));
+        assert!(history.connected(Lsn(101)).is_ok());
         assert!(history.is_proven() && history.begin(Lsn(200), Timestamp(8)).is_ok());
     }
 
     #[test]
-    fn nothing_must_come_again_if_only_a_position_is_known() {
+    fn the_end_of_a_catch_up_is_proven_only_by_a_slot_that_is_there() {
         let mut history = KnownHistory::default();
         history.learn(Some(LastCommit::before(Lsn(100))));
-        history.connected(Lsn(50));
+        assert!(history.connected(Lsn(50)).is_err());
+        assert!(history.connected(Lsn(100)).is_ok());
         assert!(history.is_proven() && history.begin(Lsn(120), Timestamp(8)).is_ok());
         history.has_events(Lsn(120), Timestamp(8));
         assert_eq!(history.last(), Some(LastCommit { lsn: Lsn(120), at: Timestamp(8) }));
@@ -165,7 +177,7 @@ mod tests {
     #[test]
     fn the_last_transaction_must_come_again_before_later_ones() {
         let mut history = known(100);
-        history.connected(Lsn(50));
+        assert!(history.connected(Lsn(50)).is_ok());
         assert!(!history.is_proven());
         assert!(history.begin(Lsn(60), Timestamp(5)).is_ok() && history.passed(Lsn(100)).is_ok());
         assert!(history.begin(Lsn(100), Timestamp(7)).is_ok() && history.is_proven());
@@ -177,7 +189,7 @@ mod tests {
         let code = |result: Result<(), Fault>| result.err().map(|fault| fault.code);
         for (lsn, at) in [(100, 8), (101, 7)] {
             let mut history = known(100);
-            history.connected(Lsn(50));
+            assert!(history.connected(Lsn(50)).is_ok());
             assert_eq!(code(history.begin(Lsn(lsn), Timestamp(at))), Some(error::DATABASE_CHANGED));
             assert_eq!(code(history.passed(Lsn(101))), Some(error::DATABASE_CHANGED));
         }

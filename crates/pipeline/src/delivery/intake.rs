@@ -22,7 +22,7 @@ use crate::metrics::DROPPED;
 use crate::pause::Requests;
 use crate::retry::Backoff;
 use crate::status::{ConnectionState, Monitor};
-use crate::{Confirmed, FailureLog, Frame, Identity, Resume, Source};
+use crate::{Confirmed, FailureLog, Frame, Identity, LastCommit, Resume, Source};
 
 /// Reads one source and fills one lane.
 #[derive(Debug)]
@@ -190,7 +190,9 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
             self.assembler.known = KnownHistory::default();
         }
         // Here and below: if a database went back, no position may be reported to it that it does not have.
-        self.assembler.known.connected(sent_from);
+        if let Err(fault) = self.assembler.known.connected(sent_from) {
+            return Ended::Lost(fault);
+        }
         let begun = Confirmed { history: identity.history, lsn: start };
         let now = Instant::now();
         self.hold.begin(begun, stored.as_ref(), (self.clock)(), now);
@@ -266,7 +268,7 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
 
     /// Connects at the position where this process, or the one before it, stopped.
     async fn connect(&mut self) -> Result<(Identity, Option<Confirmed>, Option<Checkpoint>), Fault> {
-        let mut stored = self.keeper.load().await?;
+        let mut stored = self.load().await?;
         let mut trusted = !self.accept_gap || self.hold.is_on();
         loop {
             let lsn = *self.confirmed.borrow_and_update();
@@ -308,13 +310,23 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
                 Err(fault) => return Err(fault),
             };
             // The relay that had the slot before stored its position, and what it recovered, before it moved the slot.
-            let now = self.keeper.load().await?;
+            let now = self.load().await?;
             let content = |stored: &Checkpoint| (stored.confirmed, stored.publication.clone(), stored.gap.clone());
             if now.as_ref().map(content) == stored.as_ref().map(content) {
                 return Err(fault);
             }
             stored = now;
         }
+    }
+
+    /// Reads the checkpoint. Outside the database, a position without its last transaction does not show which history it belongs to.
+    /// Then each event that the slot sends is looked up in the stream, unless the slot stays behind on purpose.
+    async fn load(&mut self) -> Result<Option<Checkpoint>, Fault> {
+        let mut stored = self.keeper.load().await?;
+        if let Some(stored) = stored.as_mut().filter(|_| !self.keeper.in_database() && !self.hold.is_on()) {
+            stored.last_commit.get_or_insert(LastCommit::NONE);
+        }
+        Ok(stored)
     }
 
     /// Returns the fault of a gap that was detected before, or of a server that may have skipped rows because the settings of the

@@ -102,7 +102,7 @@ pub(super) enum Past {
     Whole,
     /// It lost transactions whose events are in the stream.
     Lost,
-    /// It may have lost transactions: the slot no longer exists, and the checkpoint is stored outside the database.
+    /// It may have lost transactions: neither the slot nor the checkpoint proves that it has all events of the stream.
     Unknown,
 }
 
@@ -127,7 +127,8 @@ pub(super) fn plan(
         return Err(Fault::new(STREAM_AHEAD, what).hint(OTHER_DATABASES_STREAM));
     }
     let Some(Stored { checkpoint, own_wal, in_database, same_tables }) = stored else {
-        return Ok(Plan::Tables { held: None, kept: None, may_be_nothing: false, history: Past::Whole });
+        let history = if tail.is_some() { Past::Unknown } else { Past::Whole };
+        return Ok(Plan::Tables { held: None, kept: None, may_be_nothing: false, history });
     };
     let before = checkpoint.confirmed.history.system_id;
     if before != server.history.system_id {
@@ -138,8 +139,8 @@ pub(super) fn plan(
     }
     let noted = |code| checkpoint.gap.as_deref().is_some_and(|gap| notes(gap, code));
     // If the slot is before the last known transaction, it does not prove that the server still has that one.
-    let last = checkpoint.last_commit.filter(LastCommit::is_transaction);
-    let unproven = last.is_some_and(|last| found.slot.is_some_and(|slot| slot.confirmed <= last.lsn));
+    let unproven =
+        checkpoint.last_commit.zip(found.slot).is_some_and(|(last, slot)| !last.is_proven_by(slot.confirmed));
     let history_lost = unproven
         || !server.includes(checkpoint.confirmed)
         || tail.is_some_and(|tail| !server.covers(&tail))
@@ -161,11 +162,11 @@ pub(super) fn plan(
     if stream_lost {
         held.visible = None;
     }
-    let unmoved = slot.filter(|stands| is_unmoved(*stands, &held, server, own_wal));
+    let unmoved = slot.filter(|position| is_unmoved(*position, &held, server, own_wal));
     let same = held.publication.is_none() || held.publication == server.publication;
-    if let Some(stands) = unmoved.filter(|_| same && !stream_lost) {
+    if let Some(position) = unmoved.filter(|_| same && !stream_lost) {
         if history_lost && policy == Policy::Any {
-            let confirmed = Confirmed { history: server.history, lsn: stands };
+            let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
             return Ok(Plan::Slot(Box::new(Checkpoint {
                 confirmed,
@@ -181,8 +182,8 @@ pub(super) fn plan(
         }
     }
     let goes_on = |gap: &String| SLOT_GOES_ON.iter().any(|code| notes(gap, *code));
-    let kept = unmoved.filter(|_| held.gap.as_ref().is_none_or(goes_on)).map(|stands| KeptSlot {
-        from: stands.max(held.confirmed.lsn),
+    let kept = unmoved.filter(|_| held.gap.as_ref().is_none_or(goes_on)).map(|position| KeptSlot {
+        from: position.max(held.confirmed.lsn),
         other_tables: !same_tables,
         goes_past: policy == Policy::Any,
     });
@@ -191,20 +192,22 @@ pub(super) fn plan(
         && found.rows_have_xid
         && !found.standby
         && held.gap.as_deref().is_none_or(may_be_nothing);
-    let history = match found.slot {
+    // A checkpoint in the database goes back with it, so it proves the history up to its own position.
+    let proven = in_database && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
+    let history = match kept {
         _ if history_lost => Past::Lost,
-        None if !in_database => Past::Unknown,
+        None if !proven => Past::Unknown,
         _ => Past::Whole,
     };
     Ok(Plan::Tables { held: Some(Box::new(held)), kept, may_be_nothing, history })
 }
 
 /// Returns whether a slot is still where its relay left it.
-fn is_unmoved(stands: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
+fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
     // A standby copies the slot and the checkpoint separately. It may have been promoted when it had only the newer slot.
-    let promoted = history.timeline != server.history.timeline && server.includes(Confirmed { history, lsn: stands });
-    stands.bytes_since(lsn) <= own_wal || promoted
+    let promoted = history.timeline != server.history.timeline && server.includes(Confirmed { history, lsn: position });
+    position.bytes_since(lsn) <= own_wal || promoted
 }
 
 /// Returns whether the check of the rows may show that a gap from an earlier run has no missing events. This is not possible after an

@@ -27,6 +27,8 @@ struct State {
     rows: Option<Vec<Checkpoint>>,
     /// How often the database went back.
     went_back: usize,
+    /// Whether it keeps numbers only, and claims that they are right.
+    numbers_only: bool,
     failing: f64,
     answers_lost: bool,
     writes_refused: bool,
@@ -42,6 +44,7 @@ impl MemoryCheckpoints {
             stored: None,
             rows: None,
             went_back: 0,
+            numbers_only: false,
             failing,
             answers_lost: false,
             writes_refused: false,
@@ -55,6 +58,13 @@ impl MemoryCheckpoints {
     #[must_use]
     pub fn in_the_database(self) -> Self {
         self.lock().rows = Some(Vec::new());
+        self
+    }
+
+    /// Makes the store wrong on purpose: it forgets everything that proves a history, so that only numbers are compared.
+    #[must_use]
+    pub fn with_numbers_only(self) -> Self {
+        self.lock().numbers_only = true;
         self
     }
 
@@ -112,6 +122,10 @@ impl MemoryCheckpoints {
 }
 
 impl State {
+    fn in_database(&self) -> bool {
+        self.rows.is_some() || self.numbers_only
+    }
+
     fn fails(&mut self) -> bool {
         let failing = self.failing;
         self.random.f64() < failing
@@ -133,9 +147,14 @@ impl State {
 
     fn write(&mut self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
         if self.stored.as_ref().map_or(Ok(true), |stored| replace.permits(stored, checkpoint))? {
+            let mut checkpoint = checkpoint.clone();
+            checkpoint.last_commit.take_if(|_| self.in_database());
+            if let Some(stream) = checkpoint.stream.as_mut().filter(|_| self.numbers_only) {
+                stream.event = None;
+            }
             self.stored = Some(checkpoint.clone());
             if let Some(rows) = &mut self.rows {
-                rows.push(checkpoint.clone());
+                rows.push(checkpoint);
             }
         }
         self.writes += 1;
@@ -153,7 +172,7 @@ impl Checkpoints for MemoryCheckpoints {
     }
 
     fn in_database(&self) -> bool {
-        self.lock().rows.is_some()
+        self.lock().in_database()
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {

@@ -72,6 +72,8 @@ pub(super) struct State {
     rewritten: HashMap<Lsn, i64>,
     /// The transactions that were committed while the publication did not contain the table.
     unpublished: HashSet<Lsn>,
+    /// The rows up to this position are in a table that was renamed, and is not the outbox any more.
+    renamed_at: Lsn,
     /// Whether sources return snapshots of the visible rows.
     looks: bool,
 }
@@ -98,6 +100,7 @@ impl Database {
             went_back: 0,
             rewritten: HashMap::new(),
             unpublished: HashSet::new(),
+            renamed_at: Lsn::ZERO,
             looks: false,
         })))
     }
@@ -207,6 +210,14 @@ impl Database {
         state.disconnects += 1;
     }
 
+    /// Renames the outbox table, and publishes a new table under its name. The rows of the old one are only in the slot then.
+    pub fn rename_table(&self) {
+        let mut state = self.lock();
+        state.renamed_at = state.wal_end();
+        state.publication.insert_str(0, "another table ");
+        state.disconnects += 1;
+    }
+
     /// Ends the current connection.
     pub fn disconnect(&self) {
         self.lock().disconnects += 1;
@@ -260,6 +271,16 @@ impl State {
         }
         let at = self.rewritten.get(&transaction.commit_lsn).copied().unwrap_or_default();
         frames(transaction, Timestamp(at), &self.malformed)
+    }
+
+    /// Returns whether the rows of a transaction are in today's outbox table.
+    pub(super) fn is_in_table(&self, transaction: &Transaction) -> bool {
+        transaction.end_lsn > self.renamed_at
+    }
+
+    /// Returns whether the database ever went back to an earlier time.
+    pub(super) fn has_gone_back(&self) -> bool {
+        self.went_back > 0
     }
 
     pub(super) fn visible(&self) -> usize {
@@ -402,8 +423,9 @@ impl Source for ScriptedSource {
 
     async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
         let mut state = self.database.lock();
-        let connected = self.connected && state.disconnects == self.disconnects;
-        if let Some(Confirmed { lsn, .. }) = flushed.filter(|_| connected) {
+        // A source notices a restart during its last report. After a lost connection, it has to rely on the pipeline.
+        let restarted = self.connected && state.disconnects != self.disconnects;
+        if let Some(Confirmed { lsn, .. }) = flushed.filter(|_| !restarted) {
             state.confirm(lsn);
         }
         drop(state);

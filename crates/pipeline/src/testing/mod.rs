@@ -16,4 +16,4 @@ pub use database::{Database, ScriptedSource, SourceFaults, Transaction, key};
 pub use dead_letters::MemoryDeadLetters;
 pub use message::message;
 pub use options::{monitor, options};
-pub use recovery::Repair;
+pub use recovery::{Flaw, Repair};

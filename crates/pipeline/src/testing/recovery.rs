@@ -9,11 +9,27 @@ use waljet_fault::Fault;
 
 use super::database::{OUTBOX, frame, frames, layout};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
-use crate::recovery::{Found, KeptSlot, Pass, Passed, Passes, Policy, Recovered, Recovery, Site, SlotPlace, Snapshot};
-use crate::{
-    Checkpoint, Checkpoints, Confirmed, DeadLetterOptions, Frame, Identity, Pipeline, PipelineOptions, PipelineParts,
-    Replace, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
+use crate::recovery::{
+    Found, KeptSlot, KnownId, Pass, Passed, Passes, Policy, Recovered, Recovery, RowId, Rows, Site, SlotPlace, Snapshot,
 };
+use crate::{
+    Checkpoint, Checkpoints, Confirmed, DeadLetterOptions, Frame, IdDigest, Identity, Pipeline, PipelineOptions,
+    PipelineParts, Replace, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
+};
+
+/// How long a step on a server takes, so that a crash can come between any two steps.
+const STEP: Duration = Duration::from_millis(20);
+
+/// A mistake that a recovery makes on purpose, to show that the simulation finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// The last row of the snapshot is not published.
+    OmitsRow,
+    /// Rows are not looked up in the whole stream, only after the position where the slot continues.
+    ForgetsStream,
+    /// A renamed table is taken for the same one.
+    IgnoresRename,
+}
 
 /// Closes a gap, as the relay does on real servers.
 #[derive(Debug)]
@@ -26,6 +42,8 @@ pub struct Repair {
     pub checkpoints: MemoryCheckpoints,
     /// The seed for the pauses of its pipelines.
     pub seed: u64,
+    /// Its mistake, if it is wrong on purpose.
+    pub flaw: Option<Flaw>,
     /// The rows of the snapshot.
     rows: Vec<Option<String>>,
 }
@@ -35,7 +53,7 @@ impl Repair {
     #[must_use]
     pub fn new(database: &Database, broker: &Broker, checkpoints: &MemoryCheckpoints, seed: u64) -> Self {
         let (database, broker) = (database.clone(), broker.clone());
-        Self { database, broker, checkpoints: checkpoints.of_another_process(), seed, rows: Vec::new() }
+        Self { database, broker, checkpoints: checkpoints.of_another_process(), seed, flaw: None, rows: Vec::new() }
     }
 
     /// Publishes the missing events. May be dropped at any time, like in a crash.
@@ -52,11 +70,20 @@ impl Repair {
             rows: std::mem::take(&mut self.rows),
             at: recovery.snapshot().at.lsn,
             seed: self.seed,
+            flaw: self.flaw,
         };
         match recovery.run(self, &mut passes).await? {
             Recovered::Done => Ok(()),
             Recovered::Stopped => unreachable!("nobody stops it"),
         }
+    }
+
+    /// Returns the ids of the table's rows that are not visible in a snapshot.
+    fn rows_not_in(&self, stored: Option<&Visible>) -> Vec<String> {
+        let state = self.database.lock();
+        let in_table = state.transactions[..state.visible()].iter().filter(|tx| state.is_in_table(tx));
+        let not_stored = in_table.filter(|tx| stored.is_none_or(|stored| !is_visible(tx, stored)));
+        not_stored.flat_map(|tx| tx.changes.iter().flatten().cloned()).collect()
     }
 }
 
@@ -76,8 +103,9 @@ impl Site for Repair {
         Timestamp(0)
     }
 
-    fn same_tables(&self, _: Option<&str>, _: Option<&str>) -> bool {
-        true
+    fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool {
+        let [before, now] = [before, now].map(|publication| publication?.split(',').next());
+        before == now || self.flaw == Some(Flaw::IgnoresRename)
     }
 
     async fn stream(&self) -> Result<StreamMark, Fault> {
@@ -103,39 +131,75 @@ impl Site for Repair {
         Ok(())
     }
 
-    async fn has_all(&mut self, slot: &KeptSlot, stored: &Visible) -> Result<bool, Fault> {
-        let state = self.database.lock();
-        let unsettled = state.transactions[..state.visible()].iter().filter(|tx| !is_visible(tx, stored));
-        let comes = |tx: &Transaction| tx.commit_lsn >= slot.from && !state.frames(tx).is_empty();
-        let has = |tx: &Transaction| comes(tx) || tx.changes.iter().flatten().all(|id| self.broker.holds(id));
-        Ok(unsettled.into_iter().all(has))
-    }
-
-    async fn only_ids_tell(&mut self, _: &Visible, may_have_gone_back: bool) -> Result<bool, Fault> {
-        Ok(may_have_gone_back)
-    }
-
-    async fn check_ids(&mut self) -> Result<(), Fault> {
-        Ok(())
-    }
-
-    async fn check_rows(&mut self, _: Option<&Visible>) -> Result<(), Fault> {
+    async fn drop_slot(&mut self) -> Result<(), Fault> {
+        tokio::time::sleep(STEP).await;
+        self.database.drop_slot();
         Ok(())
     }
 
     async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(STEP).await;
+        self.rows = self.rows_not_in(stored).into_iter().map(Some).collect();
+        if self.flaw == Some(Flaw::OmitsRow) {
+            self.rows.pop();
+        }
         let mut state = self.database.lock();
         let end = state.wal_end();
         if !kept {
+            assert!(state.slot_dropped, "a slot of this name exists");
             (state.slot_dropped, state.slot_confirmed) = (false, end);
         }
-        let visible = state.transactions[..state.visible()].iter();
-        let unsettled = visible.filter(|tx| stored.is_none_or(|stored| !is_visible(tx, stored)));
-        self.rows = unsettled.flat_map(|tx| tx.changes.iter().filter(|id| id.is_some()).cloned()).collect();
         let history = state.identity().history;
         let visible = Visible { snapshot: end.0.to_string(), after: Lsn::ZERO };
         Ok(Snapshot { at: Confirmed { history, lsn: end }, visible, rows: self.rows.len() as u64 })
+    }
+}
+
+/// The simulated table has uuids and no copied rows, and the stream removes no messages.
+impl Rows for Repair {
+    fn names(&self) -> (&str, String) {
+        ("OUTBOX", "public.outbox".to_owned())
+    }
+
+    fn check_order(&self) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    async fn stream_is_whole(&self) -> Result<bool, Fault> {
+        Ok(true)
+    }
+
+    async fn may_reuse_xids(&self, _: &Visible, _: Timestamp) -> Result<bool, Fault> {
+        Ok(self.database.lock().has_gone_back())
+    }
+
+    async fn has_copied_rows(&self, _: &Visible) -> Result<bool, Fault> {
+        Ok(false)
+    }
+
+    async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
+        tokio::time::sleep(STEP).await;
+        Ok(self.rows_not_in(Some(stored)).iter().map(|id| IdDigest::of(id)).collect())
+    }
+
+    async fn ids_stored(&self, _: &Position) -> Result<HashSet<IdDigest>, Fault> {
+        Ok(self.broker.stored().iter().map(|id| IdDigest::of(id)).collect())
+    }
+
+    async fn ids_in_slot(&self, slot: &KeptSlot, each: impl FnMut(IdDigest)) -> Result<(), Fault> {
+        let state = self.database.lock();
+        let committed = state.transactions[..state.visible()].iter();
+        let sent = committed.filter(|tx| tx.commit_lsn >= slot.from && !state.frames(tx).is_empty());
+        sent.flat_map(|tx| tx.changes.iter().flatten()).map(|id| IdDigest::of(id)).for_each(each);
+        Ok(())
+    }
+
+    async fn repeated_id(&self, _: Option<&Visible>) -> Result<Option<RowId>, Fault> {
+        Ok(None)
+    }
+
+    async fn known_ids(&self, _: Option<&Visible>, _: impl FnMut(KnownId)) -> Result<(), Fault> {
+        Ok(())
     }
 }
 
@@ -147,6 +211,7 @@ struct Publisher {
     rows: Vec<Option<String>>,
     at: Lsn,
     seed: u64,
+    flaw: Option<Flaw>,
 }
 
 impl Passes for Publisher {
@@ -162,14 +227,19 @@ impl Passes for Publisher {
             Pass::Slot(slot, to) | Pass::FormerTables(slot, to) => {
                 let state = self.database.lock();
                 let sent = state.transactions.iter().filter(|tx| tx.commit_lsn >= slot.from && tx.end_lsn <= to);
+                let sent = sent.filter(|tx| matches!(pass, Pass::Slot(..)) || !state.is_in_table(tx));
                 (sent.map(|tx| (tx.clone(), !state.frames(tx).is_empty())).collect(), to)
             }
         };
-        let source = ListSource::new(self.database.lock().identity(), &transactions, to);
+        let mut source = ListSource::new(self.database.lock().identity(), &transactions, to);
+        let mut sink = self.broker.sink_by_id();
+        if self.flaw == Some(Flaw::ForgetsStream) && pass == Pass::Tables {
+            (sink, source.identity.slot_confirmed) = (self.broker.sink(), Lsn(to.0 - 1));
+        }
         let mut done = source.done.subscribe();
         let ends = PipelineParts {
             source,
-            sink: self.broker.sink_by_id(),
+            sink,
             checkpoints: self.held.clone(),
             dead_letters: MemoryDeadLetters::new(0.0, Duration::ZERO, 0),
         };
@@ -189,6 +259,7 @@ impl Passes for Publisher {
     }
 
     async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
+        tokio::time::sleep(STEP).await;
         let mut state = self.database.lock();
         state.slot_confirmed = state.slot_confirmed.max(to);
         Ok(())

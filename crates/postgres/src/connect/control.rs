@@ -40,6 +40,8 @@ pub(crate) struct Control {
     pub(crate) version_text: String,
     /// Whether the server is a standby.
     pub(crate) standby: bool,
+    /// When the server was started. Two connections with the same text lead to one server that was not restored in between.
+    pub(crate) started: String,
     _connection: JoinSet<()>,
 }
 
@@ -151,6 +153,7 @@ impl Control {
             version: 0,
             version_text: String::new(),
             standby: false,
+            started: String::new(),
             _connection: task,
         };
         control.prepare_session().await?;
@@ -163,6 +166,7 @@ impl Control {
         // Distributions add their own text after the number.
         self.version_text = text(&row, "version").split_whitespace().next().unwrap_or_default().to_owned();
         self.standby = flag(&row, "standby");
+        self.started = text(&row, "started").to_owned();
         if flag(&row, "policies") { self.check_policies().await } else { Ok(()) }
     }
 

@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tokio::time::{Instant, sleep};
-use tokio_postgres::SimpleQueryMessage;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::{EventIds, IdDigest, Visible};
@@ -13,16 +13,15 @@ use waljet_pipeline::{EventIds, IdDigest, Visible};
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::from_client;
-use crate::error;
-use crate::error::{CATCH_UP, PRIVILEGE};
+use crate::error::{CATCH_UP, PRIVILEGE, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
 use crate::sql::{quote_ident, quote_literal};
 
 /// How often to check whether transactions have ended.
 const WRITERS_AGAIN: Duration = Duration::from_millis(100);
-/// How long a statement may take that reads a whole table.
-const LENGTH: Duration = Duration::from_secs(3600);
+/// How long a statement that reads a whole table may take until its next row.
+const NEXT_ROW: Duration = Duration::from_secs(3600);
 
 /// The table to read, and its columns.
 #[derive(Clone, Debug)]
@@ -60,59 +59,65 @@ pub async fn ids_not_stored(
     event_ids: &EventIds,
     filter: Option<&str>,
 ) -> Result<HashSet<IdDigest>, Fault> {
-    let control = Control::connect(&options.connect).await?;
     let id = quote_ident(&options.id);
-    let sql = format!(
-        "SELECT {id}::text AS id FROM {}{}",
-        options.table.quoted(),
-        not_stored(options.stored.as_ref(), filter)
-    );
-    control.rows("remove the time limit", "SET statement_timeout = 0").await?;
-    let context = format!("read the ids of {}", options.table);
-    let failed = |error| options.readable(from_client(&context, error));
-    let mut rows = Box::pin(control.stream(&context, &sql).await.map_err(|fault| options.readable(fault))?);
+    let sql = format!("SELECT {id}::text AS id FROM {}", options.rows_not_stored(filter));
     let mut ids = HashSet::new();
-    while let Some(message) = rows.next().await {
-        if let SimpleQueryMessage::Row(row) = message.map_err(failed)? {
-            ids.insert(IdDigest::of(&event_ids.event_id(text(&row, "id"))));
-        }
-    }
+    options.read(&sql, |row| _ = ids.insert(IdDigest::of(&event_ids.event_id(text(row, "id"))))).await?;
     Ok(ids)
 }
 
-/// Finds rows whose ids already belong to other events. If a database lost transactions and its ids are numbers, new rows get the ids of lost rows.
-/// Such a row was written after the event with its id was committed. Ids of type uuid are never used again.
+/// Returns whether [`reusable_ids`] would find a row.
 ///
 /// # Errors
 ///
 /// The role may not read the table, or any fault of the connection.
-pub async fn reused_ids(
-    options: &RowOptions,
-    event_ids: &EventIds,
-    committed: &HashMap<IdDigest, Timestamp>,
-) -> Result<Vec<String>, Fault> {
-    let Some(created_at) = options.created_at.as_ref().map(|column| quote_ident(column)) else { return Ok(Vec::new()) };
-    let control = Control::connect(&options.connect).await?;
-    control.rows("remove the time limit", "SET statement_timeout = 0").await?;
+pub async fn has_reusable_ids(options: &RowOptions) -> Result<bool, Fault> {
+    let rows = options.rows_not_stored(Some(&options.is_no_uuid()));
+    options.is_true(&format!("EXISTS (SELECT FROM {rows})")).await
+}
+
+/// Reads id and time of the rows that are not certainly stored and whose ids are no uuids, oldest first. If a database lost transactions
+/// and its ids are numbers, new rows get the ids of lost rows.
+///
+/// # Errors
+///
+/// The role may not read the table, or any fault of the connection.
+pub async fn reusable_ids(options: &RowOptions, mut each: impl FnMut(&str, Option<Timestamp>)) -> Result<(), Fault> {
+    let (id, rows) = (quote_ident(&options.id), options.rows_not_stored(Some(&options.is_no_uuid())));
+    let sql = format!("SELECT {id}::text AS id, {} AS created FROM {rows} ORDER BY 2", options.created_micros());
+    options.read(&sql, |row| each(text(row, "id"), created_at(row))).await
+}
+
+/// Finds an id that several published rows have, of which one is not certainly stored.
+///
+/// # Errors
+///
+/// The role may not read the table, or any fault of the connection.
+pub async fn repeated_id(options: &RowOptions, filter: Option<&str>) -> Result<Option<String>, Fault> {
     let (id, table) = (quote_ident(&options.id), options.table.quoted());
+    let (published, rows) = (filter.unwrap_or("true"), options.rows_not_stored(Some(&options.is_no_uuid())));
+    // Every byte of an id counts, whatever its type regards as equal.
     let sql = format!(
-        "SELECT {id}::text AS id, (extract(epoch FROM {created_at}) * 1000000)::bigint AS created FROM {table} \
-         WHERE pg_typeof({id}) <> 'uuid'::regtype AND isfinite({created_at}) ORDER BY {created_at}"
+        "SELECT {id}::text COLLATE \"C\" AS id FROM {table} WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) \
+         GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
     );
-    let context = format!("read the ids of {}", options.table);
-    let failed = |error| options.readable(from_client(&context, error));
-    let mut rows = Box::pin(control.stream(&context, &sql).await.map_err(|fault| options.readable(fault))?);
-    let mut reused = Vec::new();
-    while let Some(message) = rows.next().await {
-        if let SimpleQueryMessage::Row(row) = message.map_err(failed)? {
-            let created = text(&row, "created").parse().map(Timestamp::from_unix_micros).map_err(error::protocol)?;
-            let id = text(&row, "id");
-            if committed.get(&IdDigest::of(&event_ids.event_id(id))).is_some_and(|at| at.0 < created.0) {
-                reused.push(id.to_owned());
-            }
-        }
-    }
-    Ok(reused)
+    let mut found = None;
+    options.read(&sql, |row| found = Some(text(row, "id").to_owned())).await?;
+    Ok(found)
+}
+
+/// Returns whether a transaction id that the snapshot shows as ended may have been used after `at`, or can still be used. This happens if
+/// the database went back to a time before the snapshot. Without a column for the time of the insert, it cannot be ruled out.
+///
+/// # Errors
+///
+/// The role may not read the table, or any fault of the connection.
+pub async fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> Result<bool, Fault> {
+    let (Some((xid, stored)), Some(_)) = (&options.stored, &options.created_at) else { return Ok(true) };
+    let (table, created) = (options.table.quoted(), options.created_micros());
+    let later_rows =
+        format!("SELECT FROM {table} WHERE {} AND {created} > {}", writer::is_stored(xid, stored), at.unix_micros());
+    options.is_true(&format!("{} OR EXISTS ({later_rows})", writer::shows_unfinished(stored))).await
 }
 
 /// Waits until all current writers of a table have ended. Then their rows are visible or rolled back.
@@ -164,13 +169,8 @@ pub async fn wait_for_writers(connect: &ConnectOptions, table: &TableName, limit
 /// The role may not read the table, or any fault of the connection.
 pub async fn has_copied_rows(options: &RowOptions) -> Result<bool, Fault> {
     let Some((xid, stored)) = &options.stored else { return Ok(false) };
-    let control = Control::connect(&options.connect).await?;
-    control.rows("remove the time limit", "SET statement_timeout = 0").await?;
     let table = options.table.quoted();
-    let sql = format!("SELECT EXISTS (SELECT FROM {table} WHERE {}) AS found", writer::written_again(xid, stored));
-    let context = format!("read the transactions of the rows of {}", options.table);
-    let rows = control.rows_within(&context, &sql, LENGTH).await.map_err(|fault| options.readable(fault))?;
-    Ok(rows.first().is_some_and(|row| flag(row, "found")))
+    options.is_true(&format!("EXISTS (SELECT FROM {table} WHERE {})", writer::written_again(xid, stored))).await
 }
 
 /// Returns the `WHERE` clause for published rows that are not certainly stored.
@@ -180,7 +180,56 @@ pub(crate) fn not_stored(stored: Option<&(String, Visible)>, filter: Option<&str
     if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) }
 }
 
+fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
+    optional(row, "created").and_then(|text| text.parse().ok()).map(Timestamp::from_unix_micros)
+}
+
 impl RowOptions {
+    /// Returns the table, with the `WHERE` clause for rows that meet a condition and are not certainly stored.
+    fn rows_not_stored(&self, condition: Option<&str>) -> String {
+        format!("{}{}", self.table.quoted(), not_stored(self.stored.as_ref(), condition))
+    }
+
+    /// Returns the condition that the id is no uuid, neither by its type nor as text.
+    fn is_no_uuid(&self) -> String {
+        let id = quote_ident(&self.id);
+        format!(
+            "pg_typeof({id}) <> 'uuid'::regtype AND {id}::text COLLATE \"C\" NOT LIKE '________-____-____-____-____________'"
+        )
+    }
+
+    /// Returns the time of the insert in microseconds since 1970, as SQL. An infinite time counts as none.
+    fn created_micros(&self) -> String {
+        match self.created_at.as_deref().map(quote_ident) {
+            Some(column) => {
+                format!("CASE WHEN isfinite({column}) THEN (extract(epoch FROM {column}) * 1000000)::bigint END")
+            }
+            None => "NULL::bigint".to_owned(),
+        }
+    }
+
+    /// Runs a query that may read the whole table.
+    async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
+        let control = Control::connect(&self.connect).await?;
+        control.rows("remove the time limit", "SET statement_timeout = 0").await?;
+        let context = format!("read the rows of {}", self.table);
+        let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.readable(fault))?);
+        while let Some(message) = timeout(NEXT_ROW, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW))? {
+            if let SimpleQueryMessage::Row(row) =
+                message.map_err(|error| self.readable(from_client(&context, error)))?
+            {
+                each(&row);
+            }
+        }
+        Ok(())
+    }
+
+    async fn is_true(&self, condition: &str) -> Result<bool, Fault> {
+        let mut found = false;
+        self.read(&format!("SELECT {condition} AS found"), |row| found = flag(row, "found")).await?;
+        Ok(found)
+    }
+
     /// Adds a hint with the missing privilege, if that is the fault.
     fn readable(&self, fault: Fault) -> Fault {
         if fault.code != PRIVILEGE {
@@ -202,13 +251,7 @@ impl RowOptions {
 /// May be cancelled.
 pub async fn event_row(options: &RowOptions, id: &str) -> Result<Option<EventRow>, Fault> {
     let control = Control::connect(&options.connect).await?;
-    let created = options.created_at.as_ref().map_or_else(
-        || "NULL".to_owned(),
-        // An infinite time counts as none.
-        |column| {
-            format!("CASE WHEN isfinite({0}) THEN (extract(epoch FROM {0}) * 1000000)::bigint END", quote_ident(column))
-        },
-    );
+    let created = options.created_micros();
     let stored =
         options.stored.as_ref().map_or_else(|| "NULL".to_owned(), |(xid, visible)| writer::is_stored(xid, visible));
     let table = options.table.quoted();
@@ -221,7 +264,7 @@ pub async fn event_row(options: &RowOptions, id: &str) -> Result<Option<EventRow
     let rows = control.rows(&context, &sql).await.map_err(|fault| options.readable(fault))?;
     Ok(rows.first().map(|row| EventRow {
         id: text(row, "id").to_owned(),
-        created_at: optional(row, "created").and_then(|text| text.parse().ok()).map(Timestamp::from_unix_micros),
+        created_at: created_at(row),
         stored: optional(row, "stored").map(|text| text == "t"),
     }))
 }

@@ -80,3 +80,14 @@ pub(crate) fn written_again(xid: &str, stored: &Visible) -> String {
         snapshot.0
     )
 }
+
+/// Returns the condition that a snapshot shows a transaction that has not ended yet. Then it was taken in another history.
+pub(crate) fn shows_unfinished(stored: &Visible) -> String {
+    let snapshot = Snapshot::new(&stored.snapshot);
+    format!(
+        "pg_snapshot_xmax(pg_current_snapshot()) < pg_snapshot_xmax({}) \
+         OR EXISTS (SELECT FROM pg_snapshot_xip(pg_current_snapshot()) AS open WHERE {})",
+        snapshot.0,
+        snapshot.shows("open")
+    )
+}

@@ -23,7 +23,6 @@ use waljet_pipeline::{Confirmed, FailureLog, Frame, Identity, Resume, Source, bi
 use crate::connect::commands::{self, Values};
 use crate::connect::control::{Control, SharedControl, flag};
 use crate::connect::dial::Stream;
-use crate::connect::identify::identify_at;
 use crate::connect::wire::Wire;
 use crate::error::{self, ROW_TOO_LONG, SLOT_MISSING, UNCONFIRMED};
 use crate::options::{Messages, SourceOptions};
@@ -53,6 +52,8 @@ pub struct ReplicationSource {
     wal_ends: channel::Sender<Lsn>,
     /// The history of the last connection.
     history: Option<History>,
+    /// When the server of the last connection was started.
+    server_started: String,
     /// The outbox tables at the time of the last connection.
     relations: Relations,
     /// Whether the current connection reported that rows may have been skipped. Once the caller reads on, it has handled this.
@@ -76,6 +77,7 @@ impl ReplicationSource {
             state: channel::Sender::default(),
             wal_ends: channel::Sender::new(Lsn::ZERO),
             history: None,
+            server_started: String::new(),
             relations: Relations::default(),
             has_reported_skips: false,
             other_reader: false,
@@ -145,6 +147,7 @@ impl ReplicationSource {
             self.evidence.send_replace(Evidence::default());
         }
         self.other_reader = false;
+        self.server_started.clone_from(&control.started);
         // A position of another cluster must not be reported to this one.
         self.reported = Lsn::ZERO;
         self.wal_ends.send_replace(Lsn::ZERO);
@@ -253,13 +256,14 @@ impl Source for ReplicationSource {
 
     async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
         let session = self.session.take();
-        let Some(Confirmed { history, lsn }) = flushed else { return Ok(()) };
-        let flushed = Confirmed { history, lsn: lsn.max(self.reported) };
-        self.reported = flushed.lsn;
+        let Some(Confirmed { lsn, .. }) = flushed else { return Ok(()) };
+        let lsn = lsn.max(self.reported);
+        self.reported = lsn;
         let options = self.options.clone();
-        timeout(CLOSE_TIMEOUT, Box::pin(confirm(&options, session, flushed))).await.map_err(|_| {
-            unconfirmed(&options.slot, flushed.lsn).cause(error::timed_out("close the stream", CLOSE_TIMEOUT))
-        })?
+        let confirmed = Box::pin(confirm(&options, session, lsn, &self.server_started));
+        timeout(CLOSE_TIMEOUT, confirmed)
+            .await
+            .map_err(|_| unconfirmed(&options.slot, lsn).cause(error::timed_out("close the stream", CLOSE_TIMEOUT)))?
     }
 }
 
@@ -285,8 +289,12 @@ async fn has_binary_forms(control: &Control, options: &SourceOptions) -> Result<
 }
 
 /// Sends the last position over the stream, then checks that the slot has it.
-async fn confirm(options: &SourceOptions, session: Option<Session>, flushed: Confirmed) -> Result<(), Fault> {
-    let Confirmed { history, lsn } = flushed;
+async fn confirm(
+    options: &SourceOptions,
+    session: Option<Session>,
+    lsn: Lsn,
+    server_started: &str,
+) -> Result<(), Fault> {
     if let Some(session) = session {
         session.close(lsn).await;
     }
@@ -296,11 +304,10 @@ async fn confirm(options: &SourceOptions, session: Option<Session>, flushed: Con
     if slot.confirmed_flush.is_some_and(|confirmed| confirmed >= lsn) {
         return Ok(());
     }
-    // The address may lead to another server now. A position of the old server must not move its slot.
-    let found = identify_at(&options.connect, &control).await.map_err(failed)?;
-    if found != history {
-        let message = format!("{lsn} was confirmed in history {history}, but the server now has history {found}");
-        return Err(Fault::acting(UNCONFIRMED, Action::Gap, message));
+    // The address may lead to another server now, or to this one after a restore. Its WAL may have other events before this position.
+    if control.started != server_started {
+        let what = format!("slot {:?} was not moved to {lsn}: the server was restarted or replaced", options.slot);
+        return Err(Fault::new(UNCONFIRMED, what));
     }
     slot::advance_with(&control, &options.slot, lsn).await.map_err(failed)?;
     Ok(())

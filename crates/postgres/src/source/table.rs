@@ -545,6 +545,8 @@ async fn start_reading(
     snapshot: &str,
 ) -> Result<(String, u64), Fault> {
     control.rows("remove the time limit", "SET statement_timeout = 0").await?;
+    // The wait for the snapshot may have been long.
+    control.check_policies().await?;
     let begin = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
         quote_literal(snapshot)

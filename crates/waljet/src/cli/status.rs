@@ -65,7 +65,7 @@ impl Probe {
 pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     if let Some(probe) = args.probe {
-        let (yes, word) = runtime()?.block_on(ask(&config, probe));
+        let (yes, word) = runtime()?.block_on(run_probe(&config, probe));
         data(&word)?;
         return Ok(if yes { Exit::Done } else { Exit::CheckFault });
     }
@@ -78,7 +78,7 @@ pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
 }
 
 /// Asks the running relay one question. Returns whether the answer is yes, and its text.
-async fn ask(config: &Config, probe: Probe) -> (bool, String) {
+async fn run_probe(config: &Config, probe: Probe) -> (bool, String) {
     let Some(listen) = &config.admin_listen else { return (false, "admin.listen is \"off\"\n".to_owned()) };
     let answer = client::probe(listen, &probe.path()).await;
     answer.unwrap_or_else(|error| (false, format!("no relay answers at {listen}: {error}\n")))

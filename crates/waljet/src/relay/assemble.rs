@@ -57,25 +57,46 @@ pub(crate) fn assemble(
     let source = ReplicationSource::new(config.source.clone());
     let (watch, store) = (source.watch(), Store::new(config, source.control()));
     let process = process.clone();
-    assemble_with(
-        config,
-        PipelineParts { source, watch, store, matching: Matching::Place, republish: None, process },
-        gap,
-    )
+    assemble_with(config, RelayParts { source, watch, store, run: Run::Endless, process }, gap)
+}
+
+/// What a relay is started for.
+pub(crate) enum Run {
+    /// It follows the slot until it is stopped.
+    Endless,
+    /// It publishes what the stream lacks, and ends with its source. Events from a table have no position, so only ids identify them.
+    UpToEnd,
+    /// It publishes copies of events, and ends with its source.
+    Copy {
+        /// Which events, and the name of the replay.
+        republish: Box<Republish>,
+        /// Whether an interrupted replay of this name has stored some of the copies.
+        continued: bool,
+    },
+}
+
+impl Run {
+    /// Returns how its messages are recognized in the stream.
+    fn matching(&self) -> Matching {
+        match self {
+            Self::Endless => Matching::Place,
+            Self::UpToEnd => Matching::Id,
+            Self::Copy { continued: false, .. } => Matching::Copies,
+            Self::Copy { continued: true, .. } => Matching::AllCopies,
+        }
+    }
 }
 
 /// The parts that differ between a normal run, a catch-up and a replay.
-pub(crate) struct PipelineParts<S, C> {
+pub(crate) struct RelayParts<S, C> {
     /// Where events come from.
     pub(crate) source: S,
     /// The source's own snapshots.
     pub(crate) watch: watch::Receiver<SourceState>,
     /// Where checkpoints are kept.
     pub(crate) store: C,
-    /// How events are recognized in the stream.
-    pub(crate) matching: Matching,
-    /// Which events are published again, if this is a replay.
-    pub(crate) republish: Option<Republish>,
+    /// The kind of run.
+    pub(crate) run: Run,
     /// What it shares with the relays before and after it.
     pub(crate) process: ProcessState,
 }
@@ -87,7 +108,7 @@ pub(crate) struct PipelineParts<S, C> {
 /// The metrics could not be registered.
 pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
     config: &Config,
-    parts: PipelineParts<S, C>,
+    parts: RelayParts<S, C>,
     gap: Gap,
 ) -> Result<Relay<S, C>, Fault> {
     let registry = Registry::new();
@@ -103,7 +124,7 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         clock: now,
     };
     let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
-    let lane = LaneOptions { matching: parts.matching, ..config.lane };
+    let lane = LaneOptions { matching: parts.run.matching(), ..config.lane };
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
     let views = Views {
         monitor: Arc::clone(&monitor),
@@ -116,9 +137,10 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         process: parts.process.clone(),
         stalled: AtomicBool::new(false),
     };
-    let dead_letters = match parts.republish {
-        Some(_) => Letters::None(NoDeadLetters),
-        None => Letters::new(config),
+    let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
+    let (republish, dead_letters) = match parts.run {
+        Run::Copy { republish, .. } => (Some(*republish), Letters::None(NoDeadLetters)),
+        Run::Endless | Run::UpToEnd => (None, Letters::new(config)),
     };
     let options = PipelineOptions {
         outbox: config.outbox.clone(),
@@ -128,13 +150,11 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         checkpoint_interval: config.checkpoint.interval,
         replay_window: config.replay_window,
         retry: config.retry,
-        // Events from the table have no position in the WAL.
-        dead_letters: DeadLetterOptions { by_id: parts.matching == Matching::Id, ..config.dead_letters },
+        dead_letters: DeadLetterOptions { by_id, ..config.dead_letters },
         drain_timeout: config.drain_timeout,
         accept_gap: gap == Gap::Accept,
-        // Catch-ups and replays end by themselves.
-        endless: parts.matching == Matching::Place,
-        republish: parts.republish,
+        endless,
+        republish,
         pause: parts.process.pause,
         clock: now,
     };

@@ -4,6 +4,7 @@
 //! source ends.
 
 mod passes;
+mod rows;
 mod site;
 
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::info;
 use waljet_fault::Fault;
-use waljet_jetstream::Matching;
 pub(crate) use waljet_pipeline::recovery::{Policy, closes};
 use waljet_pipeline::recovery::{Recovered, Recovery};
 use waljet_pipeline::{Checkpoint, Checkpoints, Replace, ReplayWindow};
@@ -23,7 +23,7 @@ use self::site::Servers;
 use crate::config::{CheckpointStore, Config};
 use crate::error::halt;
 use crate::progress::Progress;
-use crate::relay::assemble::{CatchingUp, Gap, PipelineParts, Views, assemble_with};
+use crate::relay::assemble::{CatchingUp, Gap, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::Ended;
 use crate::relay::process_state::ProcessState;
 use crate::render::Failure;
@@ -71,8 +71,7 @@ impl Servers {
         let source = self.take_source()?;
         let (done, store) = (source.done(), Held::new(self, recovery));
         let watch = watch::channel(SourceState::default()).1;
-        let parts =
-            PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process: process.clone() };
+        let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process: process.clone() };
         let relay = assemble_with(&without_window(&self.config), parts, Gap::Refuse)?;
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);

@@ -17,7 +17,7 @@ use clap::ValueEnum;
 use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::Fault;
-use waljet_jetstream::{Matching, ModeChoice, SeekTarget};
+use waljet_jetstream::{ModeChoice, SeekTarget};
 use waljet_pipeline::{
     Columns, NoCheckpoints, OutboxTable, Places, ReplayWindow, Republish, Selection, Survey, survey,
 };
@@ -28,7 +28,7 @@ use waljet_postgres::{
 
 use crate::config::Config;
 use crate::error::{REPLAY, halt};
-use crate::relay::assemble::{Gap, PipelineParts, Views, assemble_with};
+use crate::relay::assemble::{Gap, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::{Ended, drive};
 use crate::relay::process_state::ProcessState;
 use crate::render::Failure;
@@ -122,7 +122,6 @@ pub(crate) struct Prepared {
     asked: Asked,
     origin: ReplayOrigin,
     republish: Republish,
-    matching: Matching,
     /// What the range holds. Of the table only the number of events is known.
     pub(crate) survey: Survey,
     /// Why the running relay prevents this replay.
@@ -150,7 +149,6 @@ pub(crate) async fn prepare(
 ) -> Result<Prepared, Fault> {
     let run = asked.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
     let relay = &relay.fitted().await?;
-    let matching = if asked.run.is_some() { Matching::AllCopies } else { Matching::Copies };
     let mut asked = Asked { run: Some(run.clone()), ..asked };
     let (config, hindrance) = destination(relay, &asked).await?;
     let rate = asked.rate;
@@ -163,7 +161,7 @@ pub(crate) async fn prepare(
                 let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
                 asked = Asked { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..asked };
                 let republish = Republish { run, selection, places: Places::Known, rate };
-                return Ok(Prepared { config, asked, origin, republish, matching, survey, hindrance, removed: None });
+                return Ok(Prepared { config, asked, origin, republish, survey, hindrance, removed: None });
             }
             // The slot has advanced since it was checked.
             Err(fault) if fault.code == REPLAY_WINDOW && asked.from == From::Auto && asked.from_lsn.is_none() => {}
@@ -183,7 +181,7 @@ pub(crate) async fn prepare(
     let survey = Survey { events, ..Survey::default() };
     let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
     let origin = ReplayOrigin::Table(Box::new(source));
-    Ok(Prepared { config, asked, origin, republish, matching, survey, hindrance, removed })
+    Ok(Prepared { config, asked, origin, republish, survey, hindrance, removed })
 }
 
 /// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
@@ -424,34 +422,22 @@ impl Prepared {
         shutdown: &mut Shutdown,
         on_progress: impl FnMut(&Views),
     ) -> Result<(Ended, Arc<Views>), Failure> {
-        let Self { config, origin, republish, matching, .. } = self;
+        let Self { config, origin, republish, asked, .. } = self;
         let watch = watch::channel(SourceState::default()).1;
-        let republish = Some(republish);
+        let run = Run::Copy { republish: Box::new(republish), continued: asked.run.is_some() };
         match origin {
             ReplayOrigin::Wal(source, kept) => {
                 let done = source.done();
-                let parts = PipelineParts {
-                    source: *source,
-                    watch,
-                    store: NoCheckpoints,
-                    matching,
-                    republish,
-                    process: ProcessState::default(),
-                };
+                let parts =
+                    RelayParts { source: *source, watch, store: NoCheckpoints, run, process: ProcessState::default() };
                 let ended = drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await;
                 drop(kept);
                 ended
             }
             ReplayOrigin::Table(source) => {
                 let done = source.done();
-                let parts = PipelineParts {
-                    source: *source,
-                    watch,
-                    store: NoCheckpoints,
-                    matching,
-                    republish,
-                    process: ProcessState::default(),
-                };
+                let parts =
+                    RelayParts { source: *source, watch, store: NoCheckpoints, run, process: ProcessState::default() };
                 drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await
             }
         }

@@ -9,7 +9,7 @@ use waljet_fault::Fault;
 
 use super::Queue;
 use super::generation::Generation;
-use crate::{Checkpoint, Confirmed, Identity, Opened, StoredEvent, StreamMark, error};
+use crate::{Checkpoint, Confirmed, Identity, Opened, StoredEvent, StreamMark, database_went_back, error};
 
 /// The source checks about once a second where the WAL ends.
 const TAIL_SHOWS_WITHIN: Duration = Duration::from_secs(5);
@@ -47,8 +47,7 @@ impl Queue {
             let Identity { history, wal_end, .. } = identity;
             let message =
                 format!("the event at {last} is not part of the database's history {history} up to {wal_end}");
-            return Err(Fault::new(error::DATABASE_CHANGED, message)
-                .hint("the server lost transactions whose events may be published; compare the table with the stream, then continue with: waljet run --accept-gap"));
+            return Err(database_went_back(&message));
         }
         if handed_over {
             info!(slot_confirmed = %identity.slot_confirmed, "another reader had the slot meanwhile: resuming at its current position");

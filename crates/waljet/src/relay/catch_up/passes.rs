@@ -5,7 +5,6 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
-use waljet_jetstream::Matching;
 use waljet_pipeline::error::PUBLICATION_MISSING;
 use waljet_pipeline::recovery::{KeptSlot, Pass, Passed, Passes};
 use waljet_postgres::error::CATCH_UP;
@@ -14,7 +13,7 @@ use waljet_postgres::{ReplaySource, SourceState, TableSource, slot};
 use super::site::Servers;
 use super::{Held, without_window};
 use crate::progress::Progress;
-use crate::relay::assemble::{Gap, PipelineParts, Relay, Views, assemble_with};
+use crate::relay::assemble::{Gap, Relay, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::{Ended, drive};
 use crate::render::Failure;
 use crate::signal::Shutdown;
@@ -59,7 +58,7 @@ impl Publisher<'_> {
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
         let (watch, done) = (watch::channel(SourceState::default()).1, source.done());
         let (store, process) = (self.store.clone(), self.views.process.clone());
-        let parts = PipelineParts { source, watch, store, matching: Matching::Id, republish: None, process };
+        let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process };
         let relay = assemble_with(&without_window(&self.servers.config), parts, Gap::Refuse)?;
         let views = &self.views;
         match Box::pin(drive(relay, done, self.shutdown, |_| views.turn())).await {

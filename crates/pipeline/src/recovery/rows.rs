@@ -1,0 +1,265 @@
+//! Decides which rows of the outbox tables count as stored.
+//!
+//! A row counts as stored if the snapshot of the checkpoint shows it, or if the stream has its id. Both can be wrong: a database that
+//! went back uses transaction ids and serial numbers again, and a table may have the same id twice.
+
+use std::collections::HashSet;
+use std::future::Future;
+
+use tracing::warn;
+use waljet_event::{Lsn, Position, Timestamp};
+use waljet_fault::{Action, Fault};
+
+use super::KeptSlot;
+use super::plan::Past;
+use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
+use crate::{Checkpoint, IdDigest, Identity, Visible};
+
+/// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A restore takes longer.
+const CLOCK_DIFFERENCE: i64 = 100_000;
+
+/// The remedy for rows whose ids belong to other events.
+const OTHER_IDS: &str =
+    "give these rows other ids, then repeat: waljet run --catch-up; or continue without them: waljet run --accept-gap";
+
+/// The id of a row, for messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowId {
+    /// The name of its table.
+    pub table: String,
+    /// The id as text.
+    pub id: String,
+}
+
+/// A row whose id is in the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownId {
+    /// The row.
+    pub row: RowId,
+    /// When it was inserted, if the table has a column for that.
+    pub created_at: Option<Timestamp>,
+    /// The position of the event that has this id.
+    pub position: Position,
+    /// When that event was committed.
+    pub committed_at: Timestamp,
+}
+
+/// Facts about the rows of the tables and the events of the stream. Rows that are visible in `stored` are always left out.
+pub trait Rows {
+    /// Returns the names of the stream and of the tables, for messages.
+    fn names(&self) -> (&str, String);
+
+    /// Checks that each table has a column with the order of its rows.
+    ///
+    /// # Errors
+    ///
+    /// A table has none.
+    fn check_order(&self) -> Result<(), Fault>;
+
+    /// Returns whether the stream still has all messages that it received.
+    fn stream_is_whole(&self) -> impl Future<Output = Result<bool, Fault>>;
+
+    /// Returns whether a transaction id that a snapshot shows as ended may have been used after the snapshot's time.
+    fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> impl Future<Output = Result<bool, Fault>>;
+
+    /// Returns whether rows that a snapshot shows were updated after it, or came from another cluster. These two cases look the same.
+    fn has_copied_rows(&self, snapshot: &Visible) -> impl Future<Output = Result<bool, Fault>>;
+
+    /// Reads the ids of the rows, once the transactions that are writing to the tables have ended.
+    fn ids_in_tables(&self, stored: &Visible) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
+
+    /// Reads the ids of the stream's events and of the dead letters, from a position on.
+    fn ids_stored(&self, from: &Position) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
+
+    /// Reads the ids of the events that the slot will send.
+    fn ids_in_slot(&self, slot: &KeptSlot, each: impl FnMut(IdDigest)) -> impl Future<Output = Result<(), Fault>>;
+
+    /// Finds a row whose id another row of its table has, too.
+    fn repeated_id(&self, stored: Option<&Visible>) -> impl Future<Output = Result<Option<RowId>, Fault>>;
+
+    /// Reads the rows whose ids are in the stream, oldest first. Uuids are left out: they are never used again.
+    fn known_ids(&self, stored: Option<&Visible>, each: impl FnMut(KnownId))
+    -> impl Future<Output = Result<(), Fault>>;
+}
+
+/// Returns the snapshot of a checkpoint, if every row that it shows is stored. Otherwise only the ids in the stream can show that.
+pub(super) async fn certainly_stored(
+    site: &impl Rows,
+    checkpoint: &Checkpoint,
+    may_be_of_another_history: bool,
+) -> Result<Option<Visible>, Fault> {
+    let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
+    if may_be_of_another_history
+        && (site.stream_is_whole().await? || site.may_reuse_xids(snapshot, checkpoint.at).await?)
+    {
+        return Ok(None);
+    }
+    if site.has_copied_rows(snapshot).await? {
+        if site.stream_is_whole().await? {
+            return Ok(None);
+        }
+        warn!(
+            table = site.names().1,
+            "rows were updated or copied from another cluster, and the stream no longer holds all events: rows whose transaction id is \
+             covered by the checkpoint are treated as stored"
+        );
+    }
+    Ok(Some(snapshot.clone()))
+}
+
+/// Returns whether each row is stored, or will be sent by the slot.
+pub(super) async fn nothing_is_missing(
+    site: &impl Rows,
+    server: &Identity,
+    slot: &KeptSlot,
+    stored: &Visible,
+) -> Result<bool, Fault> {
+    let mut missing = site.ids_in_tables(stored).await?;
+    let found = site.ids_stored(&Position { history: server.history, commit_lsn: stored.after, ordinal: 0 }).await?;
+    missing.retain(|id| !found.contains(id));
+    if missing.is_empty() {
+        return Ok(true);
+    }
+    match site.ids_in_slot(slot, |id| _ = missing.remove(&id)).await {
+        Ok(()) => Ok(missing.is_empty()),
+        Err(fault) if fault.code == PUBLICATION_MISSING && slot.goes_past => Ok(false),
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Refuses to compare all rows with a stream that has removed messages, because their events would be sent again.
+pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
+    site.check_order()?;
+    if stored.is_some() || site.stream_is_whole().await? {
+        return Ok(());
+    }
+    let (stream, tables) = site.names();
+    let what = format!(
+        "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows of {tables} are stored"
+    );
+    Err(Fault::new(CATCH_UP_BLIND, what).hint(
+        "compare the table with what consumers have, publish what is missing with waljet replay, then: waljet run --accept-gap",
+    ))
+}
+
+/// Refuses two rows with one id: the second one would count as stored.
+pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
+    let Some(RowId { table, id }) = site.repeated_id(stored).await? else { return Ok(()) };
+    let what = format!("several rows of table {table} have the id {id:?}, and only one of them would be published");
+    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(OTHER_IDS))
+}
+
+/// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers would take them
+/// for those events. Changing the rows does not help, because the slot sends them as they were inserted.
+pub(super) async fn check_ids_in_slot(
+    site: &impl Rows,
+    server: &Identity,
+    stored: Option<&Visible>,
+) -> Result<(), Fault> {
+    // The slot identifies events by their positions, so a mere doubt loses nothing.
+    let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
+    ids.find(site, stored).await?.map_or(Ok(()), |fault| {
+        Err(fault.hint(
+            "give these rows other ids, and raise the table's sequence with setval(); then drop the slot, which has the old ids: \
+             waljet slot drop --yes; then repeat: waljet run --catch-up",
+        ))
+    })
+}
+
+/// Finds rows that have the ids of events which the database lost. They would count as stored.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReusedIds<'a> {
+    pub(super) server: &'a Identity,
+    pub(super) history: Past,
+    /// The database has lost nothing before this position.
+    pub(super) proven_to: Lsn,
+}
+
+impl ReusedIds<'_> {
+    /// Returns an error if there is such a row.
+    pub(super) async fn check(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
+        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(OTHER_IDS)))
+    }
+
+    async fn find(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {
+        if self.history == Past::Whole {
+            return Ok(None);
+        }
+        let (mut first, mut rows) = (None, 0_u64);
+        let count = |known: KnownId| {
+            if self.is_reused(&known) {
+                rows += u64::from(first.get_or_insert_with(|| known.row.clone()).table == known.row.table);
+            }
+        };
+        site.known_ids(stored, count).await?;
+        Ok(first.map(|RowId { table, id }| {
+            let what = format!(
+                "{rows} rows of table {table} have ids that other events in the stream have, the first is {id:?}: the database lost those \
+                 events, and used their ids again"
+            );
+            Fault::acting(SAME_ID, Action::Gap, what)
+        }))
+    }
+
+    fn is_reused(&self, known: &KnownId) -> bool {
+        let KnownId { created_at, position, committed_at, .. } = known;
+        // The row of an event that came from the table may be much older than its position, and may have survived.
+        let from_wal = position.history.system_id == self.server.history.system_id && !position.is_from_table();
+        if from_wal && !self.server.covers(position) {
+            return true;
+        }
+        match created_at {
+            Some(created_at) => created_at.0 > committed_at.0.saturating_add(CLOCK_DIFFERENCE),
+            // On one timeline, nothing shows how far the database went back. Doubt must not lose an event.
+            None => {
+                let unproven = position.history == self.server.history && position.commit_lsn >= self.proven_to;
+                self.history == Past::Lost && from_wal && unproven
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::History;
+
+    use super::*;
+
+    /// Judges a row, for a server that was promoted at 3000 and is proven up to 4000. The event was committed in second 10.
+    fn is_reused(history: Past, (timeline, lsn): (u32, u64), created_in_second: Option<i64>) -> bool {
+        let server = Identity {
+            history: History { system_id: 1, timeline: 2 },
+            wal_end: Lsn(9000),
+            switch_points: vec![(1, Lsn(3000))],
+            slot_confirmed: Lsn::ZERO,
+            handed_over: false,
+            publication: None,
+            skipped: false,
+        };
+        ReusedIds { server: &server, history, proven_to: Lsn(4000) }.is_reused(&KnownId {
+            row: RowId { table: "outbox".into(), id: "7".into() },
+            created_at: created_in_second.map(|second| Timestamp(second * 1_000_000)),
+            position: Position { history: History { system_id: 1, timeline }, commit_lsn: Lsn(lsn), ordinal: 0 },
+            committed_at: Timestamp(10_000_000),
+        })
+    }
+
+    #[test]
+    fn a_row_that_is_younger_than_the_event_with_its_id_is_another_event() {
+        assert!(is_reused(Past::Unknown, (2, 4800), Some(11)));
+        assert!(!is_reused(Past::Lost, (2, 4800), Some(10)));
+    }
+
+    #[test]
+    fn no_row_belongs_to_an_event_that_the_promoted_server_never_had() {
+        assert!(is_reused(Past::Unknown, (1, 3200), None) && is_reused(Past::Lost, (1, 3200), Some(9)));
+        assert!(!is_reused(Past::Lost, (1, 2400), None));
+        assert!(!is_reused(Past::Lost, (1, 3199), Some(9)), "it was published from the table");
+    }
+
+    #[test]
+    fn without_a_time_each_unproven_event_of_a_lost_history_is_in_doubt() {
+        assert!(is_reused(Past::Lost, (2, 4800), None));
+        assert!(!is_reused(Past::Lost, (2, 3200), None) && !is_reused(Past::Unknown, (2, 4800), None));
+    }
+}
