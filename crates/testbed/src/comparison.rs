@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn each_fault_is_counted_as_what_it_is() {
         let table = table(&[("a", "k", 1), ("b", "k", 2), ("c", "other", 1)]);
-        let comparison = |messages| Comparison::of(&table, &stream(messages));
+        let compare = |messages| Comparison::of(&table, &stream(messages));
         assert!(compare(&[("a", 1), ("b", 2), ("c", 3)]).is_correct());
         assert_eq!(compare(&[("a", 1), ("b", 2)]).lost, 1);
         assert_eq!(compare(&[("a", 1), ("b", 2), ("a", 3), ("c", 4)]).duplicated, 1);
