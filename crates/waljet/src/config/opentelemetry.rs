@@ -57,7 +57,7 @@ pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Ignor
         match raw.filter(fits) {
             Some(raw) => given.push(Given { path: path.to_owned(), raw, origin: ValueOrigin::Common(name) }),
             None => {
-                ignored.push(Ignored { path, why: format!("{name} is ignored: its value is not valid for {path}") })
+                ignored.push(Ignored { path, why: format!("{name} is ignored: its value is not valid for {path}") });
             }
         }
     };
