@@ -28,7 +28,7 @@ async fn delivered(mut rig: Rig, store: &str) -> Result<Rig> {
 async fn stored_position(rig: &Rig) -> Result<String> {
     let out = run_cli(rig, &["check"]).await?.out;
     let line = out.lines().find(|line| line.contains("  checkpoint  ")).with_context(|| out.clone())?;
-    let (_, lsn) = line.split_once("position ").with_context(|| out.clone())?;
+    let (_, lsn) = line.split_once(" is at ").with_context(|| out.clone())?;
     Ok(lsn.to_owned())
 }
 
