@@ -85,7 +85,7 @@ async fn a_table_that_numbers_its_events_is_warned_about() -> Result<()> {
         rig.set(&format!("outbox.columns.{column}"), "")?;
     }
     rig.up().await?;
-    found_warning(&rig, "ids are numbers (column \"id\" is bigint), unique within this table only", "outbox.id_prefix")
+    found_warning(&rig, "ids are numbers (column \"id\" is bigint) and only unique in this table", "outbox.id_prefix")
         .await?;
     Ok(())
 }

@@ -138,7 +138,7 @@ async fn what_a_stream_does_not_keep_is_reported_before_the_first_event() -> Res
         .await?;
     good(&rig).await?;
     rig.set("nats.inbox_prefix", "replies")?;
-    found(&rig, "stream-captures-replies").await?.says(&["takes \"replies.>\""]);
+    found(&rig, "stream-captures-replies").await?.says(&["stores \"replies.>\""]);
     Ok(())
 }
 

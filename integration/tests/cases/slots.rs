@@ -27,7 +27,7 @@ async fn a_slot_that_was_idle_for_too_long_is_a_gap_with_its_reason() -> Result<
     }
     let mut rig = rig(|options| settings(options, &[("idle_replication_slot_timeout", "1s")])).await?;
     rig.init().await?;
-    found_warning(&rig, "1 s: a relay that is away longer loses the slot", "idle_replication_slot_timeout = 0").await?;
+    found_warning(&rig, "1 s: if the relay does not run for longer", "idle_replication_slot_timeout = 0").await?;
     rig.start_relay()?;
     rig.ready().await?;
     insert(&rig, 1..=3).await?;
