@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use waljet_event::Position;
 use waljet_fault::Fault;
-use waljet_pipeline::{Ack, PublisherMode};
+use waljet_pipeline::{Ack, PublisherMode, StoredEvent};
 
 use crate::connect::link::{Delivery, Link, Outgoing};
 use crate::connect::stored;
@@ -44,6 +44,8 @@ pub(crate) struct Generation {
     pub(crate) stored: u64,
     /// The sequence of the last acknowledgement.
     pub(crate) last_sequence: u64,
+    /// The last acknowledged event, by which the guard finds out whether the stream has lost messages.
+    pub(crate) last_event: Option<StoredEvent>,
     /// Why it ended. It is kept until it was returned, so that a cancelled call loses nothing.
     pub(crate) ending: Option<Ending>,
 }
@@ -244,6 +246,10 @@ impl Generation {
 
     /// Removes stored messages.
     fn acknowledged(&mut self, ack: Ack) -> Taken {
+        // A chain always names the expected sequence.
+        if self.mode != PublisherMode::Chain {
+            self.remember(ack);
+        }
         let count = self.in_flight.acknowledge_through(ack.token);
         self.stored += if ack.duplicate { 0 } else { count };
         self.last_sequence = self.last_sequence.max(ack.sequence);
@@ -252,11 +258,22 @@ impl Generation {
         }
         Taken::Ack(ack)
     }
-}
 
-impl Generation {
+    /// Remembers the event of an acknowledgement, unless its message is too large to be read: the broker sends it as Base64, and servers
+    /// on the way may refuse an answer above `max_payload`.
+    fn remember(&mut self, ack: Ack) {
+        if !ack.duplicate
+            && ack.sequence > self.last_sequence
+            && let Some(Pending { message, .. }) = self.in_flight.get(ack.token)
+            && message.payload.len() <= self.limits.max_payload / 2
+        {
+            self.last_event = Some(StoredEvent { sequence: ack.sequence, position: message.position });
+        }
+    }
+
     /// Removes one stored message, whatever is before it.
     fn acknowledged_alone(&mut self, ack: Ack) -> Taken {
+        self.remember(ack);
         if !self.in_flight.acknowledge(ack.token) {
             self.ending = Some(Ending::known(None, unexpected("a message was acknowledged twice")));
             return Taken::Nothing;

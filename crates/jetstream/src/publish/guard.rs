@@ -17,18 +17,24 @@
 //! If messages name the expected last sequence (`chain`, and batches in a stream without other publishers), a new stream refuses them,
 //! unless other publishers have brought it to exactly that sequence. This needs some time. So only the first acknowledgement after a
 //! pause waits for an answer there.
+//!
+//! Behind a leaf node or in a cluster, the stream's server can lose messages while the relay's connection stays open. In the other modes,
+//! nothing would refuse the next message then. So if there was time for a restart between two checks, and the stream has another last
+//! message now, the check also reads the message at the sequence of the last acknowledged event.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use memchr::memmem;
+use memchr::memmem::Finder;
 use tokio::time::Instant;
+use waljet_event::Position;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::Ack;
+use waljet_pipeline::{Ack, StoredEvent, StreamMark};
 
 use crate::connect::answer::{ApiError, parse};
 use crate::connect::api::StreamInfo;
 use crate::connect::link::Delivery;
+use crate::connect::stored::stored;
 use crate::{error, subject};
 
 /// The end of the reply subject of a request for the stream's information.
@@ -37,6 +43,8 @@ const CHECK: &str = ".look";
 const EVERY: Duration = Duration::from_secs(3);
 /// If nothing was in flight for this long, the stream may have been replaced.
 const PAUSE: Duration = Duration::from_millis(20);
+/// A server that loses messages needs longer than this to start again and to reconnect to the others.
+const RESTART: Duration = Duration::from_millis(250);
 
 /// Acknowledgements within this time are confirmed together, unless something waits for them.
 pub(crate) const TOGETHER: Duration = Duration::from_millis(5);
@@ -55,6 +63,8 @@ pub(crate) struct Rules {
     pub(crate) limit: Duration,
     /// Acknowledgements within this time are confirmed together.
     pub(crate) together: Duration,
+    /// Whether the messages are copies of a replay, which have no position to recognize them by.
+    pub(crate) copies: bool,
 }
 
 /// Holds messages and acknowledgements until the stream was checked.
@@ -77,6 +87,13 @@ pub(crate) struct Guard {
     requested_at: Instant,
     /// When an answer was last parsed completely.
     read_at: Instant,
+    /// When the last successful check was requested.
+    passed_at: Instant,
+    /// The time of the stream's last message in the last answer, as the broker writes it.
+    last_time: Vec<u8>,
+    /// These find the known creation time and the time of the last message, so that most answers need no parsing.
+    find_created: Finder<'static>,
+    find_last_time: Finder<'static>,
 }
 
 /// A request without an answer so far.
@@ -89,6 +106,10 @@ struct Request {
     held: usize,
     /// The stream's last sequence at that time.
     last_sequence: u64,
+    /// The last acknowledged event when the check was first requested.
+    event: Option<StoredEvent>,
+    /// The stream's information, while the message of this event is being read.
+    info: Option<Box<StreamInfo>>,
 }
 
 /// The result of a check.
@@ -98,12 +119,16 @@ pub(crate) enum Found {
     Same,
     /// The present state of the stream.
     Now(Box<StreamInfo>),
+    /// The check continues: the message at this sequence must be requested, with this end of the reply subject.
+    Read { sequence: u64, reply: String },
 }
 
 impl Guard {
     /// Starts a generation for a stream that was checked at `now`.
     pub(crate) fn new(rules: Rules, now: Instant) -> Self {
         Self {
+            find_created: Finder::new(&format!("\"created\":\"{}\"", rules.created)).into_owned(),
+            find_last_time: Finder::new("\"last_ts\":\""),
             rules,
             next_out: 0,
             idle_since: now,
@@ -115,6 +140,8 @@ impl Guard {
             request: None,
             requested_at: now,
             read_at: now,
+            passed_at: now,
+            last_time: Vec::new(),
         }
     }
 
@@ -156,7 +183,7 @@ impl Guard {
         self.first || self.held.len() > self.proven
     }
 
-    /// Returns when to call [`check`](Self::look).
+    /// Returns when to call [`check`](Self::check).
     pub(crate) fn check_at(&self) -> Instant {
         match &self.request {
             // One request may be lost while the stream gets another leader.
@@ -172,20 +199,29 @@ impl Guard {
     /// # Errors
     ///
     /// The broker did not answer.
-    pub(crate) fn check(&mut self, now: Instant, last_sequence: u64) -> Result<Option<(&str, String)>, Fault> {
+    pub(crate) fn check(
+        &mut self,
+        now: Instant,
+        last_sequence: u64,
+        event: Option<StoredEvent>,
+    ) -> Result<Option<(&str, String)>, Fault> {
         if now < self.check_at() {
             return Ok(None);
         }
-        let since = self.request.as_ref().map_or(now, |request| request.since);
+        let (since, event) = self.request.as_ref().map_or((now, event), |request| (request.since, request.event));
         if now.duration_since(since) >= self.rules.limit {
             let Rules { stream, limit, .. } = &self.rules;
             let what = format!("the broker did not report the state of stream {stream:?} within {limit:?}");
             return Err(Fault::new(error::TIMEOUT, what)
                 .hint("check that the servers are running, and that the stream has a leader: nats stream info"));
         }
+        if self.request.is_some() {
+            // The unfinished check may have noted an end of the stream that it did not prove.
+            self.last_time.clear();
+        }
         self.checks += 1;
         self.requested_at = now;
-        self.request = Some(Request { at: now, since, held: self.held.len(), last_sequence });
+        self.request = Some(Request { at: now, since, held: self.held.len(), last_sequence, event, info: None });
         Ok(Some((&self.rules.info_subject, format!("{}{CHECK}", self.checks))))
     }
 
@@ -210,25 +246,47 @@ impl Guard {
         if reply.strip_suffix(CHECK).and_then(|number| number.parse().ok()) != Some(self.checks) {
             return Ok(Found::Same);
         }
-        let Some(request) = self.request.take() else { return Ok(Found::Same) };
-        let known = format!("\"created\":\"{}\"", self.rules.created);
-        let found =
-            if now.duration_since(self.read_at) < EVERY && memmem::find(&message.payload, known.as_bytes()).is_some() {
+        let Some(mut request) = self.request.take() else { return Ok(Found::Same) };
+        let found = if let Some(info) = request.info.take() {
+            let found = self.read(message, "read the last event of the stream", stored)?;
+            self.compare(&info, &request, found.map(|found| found.position.or(found.late)))?;
+            Found::Now(info)
+        } else {
+            let doubt = !fenced && self.has_other_end(message) && request.at.duration_since(self.passed_at) >= RESTART;
+            if !doubt && now.duration_since(self.read_at) < EVERY && self.find_created.find(&message.payload).is_some()
+            {
                 Found::Same
             } else {
-                let info = self.read(message)?;
-                self.compare(&info, request.last_sequence)?;
+                let info: Box<StreamInfo> = Box::new(self.read(message, "read the state of the stream", parse)?);
+                self.compare(&info, &request, None)?;
                 self.read_at = now;
-                Found::Now(Box::new(info))
-            };
+                if let Some(StoredEvent { sequence, .. }) = request.event.filter(|_| doubt && !self.rules.copies) {
+                    self.checks += 1;
+                    self.request = Some(Request { at: now, info: Some(info), ..request });
+                    return Ok(Found::Read { sequence, reply: format!("{}{CHECK}", self.checks) });
+                }
+                Found::Now(info)
+            }
+        };
+        self.passed_at = request.at;
         self.first = false;
         // After the first acknowledgement following a pause, the named sequence is sufficient.
         self.proven = if fenced { self.held.len() } else { request.held };
         Ok(found)
     }
 
-    fn read(&self, message: &Delivery) -> Result<StreamInfo, Fault> {
-        let (what, stream) = ("read the state of the stream", self.rules.stream.as_str());
+    /// Notes the time of the stream's last message, and returns whether it differs from the one in the previous answer.
+    fn has_other_end(&mut self, answer: &Delivery) -> bool {
+        let start = self.find_last_time.find(&answer.payload).map(|at| at + self.find_last_time.needle().len());
+        let rest = start.and_then(|start| answer.payload.get(start..));
+        let Some(time) = rest.and_then(|rest| rest.get(..memchr::memchr(b'"', rest)?)) else { return true };
+        let other = self.last_time != time;
+        time.clone_into(&mut self.last_time);
+        other
+    }
+
+    fn read<T>(&self, message: &Delivery, what: &str, parse: fn(&[u8]) -> Result<T, ApiError>) -> Result<T, Fault> {
+        let stream = self.rules.stream.as_str();
         if message.status.is_some() {
             let fault = Fault::new(error::JETSTREAM_UNAVAILABLE, format!("{what}: nobody answers JetStream requests"));
             return Err(fault.hint(error::remedy(error::JETSTREAM_UNAVAILABLE, stream).unwrap_or_default()));
@@ -238,15 +296,20 @@ impl Guard {
 
     /// Returns an error if the stream was replaced or lost messages. The next opening has more information, and decides about the
     /// consequence.
-    fn compare(&self, info: &StreamInfo, last_sequence: u64) -> Result<(), Fault> {
+    fn compare(&self, info: &StreamInfo, request: &Request, found: Option<Option<Position>>) -> Result<(), Fault> {
         let Rules { stream, space, created, .. } = &self.rules;
-        let what = if info.created != *created {
-            format!("stream {stream:?} was recreated: it was created at {created}, now at {}", info.created)
-        } else if info.state.last_seq < last_sequence {
-            let now = info.state.last_seq;
-            format!("stream {stream:?} went back: its last sequence was {last_sequence}, now it is {now}")
-        } else {
-            return check_accepts(info, stream, space);
+        let mark = |created: &String, last_sequence, event| StreamMark {
+            stream: stream.clone(),
+            created: created.clone(),
+            last_sequence,
+            event,
+        };
+        let known = mark(created, request.last_sequence, request.event);
+        let what = match known.check(&mark(&info.created, info.state.last_seq, None), found) {
+            Err(fault) => fault.message,
+            // Nothing is lost, but the generation depends on the settings of the old stream.
+            Ok(()) if info.created != *created => format!("stream {stream:?} was recreated while it was empty"),
+            Ok(()) => return check_accepts(info, stream, space),
         };
         Err(Fault::acting(error::STREAM_WENT_BACK, Action::Retry, what))
     }

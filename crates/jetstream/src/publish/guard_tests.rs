@@ -17,6 +17,7 @@ fn guard(now: Instant) -> Guard {
         info_subject: "ask".into(),
         limit: LIMIT,
         together: TOGETHER,
+        copies: false,
     };
     Guard::new(rules, now)
 }
@@ -34,7 +35,7 @@ fn answer(created: &str, subject: &str, last: u64) -> Delivery {
 }
 
 fn request_check(guard: &mut Guard, now: Instant) -> String {
-    let (subject, reply) = guard.check(now, 7).unwrap().unwrap();
+    let (subject, reply) = guard.check(now, 7, None).unwrap().unwrap();
     assert_eq!(subject, "ask");
     reply
 }
@@ -124,13 +125,43 @@ fn a_changed_stream_is_reported_with_the_change() {
 fn a_check_is_repeated_once_and_only_the_last_answer_counts() {
     let now = Instant::now();
     let mut guard = guard(now);
-    assert!(guard.check(now + EVERY / 2, 7).unwrap().is_none());
+    assert!(guard.check(now + EVERY / 2, 7, None).unwrap().is_none());
     let first = request_check(&mut guard, now + EVERY);
     assert!(guard.take(ack(0), false).is_none());
     let second = request_check(&mut guard, now + EVERY + LIMIT / 2);
     guard.answered(&first, &answer(CREATED, "outbox.>", 9), false, now + EVERY + LIMIT / 2).unwrap();
     assert!(proven(&mut guard).is_empty());
-    assert_eq!(guard.check(now + EVERY + LIMIT, 7).unwrap_err().code, error::TIMEOUT);
+    assert_eq!(guard.check(now + EVERY + LIMIT, 7, None).unwrap_err().code, error::TIMEOUT);
     guard.answered(&second, &answer(CREATED, "outbox.>", 9), false, now + EVERY + LIMIT).unwrap();
     assert_eq!(proven(&mut guard), [0]);
+}
+
+#[test]
+fn the_last_event_is_read_only_if_the_stream_changed_and_its_server_could_have_restarted() {
+    let start = Instant::now();
+    let mut guard = guard(start);
+    let event = Some(StoredEvent { sequence: 7, position: "1:1:0/10:0".parse().unwrap() });
+    let text = |text: String| Delivery { payload: text.into(), ..Delivery::default() };
+    let check = |guard: &mut Guard, after: Duration, last_time: &str| {
+        guard.will_send(false, start + after);
+        let reply = guard.check(start + after, 7, event).unwrap().unwrap().1;
+        let state = serde_json::json!({ "last_seq": 7, "last_ts": last_time });
+        let info = serde_json::json!({ "config": { "subjects": ["outbox.>"] }, "created": CREATED, "state": state });
+        match guard.answered(&reply, &text(info.to_string()), false, start + after).unwrap() {
+            Found::Read { sequence: 7, reply } => Some(reply),
+            _ => None,
+        }
+    };
+    assert_eq!(check(&mut guard, PAUSE, "2026-01-01T00:00:01Z"), None);
+    assert_eq!(check(&mut guard, RESTART * 2, "2026-01-01T00:00:01Z"), None);
+    assert!(check(&mut guard, RESTART * 4, "2026-01-01T00:00:02Z").is_some() && guard.waits());
+    // That request is lost.
+    let later = RESTART * 4 + LIMIT / 2;
+    let reply = check(&mut guard, later, "2026-01-01T00:00:02Z").unwrap();
+    let removed = text(r#"{"error":{"code":404,"err_code":10037,"description":"no message found"}}"#.into());
+    guard.answered(&reply, &removed, false, start + later).unwrap();
+    assert!(!guard.waits());
+    let reply = check(&mut guard, later * 2, "2026-01-01T00:00:03Z").unwrap();
+    let fault = guard.answered(&reply, &text(r#"{"message":{"seq":7}}"#.into()), false, start + later * 2).unwrap_err();
+    assert_eq!((fault.code, fault.action), (error::STREAM_WENT_BACK, Action::Retry));
 }

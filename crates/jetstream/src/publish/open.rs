@@ -91,6 +91,7 @@ impl JetStreamSink {
             in_flight: InFlight::with_capacity(max_in_flight),
             stored: 0,
             last_sequence: base,
+            last_event: tail.event(),
             ending: None,
         });
         self.watch.send_modify(|watch| show(watch, &info, mode));

@@ -8,7 +8,6 @@ use waljet_pipeline::{OutboundMessage, Placement, PublisherMode};
 
 use crate::connect::link::Outgoing;
 use crate::publish::encode;
-use crate::publish::generation::PROOF;
 use crate::publish::lane::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
 
@@ -92,12 +91,12 @@ impl JetStreamSink {
         }
     }
 
-    /// Requests the last message of a batch from the stream.
-    pub(crate) fn prove(&mut self, sequence: u64) {
+    /// Requests a message from the stream; `reply` is the end of the reply subject.
+    pub(crate) fn request_message(&mut self, sequence: u64, reply: &str) {
         let (Some(link), Some(generation)) = (&mut self.link, &self.generation) else { return };
         let subject = format!("{}.STREAM.MSG.GET.{}", self.nats.js_prefix(), self.stream.stream);
         let query = serde_json::json!({ "seq": sequence }).to_string().into();
-        let (subject, reply) = (subject.as_str(), (generation.prefix.as_str(), PROOF));
+        let (subject, reply) = (subject.as_str(), (generation.prefix.as_str(), reply));
         link.publish(&Outgoing { subject, reply, payload: Some(&query), ..Outgoing::default() });
     }
 

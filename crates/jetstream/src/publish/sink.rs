@@ -13,7 +13,7 @@ use crate::connect::link::ServerEvent;
 use crate::publish::atomic::Units;
 use crate::publish::explain::Silence;
 use crate::publish::fast::Batches;
-use crate::publish::generation::{Ending, Taken};
+use crate::publish::generation::{Ending, PROOF, Taken};
 use crate::publish::guard::Guard;
 use crate::publish::lane::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
@@ -117,7 +117,7 @@ impl Sink for JetStreamSink {
             let before = generation.last_sequence;
             match generation.take(&message, &self.stream.stream) {
                 Taken::Nothing => {}
-                Taken::Prove(sequence) => self.prove(sequence),
+                Taken::Prove(sequence) => self.request_message(sequence, PROOF),
                 Taken::Ack(ack) => {
                     let fenced = generation.is_fenced();
                     if generation.in_flight.is_empty() {

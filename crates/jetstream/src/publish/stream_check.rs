@@ -8,6 +8,7 @@ use waljet_pipeline::{Opened, PublisherMode};
 
 use crate::connect::link::{Delivery, Link, Outgoing};
 use crate::error;
+use crate::options::Matching;
 use crate::publish::atomic::Units;
 use crate::publish::fast::Batches;
 use crate::publish::generation::{Ending, Generation};
@@ -60,6 +61,7 @@ impl JetStreamSink {
             limit: self.lane.ack_timeout,
             // In lanes mode, the next event of the same key waits for the acknowledgement.
             together: if generation.mode == PublisherMode::Lanes { Duration::ZERO } else { TOGETHER },
+            copies: matches!(self.lane.matching, Matching::Copies | Matching::AllCopies),
         };
         self.guard = Guard::new(rules, now);
         Ok(opened)
@@ -72,6 +74,7 @@ impl JetStreamSink {
         let Some(reply) = answer.subject.strip_prefix(generation.prefix.as_str()) else { return };
         match self.guard.answered(reply, answer, fenced, Instant::now()) {
             Ok(Found::Same) => {}
+            Ok(Found::Read { sequence, reply }) => self.request_message(sequence, &reply),
             Ok(Found::Now(info)) => {
                 self.watch.send_if_modified(|watch| {
                     watch.learn(&info);
@@ -87,7 +90,7 @@ impl JetStreamSink {
 
 /// Requests the stream's information if a check is due.
 pub(crate) fn check_stream(guard: &mut Guard, link: &mut Link, generation: &mut Generation, now: Instant) {
-    match guard.check(now, generation.last_sequence) {
+    match guard.check(now, generation.last_sequence, generation.last_event) {
         Ok(None) => {}
         Ok(Some((subject, reply))) => {
             link.publish(&Outgoing { subject, reply: (&generation.prefix, &reply), ..Outgoing::default() });
