@@ -61,7 +61,7 @@ pub async fn check(nats: &NatsOptions, options: &StreamOptions) -> Vec<Check> {
     checks.push(mode(&server.version, &info, options));
     checks.extend(settings(&info, options));
     if !info.config.no_ack && !info.config.sealed {
-        checks.push(permission::check(connection, nats, options).await);
+        checks.push(permission::check(&server.version, nats, &options.subject_space).await);
     }
     checks
 }
