@@ -38,7 +38,9 @@ async fn are_judged_rightly(mut rig: Rig) -> Result<()> {
         sql_on(&rig, "DROP PUBLICATION IF EXISTS waljet").await?;
         init(&rig).await?;
         if good_ids {
-            good(&rig).await.context(rest)?;
+            let printed = good(&rig).await.context(rest)?;
+            let only_by_default = rest.contains("DEFAULT") || rest.contains("IDENTITY");
+            ensure!(printed.contains("ids of public.outbox") == only_by_default, "{rest}: {printed}");
         } else {
             found(&rig, "same-id").await.context(rest)?.says(&["ids of public.outbox", "\"id\""]);
         }

@@ -11,7 +11,9 @@ use crate::sql::{quote_ident, quote_literal};
 /// The properties of the id column in the catalogue.
 #[derive(Clone, Debug, Default)]
 struct Ids {
-    /// The ids are always unique, because they are uuids or numbers of one sequence.
+    /// The column has the type uuid.
+    is_uuid: bool,
+    /// The column's default makes unique ids. But an insert can bring its own id, and a sequence can be reset.
     made_unique: bool,
     /// The id column has its own unique index.
     own_index: bool,
@@ -52,7 +54,7 @@ fn select(table: &TableName, column: &str) -> String {
            bool_or(i.attnum = id.attnum AND i.place = 1) AS leads \
            FROM id JOIN i ON true LEFT JOIN part ON true LEFT JOIN pg_attribute a ON a.attrelid = id.attrelid AND a.attnum = i.attnum \
            GROUP BY i.indexrelid ORDER BY count(*), i.indexrelid LIMIT 1) \
-         SELECT id.is_uuid OR id.attidentity <> '' OR id.made ~* 'uuid|ulid|nextval' AS made_unique, \
+         SELECT id.is_uuid, id.attidentity <> '' OR id.made ~* 'uuid|ulid|nextval' AS made_unique, \
          EXISTS (SELECT FROM i WHERE i.indnkeyatts = 1) AS own_index, pg_get_partkeydef(part.partrelid) AS partition_key, \
          shared.names AS shared, shared.besides, shared.leads, \
          (SELECT bool_and(a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM pg_attribute a \
@@ -66,6 +68,7 @@ fn select(table: &TableName, column: &str) -> String {
 impl Ids {
     fn from_row(row: &SimpleQueryRow) -> Self {
         Self {
+            is_uuid: flag(row, "is_uuid"),
             made_unique: flag(row, "made_unique"),
             own_index: flag(row, "own_index"),
             partition_key: optional(row, "partition_key"),
@@ -79,7 +82,7 @@ impl Ids {
     /// Returns a warning or a fault if ids may repeat. A unique index of a partitioned table must contain the partition key, so it cannot prove more
     /// than the uniqueness of both together. If the key is a time, this is enough.
     fn check_unique(&self, table: &TableName, column: &str) -> Option<Check> {
-        if self.made_unique || self.own_index {
+        if self.is_uuid || self.own_index {
             return None;
         }
         let name = format!("ids of {table}");
@@ -89,26 +92,23 @@ impl Ids {
             None => "has no unique index".to_owned(),
         };
         let what = format!("column {column:?} {index}; if events have the same id, only the first one is stored");
-        let Some(key) = &self.partition_key else {
-            let hint = format!(
-                "CREATE UNIQUE INDEX CONCURRENTLY ON {quoted} ({id}); if ids repeat, map a column of type uuid: ALTER TABLE {quoted} \
-                 ADD COLUMN event_id uuid NOT NULL DEFAULT gen_random_uuid(); and set outbox.columns.id = \"event_id\""
-            );
-            return Some(Check::fault(name, Fault::new(SAME_ID, what).hint(hint)));
-        };
-        let hint = format!(
-            "use one sequence for all rows: ALTER TABLE {quoted} ALTER COLUMN {id} SET DEFAULT nextval('...'); or use uuids"
+        let uuids = format!(
+            "map a column of type uuid: ALTER TABLE {quoted} ADD COLUMN event_id uuid NOT NULL DEFAULT gen_random_uuid(); and set \
+             outbox.columns.id = \"event_id\""
         );
-        match (&self.shared, &self.besides) {
-            (Some(_), None) if self.by_time => None,
-            // No better index is possible with this partition key.
-            (Some(_), None) if self.leads => Some(Check::warning(name, what, hint)),
-            (Some(_), _) => Some(Check::fault(name, Fault::new(SAME_ID, what).hint(hint))),
-            (None, _) => {
-                let hint = format!("{hint}; if {key} is a time, a unique key that contains it is enough");
-                Some(Check::fault(name, Fault::new(SAME_ID, what).hint(hint)))
-            }
-        }
+        // No better index is possible with this partition key.
+        let best = self.partition_key.is_some() && self.shared.is_some() && self.besides.is_none();
+        let hint = match (&self.partition_key, &self.shared) {
+            _ if best && self.by_time => return None,
+            (None, _) => format!("CREATE UNIQUE INDEX CONCURRENTLY ON {quoted} ({id}); if ids repeat, {uuids}"),
+            (Some(key), None) => format!("{uuids}; if {key} is a time, a unique key that contains it is enough"),
+            (Some(_), Some(_)) => uuids,
+        };
+        Some(if self.made_unique || best && self.leads {
+            Check::warning(name, what, hint)
+        } else {
+            Check::fault(name, Fault::new(SAME_ID, what).hint(hint))
+        })
     }
 }
 
@@ -136,7 +136,8 @@ mod tests {
         };
         assert_eq!(found(&Ids::default()), 'F');
         assert_eq!(found(&shared(Some("tenant_id"))), 'F');
-        assert_eq!(found(&Ids { made_unique: true, ..shared(Some("tenant_id")) }), '-');
+        assert_eq!(found(&Ids { made_unique: true, ..shared(Some("tenant_id")) }), 'W');
+        assert_eq!(found(&Ids { is_uuid: true, ..shared(Some("tenant_id")) }), '-');
         assert_eq!(found(&Ids { own_index: true, ..Ids::default() }), '-');
         let partitioned = |ids| Ids { partition_key: Some("RANGE (created_at)".into()), ..ids };
         assert_eq!(found(&partitioned(Ids::default())), 'F');
