@@ -173,3 +173,29 @@ fn a_row_of_another_transaction_is_an_event_unless_it_was_certainly_moved() {
     let expected = ["-", "-", "restored at 7:1:0/10:0", "new at 7:1:0/10:1"];
     assert_eq!(results(&mut assembler(), changes).unwrap(), expected);
 }
+
+#[test]
+fn a_new_row_with_the_id_of_a_deleted_one_is_an_event() {
+    // The aggregate type is the partition key here.
+    let replaced = |table: Oid, old_type: &str, xid: &str| {
+        let mut options = options();
+        let mut other = options.outbox.tables[0].clone();
+        other.name = "other".into();
+        options.outbox.tables.push(other);
+        options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() };
+        let key = [Value::Text(b"a"), Value::Text(old_type.as_bytes()), Value::Null].into_iter().collect();
+        let changes = [
+            layout(OUTBOX, Some("public.outbox"), Moves::Whole),
+            layout(OTHER, Some("public.other"), Moves::Whole),
+            begin(0x10),
+            SourceChange::Delete { table, key },
+            SourceChange::Insert { table: OUTBOX, row: row("a", xid) },
+        ];
+        let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
+        results(&mut assembler, changes).unwrap()[4].ends_with("0/10:1")
+    };
+    assert!(replaced(OUTBOX, "bill", "1"), "this transaction wrote it");
+    assert!(replaced(OUTBOX, "order", ""), "it is in the same partition");
+    assert!(replaced(OTHER, "bill", ""), "the deleted row was in another table");
+    assert!(!replaced(OUTBOX, "bill", ""), "nothing distinguishes it from a moved row");
+}

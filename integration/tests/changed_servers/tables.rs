@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{messages, newest, not_ready_for, oldest, stored};
 use waljet_testbed::Rig;
 
-use crate::wrong_things::sql_on;
+use crate::wrong_things::{not_ready, sql_on};
 
 /// How long a relay may take to stop.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -211,6 +211,25 @@ async fn a_column_that_cannot_be_found_is_asked_for_and_a_second_name_gets_past_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_column_of_a_header_that_cannot_be_found_is_asked_for() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    sql_on(&rig, "ALTER TABLE outbox ADD COLUMN area text DEFAULT 'north'").await?;
+    put(&rig, "outbox", "payload", &["old"]).await?;
+    sql_on(&rig, "ALTER TABLE outbox ADD COLUMN region text; ALTER TABLE outbox DROP COLUMN area").await?;
+    rig.set_raw("headers.columns", "[\"region\"]")?;
+    rig.start_relay()?;
+    let reason = not_ready(&rig, "outbox-columns", LIMIT).await?;
+    ensure!(reason.contains("renamed = [\"region|EARLIER_NAME\"]") && rig.stored().await? == 0, "{reason}");
+    rig.set_raw("outbox.columns.renamed", "[\"region|area\"]")?;
+    rig.relay()?.start_again()?;
+    has(&rig, &["old"]).await?;
+    let headers = messages(&rig).await?.remove(0).headers.unwrap_or_default();
+    ensure!(headers.get("region").is_some_and(|region| region.as_str() == "north"), "{headers:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_row_that_moves_to_another_partition_is_published_once_where_the_publication_sends_deletes() -> Result<()> {
     let mut rig = newest().await?;
     rig.set("nats.duplicate_window", "1s")?;
@@ -227,7 +246,13 @@ async fn a_row_that_moves_to_another_partition_is_published_once_where_the_publi
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     sql_on(&rig, "UPDATE outbox SET created_at = '2100-06-01'").await?;
     put(&rig, "outbox", "payload", &["third"]).await?;
-    has(&rig, &["first", "second", "third"]).await
+    // This is no move, but a new event with an old id.
+    let replace = r#"WITH old AS (DELETE FROM outbox WHERE aggregate_id = 'first' RETURNING id)
+                     INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload, headers)
+                     SELECT id, 'a', 'new', 'e', '{"of": "new"}', '{"X-Of": "new"}' FROM old"#;
+    sql_on(&rig, replace).await?;
+    put(&rig, "outbox", "payload", &["last"]).await?;
+    has(&rig, &["first", "second", "third", "new", "last"]).await
 }
 
 /// Such a row looks the same as a restored row, which may be an event that was never published.

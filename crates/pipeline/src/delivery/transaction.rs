@@ -118,9 +118,9 @@ struct Transaction {
     commit_time: Timestamp,
     xid: Xid,
     ordinal: u64,
-    /// The last row that was deleted from a partitioned table. An UPDATE that moves a row to another partition deletes it and then
-    /// inserts it again.
-    removed: Option<Tuple>,
+    /// The last row that was deleted from a partitioned table, with the index of its origin. An UPDATE that moves a row to another
+    /// partition deletes it and then inserts it again.
+    removed: Option<(usize, Tuple)>,
     /// Whether the transaction proves that the publication contained the tables: by a row, or by a message if there are no tables.
     events: bool,
 }
@@ -185,10 +185,11 @@ impl Assembler {
             }
             SourceChange::Update { table } => self.ignore(&[table], Operation::Update),
             SourceChange::Delete { table, key } => {
-                if self.tables.get(&table).is_some_and(|known| known.as_ref().is_some_and(Known::has_partitions))
+                if let Some(Some(known)) = self.tables.get(&table)
+                    && known.has_partitions()
                     && let Some(open) = &mut self.open
                 {
-                    open.removed = Some(key);
+                    open.removed = Some((known.origin, key));
                 }
                 self.ignore(&[table], Operation::Delete)
             }
@@ -331,9 +332,26 @@ impl Known {
     /// is not certain, the row counts as a new event, because it may have been copied or restored, and one warning is logged.
     fn was_moved(&self, row: &Tuple, open: &mut Transaction, origin: &EventOrigin, warned: &mut bool) -> bool {
         let Ok(mapping) = &self.mapping else { return false };
-        let removed = open.removed.take().map(|removed| mapping.has_id_of(row, &removed));
-        if removed == Some(Some(true)) {
-            return true;
+        let key = open.removed.take().filter(|(origin, _)| *origin == self.origin).map(|(_, key)| key);
+        let removed = key.as_ref().map(|key| mapping.has_id_of(row, key));
+        if let (Some(key), Some(Some(true))) = (&key, removed) {
+            // A DELETE and an INSERT with the same id arrive in the same form. But a moved row still names the transaction that wrote it.
+            let writer = mapping.writer(row, open.xid);
+            if writer != Writer::Unknown {
+                return writer == Writer::Another;
+            }
+            // A move changes the partition key, which is a part of the primary key.
+            let changed = key.iter().zip(row.iter()).any(|(old, new)| old.as_bytes().is_some() && old != new);
+            if changed && !std::mem::replace(warned, true) {
+                let hint =
+                    "give each event a new id, or map outbox.columns.xid, so that the relay can distinguish both cases";
+                warn!(
+                    table = origin.name,
+                    hint,
+                    "a row was moved to another partition, or deleted and inserted again with the same id: it is not published again"
+                );
+            }
+            return changed;
         }
         // An UPDATE would have deleted the row just before, and the deleted row contains its id.
         let certain = self.moves == Moves::Whole && removed != Some(None);

@@ -228,6 +228,8 @@ fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> 
         let text = |column: &str| names(&values.text(&format!("{prefix}.columns.{column}"))).0;
         let text_if = |column: &str| Some(names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
         let earlier = |key: &&str| Some(names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
+        let renamed = values.list(&format!("{prefix}.columns.renamed"));
+        let renamed = renamed.iter().flat_map(|column| names(column).1);
         let columns = Columns {
             id: text("id"),
             aggregate_type: text("aggregate_type"),
@@ -241,7 +243,7 @@ fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> 
             xid: text_if("xid"),
             created_at: text_if("created_at"),
             further: further(&format!("{schema}.{name}")),
-            earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().collect(),
+            earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
         };
         let json_only = values.text(&format!("{prefix}.payload_format")) == "json";
         let id_prefix = match values.0.value(&format!("{prefix}.id_prefix")) {

@@ -187,6 +187,12 @@ impl Rules<'_> {
                 ),
             );
         }
+        for (section, _) in &tables {
+            let path = format!("{section}.columns.renamed");
+            if matches!(self.value(&path), Some(Value::List(items)) if items.iter().any(|item| !item.contains('|'))) {
+                faults.push(self.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
+            }
+        }
         if tables.len() != 1 || messages.is_some() {
             return faults;
         }

@@ -151,6 +151,11 @@ pub(crate) const KEYS: &[Key] = &[
         "A `timestamptz` column with the time of the insert. `waljet replay --since` and `--until` select rows by it.",
     ),
     unset(
+        "outbox.columns.renamed",
+        Kind::List,
+        "Earlier names of other columns that the subject or a header uses: `region|area` finds `area` in rows that were written before it was renamed. `region|` says that these rows had no such column.",
+    ),
+    unset(
         "outbox.tables.*.table",
         Kind::Table,
         "One more outbox table. The events of all tables are published in one order.",
@@ -178,6 +183,7 @@ pub(crate) const KEYS: &[Key] = &[
     unset("outbox.tables.*.columns.sequence", Kind::OptionalColumn, "As `outbox.columns.sequence`."),
     unset("outbox.tables.*.columns.xid", Kind::OptionalColumn, "As `outbox.columns.xid`."),
     unset("outbox.tables.*.columns.created_at", Kind::OptionalColumn, "As `outbox.columns.created_at`."),
+    unset("outbox.tables.*.columns.renamed", Kind::List, "As `outbox.columns.renamed`."),
     key(
         "route.subject",
         Kind::Text,

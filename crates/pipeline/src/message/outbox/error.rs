@@ -47,8 +47,8 @@ pub enum EventError {
         table: String,
         /// The missing column.
         column: String,
-        /// The key of `[outbox.columns]` that names it.
-        key: &'static str,
+        /// The key of `[outbox.columns]` that names it; `None` for a further column of the subject or of a header.
+        key: Option<&'static str>,
         /// The existing columns.
         found: String,
     },
@@ -86,7 +86,12 @@ impl EventError {
     #[must_use]
     pub fn hint(&self) -> Cow<'static, str> {
         match self {
-            Self::NoColumn { column, key, .. } => format!(
+            Self::NoColumn { column, key: None, .. } => format!(
+                "if the column was renamed after these rows were written, set renamed = [\"{column}|EARLIER_NAME\"] in [outbox.columns]; \
+                 if it was added, set renamed = [\"{column}|\"]"
+            )
+            .into(),
+            Self::NoColumn { column, key: Some(key), .. } => format!(
                 "set {key} in [outbox.columns] to the column's name, or rename the column back; if it was renamed after these rows were \
                  written, add the earlier name: {key} = \"{column}|EARLIER_NAME\""
             )

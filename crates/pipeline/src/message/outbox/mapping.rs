@@ -81,12 +81,16 @@ impl Mapping {
             key,
             found: column_names(layout),
         };
-        let required = |key, name: &str| place(name).ok_or_else(|| missing(key, name));
+        let required = |key, name: &str| place(name).ok_or_else(|| missing(Some(key), name));
+        let unclear = |name: &String| layout.unclear.contains(name) && earlier(name).is_empty();
         let optional = |key, name: &Option<String>| {
             let Some(name) = name else { return Ok(None) };
             let found = place(name);
-            let unclear = found.is_none() && layout.unclear.contains(name) && earlier(name).is_empty();
-            if unclear { Err(missing(key, name)) } else { Ok(found) }
+            if found.is_none() && unclear(name) { Err(missing(Some(key), name)) } else { Ok(found) }
+        };
+        let further = |name: &String| match find(name) {
+            Some(found) => Some(Ok((name.clone(), found))),
+            None => unclear(name).then(|| Err(missing(None, name))),
         };
         Ok(Self {
             id: required("id", &names.id)?,
@@ -97,7 +101,7 @@ impl Mapping {
             headers: optional("headers", &names.headers)?,
             tenant_id: optional("tenant_id", &names.tenant_id)?,
             schema_version: optional("schema_version", &names.schema_version)?,
-            further: names.further.iter().filter_map(|name| Some((name.clone(), find(name)?))).collect(),
+            further: names.further.iter().filter_map(further).collect::<Result<_, _>>()?,
             xid: match names.xid.as_deref().and_then(find) {
                 Some(FieldSource::Column(index, _)) => Some(index),
                 _ => None,
