@@ -293,12 +293,7 @@ async fn a_primary_that_dies_under_load_leaves_nothing_behind_in_the_stream() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_the_new_primary_never_had_are_a_gap_that_is_named() -> Result<()> {
     let (mut rig, standby) = primary_and_copy().await?;
-    standby.set(&[("primary_conninfo", "")]).await?;
-    let copy = connect(&standby.url()).await?;
-    wait_for("the standby to stop receiving", LIMIT, async || {
-        Ok::<_, anyhow::Error>(copy.query_opt("SELECT FROM pg_stat_wal_receiver", &[]).await?.is_none())
-    })
-    .await?;
+    stop_receiving(&standby).await?;
     let primary = connect(&rig.postgres.url()).await?;
     commit_singly(&primary, 20).await?;
     rig.settle(LIMIT).await?;
@@ -318,4 +313,42 @@ async fn events_that_the_new_primary_never_had_are_a_gap_that_is_named() -> Resu
     rig.ready().await?;
     commit_singly(&connect(&standby.url()).await?, 5).await?;
     wait_for("the events of the new primary", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? == 75)).await
+}
+
+async fn stop_receiving(standby: &Postgres) -> Result<()> {
+    standby.set(&[("primary_conninfo", "")]).await?;
+    let copy = connect(&standby.url()).await?;
+    wait_for("the standby to stop receiving", LIMIT, async || {
+        Ok::<_, anyhow::Error>(copy.query_opt("SELECT FROM pg_stat_wal_receiver", &[]).await?.is_none())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_failover_without_the_slot_and_the_last_event_the_named_command_completes_the_stream() -> Result<()> {
+    let (mut rig, standby) = primary_and_standby_of(&["init"]).await?;
+    let primary = connect(&rig.postgres.url()).await?;
+    let end: String = primary.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.try_get(0)?;
+    replayed(&connect(&standby.url()).await?, &end).await?;
+    stop_receiving(&standby).await?;
+    commit_singly(&primary, 1).await?;
+    rig.settle(LIMIT).await?;
+    let client = fail_over(&rig, &standby).await?;
+    // Both the running relay and a restarted one name the command, while services keep writing.
+    for next in [&["run"][..], &["run", "--catch-up"]] {
+        commit_singly(&client, 10).await?;
+        let exit = rig.relay()?.wait(LIMIT)?;
+        let log = rig.log();
+        let hint = log.lines().rfind(|line| line.trim_start().starts_with("hint: ")).unwrap_or_default();
+        let command = hint.split("waljet ").nth(1).unwrap_or_default();
+        ensure!(exit.code() == Some(4) && command.starts_with("run --catch-up"), "{exit}: {log}");
+        rig.start_relay_with(next)?;
+    }
+    rig.ready().await?;
+    commit_singly(&client, 10).await?;
+    stored(&rig, 81).await?;
+    let comparison = waljet_testbed::Comparison::read(&standby.url(), &rig.nats.url(), STREAM).await?;
+    // The event that the database lost stays in the stream.
+    ensure!((comparison.committed, comparison.unexpected) == (80, 1), "{comparison}");
+    waljet_testbed::Comparison { unexpected: 0, ..comparison }.check_by_key()
 }

@@ -175,7 +175,7 @@ impl ServerError {
                 "drop an unused slot (SELECT slot_name, active FROM pg_replication_slots), or raise max_replication_slots"
             }
             (SLOT_MISSING, _) => {
-                "waljet init creates it; if the relay has run before, waljet run --catch-up publishes the missing events from the table"
+                "if the relay has run before, waljet run --catch-up publishes the missing events from the table; if the slot never existed, waljet init creates it"
             }
             (SLOT_INVALIDATED, _) => {
                 "drop the slot: it cannot be used any more; see SELECT slot_name, wal_status FROM pg_replication_slots"

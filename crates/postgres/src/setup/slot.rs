@@ -464,7 +464,7 @@ pub(crate) async fn active(control: &Control, name: &str, pid: i32, action: Acti
 /// Returns the fault for a slot that does not exist.
 pub(crate) fn missing(name: &str) -> Fault {
     Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist"))
-        .hint("waljet init creates it; if the relay has run before, waljet run --catch-up publishes the missing events from the table")
+        .hint("if the relay has run before, waljet run --catch-up publishes the missing events from the table; if the slot never existed, waljet init creates it")
 }
 
 /// Waits until nobody reads the slot, at most until `deadline`.
