@@ -38,14 +38,20 @@ pub(super) fn users(permissions: &str, more: &str) -> String {
 pub(super) const ALL: &str = "publish: [\">\"]";
 
 impl Bench {
-    pub(super) async fn start(mode: &str, window: Duration, seed: u64) -> Result<Self> {
+    pub(super) async fn start(pair: &Pair, mode: &str, window: Duration, seed: u64) -> Result<Self> {
         // An event above a temporary limit must wait until the limit is gone: no operator would retry a dead letter here.
-        Self::start_with(mode, window, seed, &[("dead_letter.order", "halt")]).await
+        Self::start_with(pair, mode, window, seed, &[("dead_letter.order", "halt")]).await
     }
 
     /// As [`start`](Self::start), with more in the relay's configuration.
-    pub(super) async fn start_with(mode: &str, window: Duration, seed: u64, settings: &[(&str, &str)]) -> Result<Self> {
-        let mut options = options(&Pair::newest()?)?;
+    pub(super) async fn start_with(
+        pair: &Pair,
+        mode: &str,
+        window: Duration,
+        seed: u64,
+        settings: &[(&str, &str)],
+    ) -> Result<Self> {
+        let mut options = options(pair)?;
         // A crash test needs durable commits.
         options.postgres.durability = Durability::Durable;
         options.postgres.settings.push(("wal_sender_timeout".into(), "3s".into()));
@@ -69,11 +75,11 @@ impl Bench {
         let running = status(&rig).await?["sink"]["mode"].as_str().unwrap_or_default().to_owned();
         ensure!(running == mode, "the mode is {running}");
         // One message at a time is slow, and so is a batch for each transaction; more so on a busy machine.
-        let rate = Some(if matches!(mode, "serial" | "atomic") { 60.0 } else { 300.0 });
-        let workload =
-            Workload::start(WorkloadOptions { rate, seed, ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+        let rate = if matches!(mode, "serial" | "atomic") { 60.0 } else { 300.0 };
         let tally = Tally::new(mode);
-        Ok(Self { rig, database, broker, tally, second_log: String::new(), workload: Some(workload) })
+        let mut bench = Self { rig, database, broker, tally, second_log: String::new(), workload: None };
+        bench.set_load(rate, seed).await?;
+        Ok(bench)
     }
 
     /// Kills the relay, after asking it what it has done.
@@ -104,6 +110,14 @@ impl Bench {
     pub(super) async fn committed(&self) -> Result<i64> {
         let client = connect(&self.rig.postgres.url()).await?;
         Ok(client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?)
+    }
+
+    /// Replaces the load by one of this many transactions a second.
+    pub(super) async fn set_load(&mut self, rate: f64, seed: u64) -> Result<()> {
+        self.stop_load().await;
+        let options = WorkloadOptions { rate: Some(rate), seed, ..WorkloadOptions::new(self.rig.postgres.url()) };
+        self.workload = Some(Workload::start(options).await?);
+        Ok(())
     }
 
     /// Ends the load.

@@ -1,95 +1,70 @@
-//! A random run in which a server goes back to an earlier time, or the stream is recreated, while services keep writing.
+//! A random run in which servers go back to an earlier time, or are changed in other ways, while services keep writing.
 //!
 //! Each time, the relay either continues with nothing missing, or ends with exit code 4 and one command repairs the stream.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use async_nats::jetstream;
-use waljet_integration::{
-    confirmed, keep_database, keep_streams, nap, pause, slot_free, take_database_back, take_streams_back,
-};
-use waljet_testbed::{Rig, STREAM, connect, wait_for};
+use tokio::task::JoinSet;
+use waljet_integration::{confirmed, nap};
+use waljet_testbed::{Pair, Rig, STREAM, connect, wait_for};
 
 use super::bench::Bench;
+use super::change::{Change, commit_events};
 use super::schedule::Schedule;
-use super::{LIMIT, length, printed_seed, say, soak_lock};
+use super::{LIMIT, length, pairs, printed_seed, say, soak_lock};
 
 /// Copies are sent both within the duplicate window and after it.
 const WINDOW: Duration = Duration::from_secs(2);
 
-/// What goes back, and whether the relay dies before and another one finds it.
-#[derive(Debug, Clone, Copy)]
-enum Fault {
-    Database { seen: bool },
-    Streams { seen: bool },
-    StreamAnew { seen: bool },
-}
-
-use Fault::{Database, StreamAnew, Streams};
-
-impl Fault {
-    fn all() -> Vec<Self> {
-        [true, false].into_iter().flat_map(|seen| [Database { seen }, Streams { seen }, StreamAnew { seen }]).collect()
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Database { .. } => "database taken back",
-            Streams { .. } => "broker taken back",
-            StreamAnew { .. } => "stream recreated",
+/// Publishes beside the relay. If the stream has gone back, it raises the sequence above the old one at once.
+async fn other_publisher(client: async_nats::Client) -> Result<()> {
+    let mut context = async_nats::jetstream::new(client.clone());
+    context.set_timeout(Duration::from_millis(500));
+    let mut highest = 0;
+    loop {
+        if let Ok(stream) = context.get_stream(STREAM).await {
+            let last = stream.cached_info().state.last_sequence;
+            for _ in last..=highest.max(last) {
+                client.publish("other", "{}".into()).await?;
+            }
+            highest = last;
         }
-    }
-
-    async fn happen(self, bench: &mut Bench, random: &mut fastrand::Rng) -> Result<()> {
-        bench.tally.count(self.name());
-        let kept = match self {
-            Database { .. } => Some(keep_database(&bench.rig).await?),
-            Streams { .. } => Some(keep_streams(&bench.rig).await?),
-            StreamAnew { .. } => None,
-        };
-        // What is stored from here on is what one of them forgets.
-        let before = bench.rig.stored().await?;
-        let rig = &bench.rig;
-        let more = async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 20);
-        wait_for("events that will be forgotten", LIMIT, more).await.with_context(|| rig.log())?;
-        let (Database { seen } | Streams { seen } | StreamAnew { seen }) = self;
-        if !seen {
-            bench.kill_relay().await?;
-        }
-        match (self, kept) {
-            (Database { .. }, Some(kept)) => take_database_back(&bench.rig, &kept).await?,
-            (_, Some(kept)) => take_streams_back(&bench.rig, &kept).await?,
-            (_, None) => recreate(&bench.rig).await?,
-        }
-        pause(random, 1_000).await;
-        if seen { Ok(()) } else { bench.rig.relay()?.start_again() }
+        nap(50).await;
     }
 }
 
-async fn recreate(rig: &Rig) -> Result<()> {
-    let context = jetstream::new(async_nats::connect(rig.nats.url()).await?);
-    let config = context.get_stream(STREAM).await?.cached_info().config.clone();
-    context.delete_stream(STREAM).await?;
-    context.create_stream(config).await?;
-    Ok(())
-}
-
-/// Waits until the relay has confirmed all that is committed by now. If it exits with a gap, runs the command that repairs it. Returns how
-/// often that happened.
-async fn repaired(rig: &mut Rig) -> Result<u32> {
-    let client = connect(&rig.postgres.url()).await?;
-    let end: i64 = client.query_one("SELECT (pg_current_wal_lsn() - '0/0')::bigint", &[]).await?.try_get(0)?;
+/// Waits until the relay has confirmed new events. If it exits with a gap, runs the command that repairs it, at most `allowed` times.
+/// Returns how often that happened.
+async fn repaired(rig: &mut Rig, allowed: u32) -> Result<u32> {
+    let (mut end, client) = (commit_events(rig).await?, connect(&rig.postgres.url()).await?);
     let (until, mut times) = (Instant::now() + LIMIT, 0);
+    let mut may_be_catching_up = allowed > 0;
     while Instant::now() < until {
         if let Some(exit) = rig.relay()?.ended()? {
-            ensure!(exit.code() == Some(4), "the relay ended with {exit}:\n{}", rig.log());
-            slot_free(rig).await?;
+            let log = rig.log();
+            ensure!(
+                exit.code() == Some(4) && times < allowed,
+                "after {times} repairs, the relay ended with {exit}:\n{log}"
+            );
+            let hint = log.lines().rfind(|line| line.trim_start().starts_with("hint: "));
+            ensure!(
+                hint.is_some_and(|hint| hint.contains("waljet run --catch-up")),
+                "the command is not named:\n{log}"
+            );
+            let active = "SELECT FROM pg_replication_slots WHERE active";
+            let free = async || Ok::<_, anyhow::Error>(client.query(active, &[]).await?.is_empty());
+            wait_for("the slot to be free or gone", LIMIT, free).await?;
             rig.start_relay_with(&["run", "--catch-up"])?;
             times += 1;
         }
-        if rig.ready().await.is_ok() && confirmed(&client).await.is_ok_and(|confirmed| confirmed >= end) {
-            return Ok(times);
+        let ready = rig.get("/readyz").await.is_ok_and(|answer| answer.status == 200);
+        if ready && confirmed(&client).await.is_ok_and(|confirmed| confirmed >= end) {
+            if !std::mem::take(&mut may_be_catching_up) {
+                return Ok(times);
+            }
+            // A catch-up begins with a new slot at the end of the WAL. Only later events show that it is over.
+            end = commit_events(rig).await?;
         }
         nap(100).await;
     }
@@ -97,20 +72,39 @@ async fn repaired(rig: &mut Rig) -> Result<u32> {
 }
 
 async fn whatever_goes_back(mode: &str, store: &str) -> Result<()> {
+    for (name, pair) in pairs(mode)? {
+        changed(&format!("{name} that are changed"), &pair, mode, store).await.context(name)?;
+    }
+    Ok(())
+}
+
+async fn changed(run: &str, pair: &Pair, mode: &str, store: &str) -> Result<()> {
     let (length, soak) = length();
     let _lock = soak_lock(soak).await;
-    let run = format!("{mode}, back to an earlier time");
-    let mut random = fastrand::Rng::with_seed(printed_seed(&run)?);
-    let mut bench = Bench::start_with(mode, WINDOW, random.u64(..), &[("checkpoint.store", store)]).await?;
-    let mut schedule = Schedule::new(&[], Fault::all());
+    let mut random = fastrand::Rng::with_seed(printed_seed(run)?);
+    let mut bench = Bench::start_with(pair, mode, WINDOW, random.u64(..), &[("checkpoint.store", store)]).await?;
+    // These are the modes for a stream with other publishers, and the slow ones.
+    let shared = matches!(mode, "serial" | "lanes");
+    // A repair may publish all events again. With fewer events, a run has time for more changes.
+    bench.set_load(if shared { 15.0 } else { 60.0 }, random.u64(..)).await?;
+    let mut others = JoinSet::new();
+    if shared {
+        bench.stream_config(|config| config.subjects = vec!["outbox.>".into(), "other".into()]).await?;
+        others.spawn(other_publisher(async_nats::connect(bench.rig.nats.url()).await?));
+    }
+    repaired(&mut bench.rig, 0).await?;
+    let mut schedule = Schedule::new(&[], Change::all());
     let (end, mut times) = (Instant::now() + length, 0);
     while Instant::now() < end {
-        let Some(fault) = schedule.next(&mut random) else { break };
-        fault.happen(&mut bench, &mut random).await.with_context(|| format!("{fault:?}"))?;
-        times += repaired(&mut bench.rig).await.with_context(|| format!("{fault:?}"))?;
+        let Some((change, relay)) = schedule.next(&mut random) else { break };
+        let what = || format!("{change:?}, relay {relay:?}");
+        change.happen(relay, &mut bench, &mut random).await.with_context(what)?;
+        times += repaired(&mut bench.rig, change.repairs()).await.with_context(what)?;
     }
+    ensure!(others.try_join_next().is_none(), "the other publisher has failed");
+    others.shutdown().await;
     bench.stop_load().await;
-    times += repaired(&mut bench.rig).await?;
+    repaired(&mut bench.rig, 0).await?;
     let comparison = bench.rig.compare().await?;
     say(&bench.tally.report(&bench.rig.log(), &comparison));
     say(&format!("{run}: {times} gaps were closed by `waljet run --catch-up`"));
@@ -132,4 +126,14 @@ async fn in_fast_mode_one_command_repairs_whatever_goes_back() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn in_chain_mode_one_command_repairs_whatever_goes_back() -> Result<()> {
     whatever_goes_back("chain", "nats").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_serial_mode_beside_another_publisher_one_command_repairs_whatever_goes_back() -> Result<()> {
+    whatever_goes_back("serial", "postgres").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_lanes_mode_beside_another_publisher_one_command_repairs_whatever_goes_back() -> Result<()> {
+    whatever_goes_back("lanes", "postgres").await
 }

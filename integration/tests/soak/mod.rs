@@ -4,12 +4,13 @@
 //! - [`fault`]: what is done to a relay between one broker and one database.
 //! - [`bench`]: the servers, the proxies and the load that a run needs.
 //! - [`tally`]: what was done, counted.
-//! - [`runs`]: one run for each publisher mode; [`poison`]: events among them that are refused; [`history`]: servers that go back to an earlier time; [`cluster`]: three brokers; [`disk`]: a disk that fills up.
+//! - [`runs`]: one run for each publisher mode; [`poison`]: events among them that are refused; [`history`]: servers that go back to an earlier time or get another [`change`]; [`cluster`]: three brokers; [`disk`]: a disk that fills up.
 //!
 //! The seed is printed, and `WALJET_SEED=7` repeats the schedule (but not the timing of the servers). `WALJET_SOAK_MINUTES`, set by `./test
 //! --soak`, is divided among the random runs, which then go one after the other, so that together they take about that long.
 
 mod bench;
+mod change;
 mod cluster;
 mod disk;
 mod fault;
@@ -23,11 +24,13 @@ mod tally;
 use std::io::Write;
 use std::time::Duration;
 
+use waljet_testbed::Pair;
+
 /// How long a run may take to finish after the last fault.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The random runs that share the minutes: five modes on one broker, two with poison, two on three brokers, two with servers that go back.
-const RUNS: u32 = 11;
+/// The random runs that share the minutes: eight on one broker, two with poison, two on three brokers, seven with servers that are changed.
+const RUNS: u32 = 19;
 
 /// How long a run lasts unless minutes are given.
 const SHORT: Duration = Duration::from_secs(12);
@@ -41,6 +44,18 @@ fn length() -> (Duration, bool) {
         Ok(text) => (Duration::from_secs(text.parse::<u64>().unwrap() * 60) / RUNS, true),
         Err(_) => (SHORT, false),
     }
+}
+
+/// Returns the servers for the runs of a mode, each with the name of its run: in a soak, all pairs that have the mode, otherwise one.
+fn pairs(mode: &str) -> anyhow::Result<Vec<(String, Pair)>> {
+    let newest = (format!("{mode}, newest servers"), Pair::newest()?);
+    let oldest = (format!("{mode}, oldest servers"), Pair::oldest()?);
+    let (_, soak) = length();
+    Ok(match mode {
+        "chain" | "lanes" | "serial" if soak => vec![newest, oldest],
+        "serial" => vec![oldest],
+        _ => vec![newest],
+    })
 }
 
 /// In a soak, waits until no other run is active.

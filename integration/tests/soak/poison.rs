@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waljet_integration::pause;
-use waljet_testbed::{Comparison, Rig, connect, wait_for};
+use waljet_testbed::{Comparison, Pair, Rig, connect, wait_for};
 
 use super::bench::Bench;
 use super::fault::all;
@@ -52,7 +52,8 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     let (length, soak) = length();
     let _lock = soak_lock(soak).await;
     let mut random = fastrand::Rng::with_seed(printed_seed(&format!("poison, {mode}, {store}"))?);
-    let mut bench = Bench::start_with(mode, WINDOW, random.u64(..), &[("dead_letter.store", store)]).await?;
+    let mut bench =
+        Bench::start_with(&Pair::newest()?, mode, WINDOW, random.u64(..), &[("dead_letter.store", store)]).await?;
     let mut schedule = Schedule::new(&[], all(soak, WINDOW + Duration::from_secs(4)));
     let (end, mut fixed) = (Instant::now() + length, 0);
     while Instant::now() < end {

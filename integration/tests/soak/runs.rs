@@ -7,15 +7,15 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use waljet_integration::pause;
-use waljet_testbed::{Comparison, wait_for};
+use waljet_testbed::{Comparison, Pair, wait_for};
 
 use super::bench::Bench;
 use super::fault::{Fault, all};
 use super::schedule::Schedule;
 use super::tally::read_backs;
-use super::{LIMIT, length, printed_seed, soak_lock};
+use super::{LIMIT, length, pairs, printed_seed, soak_lock};
 
 /// The longest delay of a message. It occurs when a relay is frozen until another one takes over.
 const LONGEST_HANG: Duration = Duration::from_secs(20);
@@ -25,13 +25,20 @@ fn window(mode: &str) -> Duration {
     if matches!(mode, "fast" | "chain" | "atomic") { Duration::from_secs(1) } else { LONGEST_HANG }
 }
 
-async fn whatever_happens(mode: &str) -> Result<Comparison> {
+async fn whatever_happens(mode: &str, check: fn(&Comparison) -> Result<()>) -> Result<()> {
+    for (name, pair) in pairs(mode)? {
+        run(&name, &pair, mode).await.and_then(|comparison| check(&comparison)).context(name)?;
+    }
+    Ok(())
+}
+
+async fn run(name: &str, pair: &Pair, mode: &str) -> Result<Comparison> {
     let (length, soak) = length();
     let _lock = soak_lock(soak).await;
-    let mut random = fastrand::Rng::with_seed(printed_seed(mode)?);
+    let mut random = fastrand::Rng::with_seed(printed_seed(name)?);
     let window = window(mode);
     let outage = window + Duration::from_secs(4);
-    let mut bench = Bench::start(mode, window, random.u64(..)).await?;
+    let mut bench = Bench::start(pair, mode, window, random.u64(..)).await?;
     // One outage in a short run, too.
     let first: &[Fault] = if mode == "fast" && !soak { &[Fault::Outage(outage)] } else { &[] };
     let mut schedule = Schedule::new(first, all(soak, outage));
@@ -46,33 +53,33 @@ async fn whatever_happens(mode: &str) -> Result<Comparison> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_fast_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("fast").await?.check()
+    whatever_happens("fast", Comparison::check).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_chain_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("chain").await?.check()
+    whatever_happens("chain", Comparison::check).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_atomic_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("atomic").await?.check()
+    whatever_happens("atomic", Comparison::check).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_serial_mode_each_event_is_stored_once_whatever_happens() -> Result<()> {
-    whatever_happens("serial").await?.check()
+    whatever_happens("serial", Comparison::check).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lanes_mode_each_event_is_stored_once_in_key_order_whatever_happens() -> Result<()> {
-    whatever_happens("lanes").await?.check_by_key()
+    whatever_happens("lanes", Comparison::check_by_key).await
 }
 
 /// The relay is killed at work and PostgreSQL forgets what was confirmed since its last checkpoint; when both are back, the broker has
 /// forgotten the ids. In every mode the stream itself prevents duplicates.
 async fn outage(mode: &str) -> Result<Comparison> {
-    let mut bench = Bench::start(mode, Duration::from_secs(1), printed_seed(mode)?).await?;
+    let mut bench = Bench::start(&Pair::newest()?, mode, Duration::from_secs(1), printed_seed(mode)?).await?;
     for _ in 0..2 {
         let before = bench.rig.stored().await?;
         wait_for("events to be stored", LIMIT, async || {
