@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, DiscardPolicy, RetentionPolicy};
 use futures_util::StreamExt;
 use waljet_integration::{broker, edit_stream, jetstream_at, newest, options, status, stored};
-use waljet_testbed::{JetStream, Nats, NatsCluster, NatsOptions, Pair, PortLease, Rig, STREAM, connect, wait_for};
+use waljet_testbed::{
+    Direction, Mode, NatsCluster, NatsOptions, Operator, Pair, Proxy, Rig, STREAM, connect, wait_for,
+};
 
-use crate::wrong_things::{LIMIT, good, insert, not_ready, rig};
+use super::leaf::behind_leaf;
+use crate::wrong_things::{LIMIT, found, good, insert, not_ready, rig};
 
 /// Commits an event with a payload of this many bytes, on a key of its own.
 async fn insert_large(rig: &Rig, bytes: usize) -> Result<()> {
@@ -120,13 +124,33 @@ async fn what_the_server_writes_in_the_place_of_old_events_is_no_other_publisher
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_check_sends_nothing_to_those_who_subscribe_to_the_subjects() -> Result<()> {
-    let mut rig = newest().await?;
+    subscribers_get_only_events(&Pair::newest()?).await?;
+    subscribers_get_only_events(&Pair::oldest()?).await
+}
+
+async fn subscribers_get_only_events(pair: &Pair) -> Result<()> {
+    let mut options = options(pair)?;
+    options.nats.extra = r#"no_auth_user: all
+        authorization { users: [
+            { user: all, password: secret }
+            { user: least, password: secret, permissions: { publish: ["outbox.>", "$JS.API.>"] } }
+            { user: denied, password: secret, permissions: { publish: ["$JS.API.>"] } }
+        ] }"#
+        .into();
+    let mut rig = Rig::start(options).await?;
     rig.init().await?;
     let client = async_nats::connect(rig.nats.url()).await?;
     let mut plain = client.subscribe("outbox.>").await?;
     client.flush().await?;
     let printed = good(&rig).await?;
     ensure!(printed.contains("permission to publish"), "{printed}");
+    rig.set("nats.password", "secret")?;
+    rig.set("nats.user", "denied")?;
+    found(&rig, "nats-permission").await?.says(&["outbox.>"]);
+    rig.set("nats.user", "least")?;
+    good(&rig).await?;
+    rig.set("nats.api_prefix", "$JS.API")?;
+    good(&rig).await?;
     rig.start_relay()?;
     rig.ready().await?;
     insert(&rig, 1..=1).await?;
@@ -137,21 +161,7 @@ async fn a_check_sends_nothing_to_those_who_subscribe_to_the_subjects() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_over_the_limit_of_a_server_on_the_way_holds_up_no_other() -> Result<()> {
-    let port = PortLease::take()?;
-    let hub = format!("max_payload: 32KB\nleafnodes {{ listen: \"127.0.0.1:{}\" }}", port.port());
-    let mut rig = rig(|options| {
-        options.nats.extra = hub;
-        options.nats.jetstream = Some(JetStream { extra: "domain: hub".into(), ..JetStream::default() });
-    })
-    .await?;
-    let remote =
-        format!("leafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{}\" }}], reconnect: \"1s\" }}", port.port());
-    let leaf =
-        NatsOptions { jetstream: None, extra: remote, name: "leaf".into(), ..NatsOptions::new(&Pair::newest()?) };
-    let leaf = Nats::start(leaf).await?;
-    rig.set("nats.domain", "hub")?;
-    rig.init().await?;
-    rig.set("nats.url", &leaf.url())?;
+    let (mut rig, _leaf) = behind_leaf(&Pair::newest()?, "max_payload: 32KB").await?;
     rig.set("publisher.ack_timeout", "1s")?;
     rig.start_relay()?;
     rig.ready().await?;
@@ -165,6 +175,15 @@ async fn an_event_over_the_limit_of_a_server_on_the_way_holds_up_no_other() -> R
 /// On three servers a batch is proven by its last message; a stream in which nobody has an interest does not keep that.
 #[tokio::test(flavor = "multi_thread")]
 async fn in_fast_mode_events_count_as_stored_though_a_replicated_stream_keeps_none_of_them() -> Result<()> {
+    replicated_and_consumed(RetentionPolicy::Interest).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_fast_mode_events_count_as_stored_though_a_replicated_work_queue_is_consumed_at_once() -> Result<()> {
+    replicated_and_consumed(RetentionPolicy::WorkQueue).await
+}
+
+async fn replicated_and_consumed(retention: RetentionPolicy) -> Result<()> {
     let pair = Pair::newest()?;
     let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
     let mut rig = Rig::start(options(&pair)?).await?;
@@ -176,12 +195,26 @@ async fn in_fast_mode_events_count_as_stored_though_a_replicated_stream_keeps_no
     let config = broker.get_stream(STREAM).await?.cached_info().config.clone();
     broker.delete_stream(STREAM).await?;
     let subjects = vec!["outbox.>".to_owned(), "other.>".to_owned()];
-    broker.create_stream(Config { retention: RetentionPolicy::Interest, subjects, ..config }).await?;
+    let stream = broker.create_stream(Config { retention, subjects, ..config }).await?;
     rig.start_relay()?;
     rig.ready().await?;
     let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
                SELECT 'order', '1', 'changed', jsonb_build_object('version', n) FROM generate_series(1, 500) n";
+    let worker = match retention {
+        RetentionPolicy::WorkQueue => {
+            let config = pull::Config { durable_name: Some("worker".into()), ..pull::Config::default() };
+            Some(stream.create_consumer(config).await?.messages().await?)
+        }
+        _ => None,
+    };
     connect(&rig.postgres.url()).await?.batch_execute(sql).await?;
+    if let Some(mut worker) = worker {
+        for version in 1..=500 {
+            let message = tokio::time::timeout(LIMIT, worker.next()).await?.context("no more messages")??;
+            ensure!(message.payload == format!("{{\"version\": {version}}}"), "{version}: {:?}", message.payload);
+            message.ack().await.map_err(anyhow::Error::msg)?;
+        }
+    }
     wait_for("all events to be acknowledged", LIMIT, async || {
         let events = &status(&rig).await?["events"];
         ensure!(events["stored"] == 500, "{events}");
@@ -199,5 +232,42 @@ async fn an_event_that_is_too_large_for_a_file_of_the_broker_holds_up_no_other()
     insert_large(&rig, 34_000_000).await?;
     insert(&rig, 1..=2).await?;
     stored(&rig, 2).await?;
+    too_large(&rig).await
+}
+
+/// Hosting services sell such accounts. Only JWTs can express these limits.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_that_allows_only_three_replicas_and_a_user_with_its_own_max_payload_work() -> Result<()> {
+    let operator = Operator::with_only_replicas(3)?.with_user_payload(20_000);
+    let nats = NatsOptions { extra: operator.config().to_owned(), ..NatsOptions::new(&Pair::newest()?) };
+    let cluster = NatsCluster::start(nats, 3).await?;
+    let mut rig = newest().await?;
+    let (proxy, credentials) = (Proxy::start(rig.postgres.port())?, rig.config().with_file_name("user.creds"));
+    operator.credentials(&credentials, Duration::from_secs(3_600))?;
+    rig.use_broker(&cluster.url())?;
+    rig.set("nats.credentials", &credentials.to_string_lossy())?;
+    rig.set("postgres.url", &rig.postgres.url_at(proxy.port()))?;
+    rig.set("dead_letter.store", "nats")?;
+    rig.set_raw("nats.replicas", "1")?;
+    ensure!(rig.init().await.is_err(), "the account allows one replica");
+    rig.set_raw("nats.replicas", "3")?;
+    rig.up().await?;
+    let shows = async |rig: &Rig, member: &str, count: u64| {
+        let shown = wait_for(member, LIMIT, async || {
+            Ok::<_, anyhow::Error>(status(rig).await?.pointer(member).is_some_and(|shown| *shown == count))
+        });
+        shown.await.with_context(|| rig.log())
+    };
+    insert_large(&rig, 50_000).await?;
+    too_large(&rig).await?;
+    // These events are stored and not confirmed, so the next relay has to read them back.
+    proxy.set(Mode::Stall(Direction::ToServer))?;
+    insert(&rig, 1..=100).await?;
+    shows(&rig, "/nats/last_sequence", 100).await?;
+    rig.relay()?.kill()?;
+    proxy.reset_connections()?;
+    proxy.set(Mode::Pass)?;
+    rig.start_relay()?;
+    shows(&rig, "/sink/read_backs/found", 100).await?;
     too_large(&rig).await
 }

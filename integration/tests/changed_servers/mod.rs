@@ -1,7 +1,9 @@
 //! What people do to their servers: every committed event is stored, or the relay says what is wrong and which command repairs it.
 
 mod broker;
+mod forwarding;
 mod history;
+mod leaf;
 mod messages;
 mod operators;
 mod reused_ids;

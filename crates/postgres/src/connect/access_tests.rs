@@ -273,8 +273,8 @@ async fn passwords_come_from_files_that_may_change_between_connections() {
     let mut by_conninfo = by_file.clone();
     let by_passfile = ConnectOptions::parse(&format!("{text} passfile={}", passfile.display())).unwrap();
     (by_file.password_file, by_conninfo.conninfo_file) = (Some(file.clone()), Some(conninfo.clone()));
-    // The connection string in the file may also change the role.
-    for (password, role) in [(r"a:b\c", "word"), ("ü ' %", "scram")] {
+    // The connection string in the file may also change the role. The second passfile begins with a byte-order mark.
+    for (password, role, before) in [(r"a:b\c", "word", "other:*:*:*:no\n"), ("ü ' %", "scram", "\u{feff}")] {
         for role in ["word", "scram"] {
             let sql = format!("ALTER ROLE {role} PASSWORD '{}'", password.replace('\'', "''"));
             client.batch_execute(&sql).await.unwrap();
@@ -283,7 +283,7 @@ async fn passwords_come_from_files_that_may_change_between_connections() {
         let quoted = password.replace('\\', r"\\").replace('\'', r"\'");
         fs::write(&conninfo, format!("host=x user={role} password='{quoted}'\n")).unwrap();
         let escaped = password.replace('\\', r"\\").replace(':', r"\:");
-        let lines = format!("other:*:*:*:no\ndb.test:{}:postgres:word:{escaped}\n", server.postgres.port());
+        let lines = format!("{before}db.test:{}:postgres:word:{escaped}\n", server.postgres.port());
         fs::write(&passfile, lines).unwrap();
         fs::set_permissions(&passfile, Permissions::from_mode(0o600)).unwrap();
         for options in [&by_file, &by_passfile, &by_conninfo] {

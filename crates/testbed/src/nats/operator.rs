@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 pub struct Operator {
     account: KeyPair,
     config: String,
+    /// The `max_payload` of new users.
+    user_payload: Option<u32>,
 }
 
 /// The credentials of a user.
@@ -32,6 +34,25 @@ impl Operator {
     ///
     /// A key cannot sign.
     pub fn create() -> Result<Operator> {
+        Self::with_tier(None)
+    }
+
+    /// Creates an operator whose account may use JetStream only with this number of replicas.
+    ///
+    /// # Errors
+    ///
+    /// A key cannot sign.
+    pub fn with_only_replicas(replicas: u8) -> Result<Operator> {
+        Self::with_tier(Some(format!("R{replicas}")))
+    }
+
+    /// Gives new users their own `max_payload`.
+    #[must_use]
+    pub fn with_user_payload(self, bytes: u32) -> Operator {
+        Operator { user_payload: Some(bytes), ..self }
+    }
+
+    fn with_tier(tier: Option<String>) -> Result<Operator> {
         let operator = KeyPair::new_operator();
         let (account, system) = (KeyPair::new_account(), KeyPair::new_account());
         let unlimited = json!({ "limits": {
@@ -41,16 +62,22 @@ impl Operator {
         let no_storage = json!({ "limits": {
             "subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1, "wildcards": true, "conn": -1, "leaf": -1,
         } });
+        let limits = tier.map_or(unlimited, |tier| {
+            let mut limits = no_storage.clone();
+            limits["limits"]["tiered_limits"][tier] =
+                json!({ "mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1 });
+            limits
+        });
         let config = format!(
             "operator: {:?}\nsystem_account: {}\nresolver: MEMORY\nresolver_preload: {{ {}: {:?}, {}: {:?} }}\n",
             jwt(&operator, &operator, None, json!({}), "operator")?,
             system.public_key(),
             account.public_key(),
-            jwt(&operator, &account, None, unlimited, "account")?,
+            jwt(&operator, &account, None, limits, "account")?,
             system.public_key(),
             jwt(&operator, &system, None, no_storage, "account")?,
         );
-        Ok(Operator { account, config })
+        Ok(Operator { account, config, user_payload: None })
     }
 
     /// Returns the configuration of a server that trusts this operator.
@@ -67,7 +94,8 @@ impl Operator {
     pub fn user(&self, lifetime: Duration) -> Result<NatsUser> {
         let user = KeyPair::new_user();
         let expires = (SystemTime::now().duration_since(UNIX_EPOCH)? + lifetime).as_secs();
-        let limits = json!({ "pub": {}, "sub": {}, "subs": -1, "data": -1, "payload": -1 });
+        let payload = self.user_payload.map_or(-1, i64::from);
+        let limits = json!({ "pub": {}, "sub": {}, "subs": -1, "data": -1, "payload": payload });
         Ok(NatsUser { jwt: jwt(&self.account, &user, Some(expires), limits, "user")?, seed: user.seed()? })
     }
 
