@@ -153,7 +153,7 @@ pub(crate) const KEYS: &[Key] = &[
     unset(
         "outbox.columns.renamed",
         Kind::List,
-        "Earlier names of other columns that the subject or a header uses: `region|area` finds `area` in rows that were written before it was renamed. `region|` says that these rows had no such column.",
+        "Earlier names of other columns that the subject or a header uses: `region\\|area` finds `area` in rows that were written before it was renamed. `region\\|` says that these rows had no such column.",
     ),
     unset(
         "outbox.tables.*.table",
