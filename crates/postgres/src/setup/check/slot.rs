@@ -190,17 +190,12 @@ fn room_for_sender(settings: &Settings) -> Option<Check> {
 
 /// Checks the limits after which the server removes the WAL of a slot.
 fn retention(settings: &Settings) -> Vec<Check> {
-    let mut checks = Vec::new();
-    match settings.number("max_slot_wal_keep_size") {
-        Some(megabytes) if megabytes >= 0 => checks.push(Check::warning(
-            "max_slot_wal_keep_size",
-            format!("{megabytes} MB: if the relay is further behind, the slot and its events are lost"),
-            "make it large enough for the longest outage that you expect, and set an alert on the slot's safe_wal_size",
-        )),
-        _ => {
-            checks.push(Check::good("max_slot_wal_keep_size", "no limit; set an alert on the WAL that the slot keeps"));
-        }
-    }
+    // Neither is a warning: a limit is recommended, and no limit is the server's default. A slot near the limit has its own warning.
+    let limit = match settings.number("max_slot_wal_keep_size") {
+        Some(megabytes) if megabytes >= 0 => format!("{megabytes} MB; a relay that is further behind loses its slot"),
+        _ => "no limit; set one, so that a long outage of the relay cannot fill the disk".to_owned(),
+    };
+    let mut checks = vec![Check::good("max_slot_wal_keep_size", limit)];
     if let Some(seconds) = settings.number("idle_replication_slot_timeout").filter(|seconds| *seconds > 0) {
         let message = format!("{seconds} s: if the relay does not run for longer, the slot and its events are lost");
         checks.push(if seconds < SHORT_IDLE_SECONDS {
