@@ -124,3 +124,16 @@ impl Drop for Progress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminal_gets_no_bar_for_0_of_0() {
+        let mut progress = Progress::logged("catch-up");
+        progress.draws = true;
+        progress.show(0, 0);
+        assert!(progress.bar.is_none());
+    }
+}

@@ -169,6 +169,16 @@ impl Style {
     }
 }
 
+/// Quotes a text for a shell.
+pub(crate) fn shell_word(word: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+,".contains(c);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
+    }
+}
+
 /// Writes text of users so that a terminal shows it and does nothing else: control characters, and those that change the direction of writing, are
 /// escaped.
 pub(crate) fn plain_text(text: &str) -> String {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{commit_singly, newest, oldest, server_time};
+use waljet_integration::{commit_singly, newest, oldest, server_time, slot_free};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use crate::wrong_things::{LIMIT, found, good, insert, run_cli, run_cli_with, sql_on};
@@ -57,6 +57,60 @@ async fn a_replay_says_how_many_events_have_lost_their_rows() -> Result<()> {
         "{}",
         shown.out
     );
+    let until = server_time(&client).await?;
+    for (flag, value, removed) in [
+        ("--until", until.as_str(), Some(300)),
+        ("--until", &since, None),
+        ("--aggregate", "single/s1", Some(6)),
+        ("--aggregate", "other/s1", None),
+    ] {
+        let shown = run_cli(&rig, &["replay", flag, value, "--json"]).await?;
+        let report: Value = serde_json::from_str(&shown.out).context(shown.err)?;
+        ensure!(
+            report["removed"].as_u64() == removed && report["rows_removed"] == removed.is_some(),
+            "{flag} {value}: {report}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_mentions_removed_rows_that_it_cannot_count() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set_raw("headers.aggregate_type", "false")?;
+    rig.up().await?;
+    insert(&rig, 1..=3).await?;
+    rig.settle(LIMIT).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE seq = 1").await?;
+    let shown = run_cli(&rig, &["replay", "--aggregate", "order/1"]).await?;
+    ensure!(shown.out.contains("an unknown number of events"), "{}{}", shown.out, shown.err);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catch_up_without_rows_does_not_count_0_of_0() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=1).await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    sql_on(&rig, "DELETE FROM outbox; SELECT pg_drop_replication_slot('waljet')").await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    let ended = async || rig.log().contains("there was nothing to publish");
+    wait_for("the end of the catch-up", LIMIT, ended).await.with_context(|| rig.log())?;
+    ensure!(!rig.log().contains("0 of 0") && !rig.log().contains("\"of\":0"), "{}", rig.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_and_slot_use_one_name_for_the_wal_that_is_kept() -> Result<()> {
+    let rig = newest().await?;
+    rig.init().await?;
+    for args in [&["status"][..], &["slot", "show", "--sample", "0s"]] {
+        let shown = run_cli(&rig, args).await?;
+        ensure!(shown.out.contains("WAL kept"), "{args:?}: {}{}", shown.out, shown.err);
+    }
     Ok(())
 }
 

@@ -183,7 +183,9 @@ fn report(prepared: &Prepared) -> Value {
         "again": prepared.again(),
         "refused": refused,
         // The estimated number of events in the range that only the stream has, because their rows were removed.
-        "removed": prepared.removed,
+        "removed": prepared.removed.and_then(|removed| removed.events),
+        // Also true if their number is not known.
+        "rows_removed": prepared.removed.is_some(),
         "hindrance": prepared.hindrance.as_ref().map(|fault| &fault.message),
         "stream": stream,
         "subjects": subjects,
@@ -211,8 +213,9 @@ fn text(prepared: &Prepared) -> String {
         rows.push(line("left out", format!("{} rows that can never be published", survey.refused)));
     }
     rows.extend(prepared.removed.map(|removed| {
+        let events = removed.events.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}"));
         let what = format!(
-            "about {removed} events of that time: their rows were removed, and only the stream has them; a consumer can read them again: \
+            "{events} events of that time: their rows were removed, and only the stream has them; a consumer can read them again: \
              waljet seek --time TIME --consumer NAME"
         );
         line("not included", what)

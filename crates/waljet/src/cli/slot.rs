@@ -226,7 +226,7 @@ fn print(states: &[SlotState], form: Form) -> Result<(), Failure> {
 }
 
 fn heading() -> Vec<String> {
-    ["slot", "database", "active", "confirmed", "retained", "safe", "wal_status"].map(str::to_owned).to_vec()
+    ["slot", "database", "active", "confirmed", "WAL kept", "safe", "wal_status"].map(str::to_owned).to_vec()
 }
 
 /// Returns the cells of one slot.

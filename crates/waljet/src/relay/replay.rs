@@ -26,12 +26,13 @@ use waljet_postgres::{
     ReplayRows, ReplaySource, ReplayTable, SourceState, TableName, TableSource, end_of_wal, server_time,
 };
 
+pub(crate) use self::removed::Removed;
 use crate::config::Config;
 use crate::error::{REPLAY, halt};
 use crate::relay::assemble::{Gap, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::{Ended, drive};
 use crate::relay::process_state::ProcessState;
-use crate::render::Failure;
+use crate::render::{Failure, shell_word};
 use crate::signal::Shutdown;
 
 /// The longest name of a run: it is part of each copy's message id.
@@ -84,7 +85,7 @@ impl Asked {
     fn arguments(&self) -> String {
         let mut all = Vec::new();
         let mut add =
-            |name: &str, value: Option<String>| all.extend(value.map(|value| format!("{name} {}", quoted(&value))));
+            |name: &str, value: Option<String>| all.extend(value.map(|value| format!("{name} {}", shell_word(&value))));
         add("--run", self.run.clone());
         add("--from", self.from.to_possible_value().map(|value| value.get_name().to_owned()));
         add("--from-lsn", self.from_lsn.map(|lsn| lsn.to_string()));
@@ -104,16 +105,6 @@ impl Asked {
     }
 }
 
-/// Quotes a text for a shell.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
 /// A range whose events are counted, and that can be published.
 pub(crate) struct Prepared {
     /// With the replay's own route, stream and lane.
@@ -126,8 +117,8 @@ pub(crate) struct Prepared {
     pub(crate) survey: Survey,
     /// Why the running relay prevents this replay.
     pub(crate) hindrance: Option<Fault>,
-    /// About how many events of the range are in the stream only, since their rows were removed from the table.
-    pub(crate) removed: Option<u64>,
+    /// The events of the range that are in the stream only, since their rows were removed from the table.
+    pub(crate) removed: Option<Removed>,
 }
 
 /// What the events are read from.
