@@ -126,7 +126,7 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     succeeds(&rig, &["slot", "show", "--sample", "0s"]).await?;
     rig.start_relay()?;
     rig.ready().await?;
-    admin.batch_execute(&sql("PostgreSQL: a service", |_| true)).await?;
+    admin.batch_execute(&sql("PostgreSQL: a service", |block| block == 0)).await?;
     let service = connect(&rig.postgres.url().replace("postgres@", "shop_service@")).await?;
     service.query_one(&format!("{INSERT_ONE} RETURNING id"), &[]).await?;
     admin.batch_execute(INSERT).await?;
@@ -175,6 +175,8 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     log_in(&mut rig, "waljet_status", "status")?;
     succeeds(&rig, &["status"]).await?;
     all_needed(&["NATS: status"], &heard, in_nats).await?;
+    succeeds(&rig, &["tail", "--count", "1"]).await?;
+    succeeds(&rig, &["tail", "--since", "1h", "--subject", "outbox.order.*", "--count", "1"]).await?;
 
     log_in(&mut rig, "waljet", "relay")?;
     admin.batch_execute(&sql("PostgreSQL: the table", |block| block == 1)).await?;

@@ -34,11 +34,11 @@ pub use outbox::row::{
     EventRow, RowOptions, event_row, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
     reusable_ids, wait_for_writers,
 };
-pub use setup::check::before_init::{Grantees, MANY_ROWS, check_init};
+pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::check;
 pub use setup::consumer::{CONSUMER_SQL, init_consumer};
 pub use setup::grant::{
-    CLEAN_UP, CleansUp, Grant, check_clean_up, grant, let_replicate, producer_grants, relay_grants,
+    CLEAN_UP, CleansUp, Grant, check_clean_up, consumer_grants, grant, let_replicate, producer_grants, relay_grants,
 };
 pub use setup::held_back::WalHolder;
 pub use setup::provision::{Done, Outcome, ProvisionOptions, ProvisionTable, Statement, init, plan};

@@ -1,5 +1,7 @@
 //! Privileges: what a role needs, what it lacks, and the statements that grant it.
 
+mod sequences;
+
 use std::fmt;
 
 use waljet_fault::{Check, Fault};
@@ -35,6 +37,11 @@ enum Object {
     Table(TableName),
     /// One column of a table.
     Column(TableName, String),
+    Sequence(TableName),
+    /// The sequences in the defaults of a table's columns. Only the database knows them: see [`resolved`].
+    SequencesOf(TableName),
+    /// A function in waljet's schema, with the types of its arguments.
+    Function(&'static str, &'static str),
 }
 
 /// What a relay does with rows that are stored in the stream.
@@ -81,7 +88,19 @@ pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) 
     for (table, id) in ids {
         all.table(table.clone(), &["INSERT"]);
         all.add(Object::Column(table.clone(), id.clone()), &["SELECT"]);
+        all.add(Object::SequencesOf(table.clone()), &["USAGE"]);
     }
+    all.0
+}
+
+/// Returns what the role of a service needs to call the functions of [`init_consumer`](crate::init_consumer).
+#[must_use]
+pub fn consumer_grants() -> Vec<Grant> {
+    let mut all = Grants::default();
+    all.add(Object::Schema(OWN_SCHEMA.to_owned()), &["USAGE"]);
+    all.add(Object::Function("first_time", "text, text, text"), &["EXECUTE"]);
+    all.add(Object::Function("first_time", "text, uuid, text"), &["EXECUTE"]);
+    all.add(Object::Function("forget", "text, interval, integer"), &["EXECUTE"]);
     all.0
 }
 
@@ -103,7 +122,7 @@ impl Grants {
 }
 
 impl Grant {
-    /// Makes the expression that checks whether a role has a privilege; `role` is SQL, too.
+    /// Makes the expression that checks whether a role has a privilege; `role` is SQL, too. It is NULL if the object is not known.
     fn has(&self, role: &str, privilege: &str) -> String {
         match &self.object {
             Object::Database => format!("has_database_privilege({role}, current_database(), '{privilege}')"),
@@ -117,18 +136,28 @@ impl Grant {
             Object::Column(table, column) => {
                 format!("has_column_privilege({role}, {}, {}, '{privilege}')", table.oid(), quote_literal(column))
             }
+            Object::Sequence(name) => format!("has_sequence_privilege({role}, {}, '{privilege}')", name.oid()),
+            Object::SequencesOf(_) => "NULL::boolean".to_owned(),
+            // A cast to regprocedure would need a privilege on the schema.
+            Object::Function(name, types) => format!(
+                "has_function_privilege({role}, (SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
+                 WHERE nspname = '{OWN_SCHEMA}' AND proname = '{name}' AND oidvectortypes(proargtypes) = '{types}'), '{privilege}')"
+            ),
         }
     }
 
     /// Returns the statement that grants it to a role in a database.
     #[must_use]
     pub fn statement(&self, database: &str, role: &str) -> String {
-        let (privileges, role) = (self.privileges.join(", "), quote_ident(role));
         let on = match &self.object {
             Object::Database => format!("DATABASE {}", quote_ident(database)),
             Object::Schema(schema) => format!("SCHEMA {}", quote_ident(schema)),
             Object::Table(table) | Object::Column(table, _) => table.quoted(),
+            Object::Sequence(name) => format!("SEQUENCE {}", name.quoted()),
+            Object::SequencesOf(table) => return sequences::grant_statement(table, role),
+            Object::Function(name, types) => format!("FUNCTION {OWN_SCHEMA}.{name}({types})"),
         };
+        let (privileges, role) = (self.privileges.join(", "), quote_ident(role));
         let column = if let Object::Column(_, column) = &self.object {
             format!(" ({})", quote_ident(column))
         } else {
@@ -139,11 +168,23 @@ impl Grant {
 
     /// Returns the part of it that a role lacks. `role` is SQL.
     async fn lacking(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
-        let each: Vec<String> = self
-            .privileges
-            .iter()
-            .map(|privilege| format!("coalesce({}, false) AS \"{privilege}\"", self.has(role, privilege)))
-            .collect();
+        self.without(control, |privilege| format!("coalesce({}, false)", self.has(role, privilege))).await
+    }
+
+    /// Returns the part of it that a role lacks and the connected role may not grant. `role` is SQL. The connected role will own the
+    /// objects that do not exist yet.
+    async fn not_grantable(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
+        let may_grant = |privilege: &str| self.has("current_user", &format!("{privilege} WITH GRANT OPTION"));
+        self.without(control, |privilege| {
+            format!("coalesce({} OR {}, true)", self.has(role, privilege), may_grant(privilege))
+        })
+        .await
+    }
+
+    /// Returns what is left without the privileges for which an SQL condition is true.
+    async fn without(&self, control: &Control, condition: impl Fn(&str) -> String) -> Result<Option<Self>, Fault> {
+        let each: Vec<String> =
+            self.privileges.iter().map(|privilege| format!("{} AS \"{privilege}\"", condition(privilege))).collect();
         let row =
             control.row(&format!("look for privileges on {self}"), &format!("SELECT {}", each.join(", "))).await?;
         let privileges: Vec<_> = self.privileges.iter().copied().filter(|privilege| !flag(&row, privilege)).collect();
@@ -160,8 +201,48 @@ impl fmt::Display for Grant {
             Object::Schema(schema) => write!(f, "{privileges} on schema {schema}"),
             Object::Table(table) => write!(f, "{privileges} on table {table}"),
             Object::Column(table, column) => write!(f, "{privileges} on column {column} of table {table}"),
+            Object::Sequence(name) => write!(f, "{privileges} on sequence {name}"),
+            Object::SequencesOf(table) => write!(f, "{privileges} on the sequences of table {table}"),
+            Object::Function(name, types) => write!(f, "{privileges} on function {OWN_SCHEMA}.{name}({types})"),
         }
     }
+}
+
+/// Returns the grants, with one for each sequence that the tables use now.
+async fn resolved(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
+    let mut all = Grants::default();
+    for Grant { object, privileges } in grants {
+        if let Object::SequencesOf(table) = object {
+            for name in sequences::read(control, table).await? {
+                all.add(Object::Sequence(name), privileges);
+            }
+        } else {
+            all.add(object.clone(), privileges);
+        }
+    }
+    Ok(all.0)
+}
+
+/// Checks that the connected role may grant what an existing role lacks. Changes nothing.
+pub(crate) async fn may_grant(
+    control: &Control,
+    connect: &ConnectOptions,
+    role: &str,
+    grants: &[Grant],
+) -> Result<(), Fault> {
+    let name = format!("{}::name", quote_literal(role));
+    let mut denied = Vec::new();
+    for grant in resolved(control, grants).await? {
+        denied.extend(grant.not_grantable(control, &name).await?);
+    }
+    if denied.is_empty() { Ok(()) } else { Err(may_not_grant(connect, role, &denied)) }
+}
+
+fn may_not_grant(connect: &ConnectOptions, role: &str, denied: &[Grant]) -> Fault {
+    let names: Vec<String> = denied.iter().map(ToString::to_string).collect();
+    let statements: Vec<String> = denied.iter().map(|grant| grant.statement(connect.dbname(), role)).collect();
+    let what = format!("role {:?} may not grant {} to {role:?}", connect.user(), names.join(" and "));
+    Fault::new(PRIVILEGE, what).hint(format!("let the owner, or a superuser, run: {}", statements.join(" ")))
 }
 
 /// Grants a role what it lacks, and returns that.
@@ -173,13 +254,10 @@ pub async fn grant(connect: &ConnectOptions, role: &str, grants: &[Grant]) -> Re
     let control = Control::connect(connect).await?;
     let name = format!("{}::name", quote_literal(role));
     let mut granted = Vec::new();
-    for grant in grants {
+    for grant in resolved(&control, grants).await? {
         let Some(missing) = grant.lacking(&control, &name).await? else { continue };
         let statement = missing.statement(connect.dbname(), role);
-        let refused = || {
-            let what = format!("role {:?} may not grant {missing} to {role:?}", connect.user());
-            Fault::new(PRIVILEGE, what).hint(format!("let the owner, or a superuser, run: {statement}"))
-        };
+        let refused = || may_not_grant(connect, role, std::slice::from_ref(&missing));
         match control.rows(&format!("grant {missing} to {role:?}"), &statement).await {
             Ok(_) => {}
             Err(fault) if fault.code == PRIVILEGE => return Err(refused().cause(fault)),
@@ -333,7 +411,12 @@ mod tests {
         let shown: Vec<String> = grants.iter().skip(1).map(ToString::to_string).collect();
         assert_eq!(
             shown,
-            ["USAGE on schema public", "INSERT on table public.outbox", "SELECT on column id of table public.outbox"]
+            [
+                "USAGE on schema public",
+                "INSERT on table public.outbox",
+                "SELECT on column id of table public.outbox",
+                "USAGE on the sequences of table public.outbox"
+            ]
         );
         assert!(statements(&grants)[3].starts_with("GRANT SELECT (\"id\") ON \"public\".\"outbox\" TO "));
     }

@@ -20,8 +20,10 @@ use crate::sql::{quote_ident, quote_literal};
 /// The table, which `migrations/0003` creates.
 pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
 
-/// The condition that the table has the column `stream_event`. A table of format 1 lacks it.
-pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('waljet.checkpoint') \
+/// The condition that the table has the column `stream_event`. A table of format 1 lacks it. A cast to regclass would need a privilege
+/// on the schema.
+pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
+                                    JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
                                     AND attname = 'stream_event' AND NOT attisdropped)";
 
 /// The WAL that storing a checkpoint writes. Measured were 280 bytes. The limit is higher, but too low to hide an event with its commit.

@@ -10,7 +10,9 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Checkpoints, Columns, OutboxTable};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::provision::TableForm;
-use waljet_postgres::{Done, Failover, MANY_ROWS, Outcome, ProvisionOptions, ProvisionTable, SharedControl, TableName};
+use waljet_postgres::{
+    Done, ExistingRows, Failover, MANY_ROWS, Outcome, ProvisionOptions, ProvisionTable, SharedControl, TableName,
+};
 
 use self::roles::Roles;
 use super::{Global, runtime};
@@ -23,7 +25,7 @@ use crate::relay::dead_letters::Letters;
 use crate::relay::drive::Ended;
 use crate::relay::process_state::ProcessState;
 use crate::relay::{catch_up, gap};
-use crate::render::{Exit, Failure, data, note};
+use crate::render::{Exit, Failure, data, note, shell_word};
 use crate::signal;
 
 /// Create what is missing.
@@ -51,7 +53,7 @@ pub(crate) struct Init {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     if args.consumer.wanted {
-        return args.consumer.run(global, args.print);
+        return args.consumer.run(global, args.print, args.roles.grant_to.as_deref());
     }
     let config = global.load_quietly()?;
     let options = options(&config, args);
@@ -61,7 +63,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     }
     runtime()?.block_on(async {
         let options = ProvisionOptions { create_slot: !args.backfill, ..options };
-        create(&config, &options, &args.roles).await?;
+        let flags = superuser_flags(global, args, options.connect.user());
+        create(&config, &options, &args.roles, &flags).await?;
         if args.backfill {
             return backfill(&config, options.failover).await;
         }
@@ -73,6 +76,20 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         }
         Ok(Exit::Done)
     })
+}
+
+/// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the relay's role.
+fn superuser_flags(global: &Global, args: &Init, caller: &str) -> String {
+    let with_value = |flag: &str, value: &str| format!("{flag} {}", shell_word(value));
+    let flags = [
+        global.config.as_ref().map(|file| with_value("--config", &file.to_string_lossy())),
+        args.partitioned.then(|| "--partitioned".to_owned()),
+        args.failover.then(|| "--failover".to_owned()),
+        args.backfill.then(|| "--backfill".to_owned()),
+        Some(with_value("--grant-to", args.roles.grant_to.as_deref().unwrap_or(caller))),
+        args.roles.producer.as_deref().map(|role| with_value("--producer", role)),
+    ];
+    flags.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 /// Returns what must exist in the database.
@@ -97,8 +114,8 @@ fn options(config: &Config, args: &Init) -> ProvisionOptions {
 }
 
 /// Checks that everything can be created, then creates it. Each step is reported as soon as it is done.
-async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result<(), Failure> {
-    let unsent = check(config, options, roles).await?;
+async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles, flags: &str) -> Result<(), Failure> {
+    let unsent = check(config, options, roles, flags).await?;
     let mut new_slot = false;
     let created = create_all(config, options, roles, &mut new_slot).await;
     if created.as_ref().is_err_and(|failure| !failure.faults.is_empty()) {
@@ -118,11 +135,16 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles) -> R
             options.slot, config.stream.stream
         ));
     } else {
-        for (table, rows) in unsent {
-            let rows = if rows < MANY_ROWS { rows.to_string() } else { format!("{rows} or more") };
+        let backfill = if options.failover == Failover::On { "--backfill --failover" } else { "--backfill" };
+        for ExistingRows { table, count } in unsent {
+            let (rows, why) = match count {
+                Ok(rows) if rows < MANY_ROWS => (format!("had {rows} rows"), String::new()),
+                Ok(rows) => (format!("had {rows} or more rows"), String::new()),
+                Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
+            };
             note(&format!(
-                "warning: {table} had {rows} rows before slot {:?} was created: they will not be published; to publish them, too: \
-                 waljet slot drop --yes, then waljet init --backfill",
+                "warning: {table} {rows} before slot {:?} was created{why}: they will not be published; to publish them, too: \
+                 waljet slot drop --yes, then waljet init {backfill}",
                 options.slot
             ));
         }
@@ -131,9 +153,15 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles) -> R
 }
 
 /// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not send.
-async fn check(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result<Vec<(TableName, u64)>, Failure> {
+async fn check(
+    config: &Config,
+    options: &ProvisionOptions,
+    roles: &Roles,
+    flags: &str,
+) -> Result<Vec<ExistingRows>, Failure> {
+    let grantees = roles.grantees(config, options);
     let (postgres, nats) = tokio::join!(
-        Box::pin(waljet_postgres::check_init(options, roles.grantees())),
+        Box::pin(waljet_postgres::check_init(options, &grantees, flags)),
         Box::pin(waljet_jetstream::check_init(&config.nats, &config.stream))
     );
     let (rows, mut faults) = match postgres {

@@ -5,8 +5,9 @@ use waljet_fault::{Fault, Finding};
 use super::{server, slot as room};
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
-use crate::error::{PRIVILEGE, STANDBY};
+use crate::error::{PRIVILEGE, STANDBY, protocol};
 use crate::options::TableName;
+use crate::setup::grant::Grant;
 use crate::setup::provision::{OTHER_PROGRAM, ProvisionOptions, ProvisionTable};
 use crate::setup::publication::{Membership, Published};
 use crate::setup::{grant, publication, slot};
@@ -17,27 +18,39 @@ use crate::store::dead_letter::DEAD_LETTER_TABLE;
 /// Rows of a table are counted up to this.
 pub const MANY_ROWS: u64 = 100_000;
 
-/// The roles that get privileges from `waljet init`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Grantees<'a> {
-    /// The role of the relay.
-    pub relay: Option<&'a str>,
-    /// The role of a service that writes events.
-    pub producer: Option<&'a str>,
+/// A role that gets privileges from `waljet init`.
+#[derive(Clone, Debug)]
+pub struct Grantee<'a> {
+    /// Its name.
+    pub role: &'a str,
+    /// Whether it is the relay's role, which must also log in and read the WAL.
+    pub is_relay: bool,
+    /// What it needs.
+    pub grants: Vec<Grant>,
 }
 
-/// Checks that [`init`](crate::init) can do all of its work, and changes nothing. Returns the tables that hold rows already, each with their
-/// number, if the slot is still to be created: it sends only what is committed after that.
+/// Rows that a new slot will not send, because they were committed before it.
+#[derive(Debug)]
+pub struct ExistingRows {
+    /// Their table.
+    pub table: TableName,
+    /// Their number, up to [`MANY_ROWS`], or why they could not be counted.
+    pub count: Result<u64, Fault>,
+}
+
+/// Checks whether [`init`](crate::init) and the grants can succeed, and changes nothing. If the slot does not exist yet, returns the tables
+/// that have rows or may have some. `flags` are those with which a superuser should repeat the command, quoted for a shell.
 ///
 /// # Errors
 ///
 /// Everything that has to be changed first.
 pub async fn check_init(
     options: &ProvisionOptions,
-    grantees: Grantees<'_>,
-) -> Result<Vec<(TableName, u64)>, Vec<Fault>> {
+    grantees: &[Grantee<'_>],
+    flags: &str,
+) -> Result<Vec<ExistingRows>, Vec<Fault>> {
     let mut faults = Vec::new();
-    match look(options, grantees, &mut faults).await {
+    match look(options, grantees, flags, &mut faults).await {
         Ok(rows) if faults.is_empty() => return Ok(rows),
         Ok(_) => {}
         Err(fault) => faults.push(fault),
@@ -47,9 +60,10 @@ pub async fn check_init(
 
 async fn look(
     options: &ProvisionOptions,
-    grantees: Grantees<'_>,
+    grantees: &[Grantee<'_>],
+    flags: &str,
     faults: &mut Vec<Fault>,
-) -> Result<Vec<(TableName, u64)>, Fault> {
+) -> Result<Vec<ExistingRows>, Fault> {
     slot::validate_name(&options.slot)?;
     let control = Control::connect(&options.connect).await?;
     if control.standby {
@@ -80,18 +94,22 @@ async fn look(
     if published.exists() && tables.iter().all(|(_, exists)| *exists) {
         faults.extend(published.fault(&source));
     }
-    faults.extend(privileges(&control, options, &tables, published.exists()).await?);
-    for (role, of_relay) in [(grantees.relay, true), (grantees.producer, false)] {
-        let Some(role) = role else { continue };
-        faults.extend(grant::attributes(&control, role, of_relay).await.err());
+    let denied = privileges(&control, options, &tables, published.exists()).await?;
+    faults.extend(denied.map(|fault| fault.hint(ask_superuser(options, flags))));
+    for Grantee { role, is_relay, grants } in grantees {
+        match grant::attributes(&control, role, *is_relay).await {
+            Ok(_) => faults.extend(grant::may_grant(&control, &options.connect, role, grants).await.err()),
+            Err(fault) => faults.push(fault),
+        }
     }
 
     let mut rows = Vec::new();
     if found.is_none() && options.create_slot {
         for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
-            rows.extend(
-                count(&control, &table.name).await.filter(|count| *count > 0).map(|count| (table.name.clone(), count)),
-            );
+            match count(&control, &table.name).await {
+                Ok(0) => {}
+                count => rows.push(ExistingRows { table: table.name.clone(), count }),
+            }
         }
     }
     Ok(rows)
@@ -107,11 +125,11 @@ fn unfit(table: &ProvisionTable, state: &Membership) -> Option<Fault> {
     }
 }
 
-/// Counts the rows of a table, up to [`MANY_ROWS`]. `None` if the role may not read them.
-async fn count(control: &Control, table: &TableName) -> Option<u64> {
+/// Counts the rows of a table, up to [`MANY_ROWS`].
+async fn count(control: &Control, table: &TableName) -> Result<u64, Fault> {
     let sql = format!("SELECT count(*) AS rows FROM (SELECT FROM {} LIMIT {MANY_ROWS}) AS some_rows", table.quoted());
-    let row = control.row(&format!("count the rows of {table}"), &sql).await.ok()?;
-    text(&row, "rows").parse().ok()
+    let row = control.row(&format!("count the rows of {table}"), &sql).await?;
+    text(&row, "rows").parse().map_err(|_| protocol(format_args!("it sent no number for the rows of {table}")))
 }
 
 /// Returns what is to be created that the role may not create.
@@ -182,12 +200,15 @@ async fn privileges(
     lacks.dedup();
     let connect = &options.connect;
     let what = format!("role {:?} may not create {}: it lacks {}", connect.user(), denied.join(", "), lacks.join(", "));
-    Ok(Some(Fault::new(PRIVILEGE, what).hint(format!(
-        "let a superuser create it, and grant {0:?} what the relay needs: {1} waljet init --grant-to {0}; or let one run what \
-         waljet init --print prints",
-        connect.user(),
-        as_superuser(connect)
-    ))))
+    Ok(Some(Fault::new(PRIVILEGE, what)))
+}
+
+/// Returns the hint for objects that the role may not create.
+fn ask_superuser(options: &ProvisionOptions, flags: &str) -> String {
+    let variable = as_superuser(&options.connect);
+    let hint = format!("let a superuser create it, and grant what the relay needs: {variable} waljet init {flags}");
+    // SQL alone cannot do a backfill.
+    if options.create_slot { format!("{hint}; or let one run the output of waljet init --print {flags}") } else { hint }
 }
 
 /// Returns the variable that lets a command connect as a superuser.

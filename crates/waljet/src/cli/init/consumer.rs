@@ -1,8 +1,9 @@
 //! `waljet init --consumer`: what a service needs in its own database, so that each event takes effect once.
 
 use clap::Args;
-use waljet_postgres::{CONSUMER_SQL, Outcome, init_consumer};
+use waljet_postgres::{CONSUMER_SQL, Grantee, Outcome, consumer_grants, init_consumer};
 
+use super::roles::{grant_missing, statements};
 use crate::cli::{Global, runtime};
 use crate::config::typed_database;
 use crate::render::{Exit, Failure, data};
@@ -11,7 +12,7 @@ use crate::render::{Exit, Failure, data};
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct Consumer {
     /// Create only the SQL functions for a service that consumes events, waljet.first_time and waljet.forget
-    #[arg(long = "consumer", conflicts_with_all = ["partitioned", "failover", "backfill"])]
+    #[arg(long = "consumer", conflicts_with_all = ["partitioned", "failover", "backfill", "producer"])]
     pub(super) wanted: bool,
     /// The database of that service, as a URL [default: postgres.url]
     #[arg(long, value_name = "URL", requires = "wanted")]
@@ -19,18 +20,27 @@ pub(super) struct Consumer {
 }
 
 impl Consumer {
-    /// Creates the functions, or prints them.
-    pub(super) fn run(&self, global: &Global, print: bool) -> Result<Exit, Failure> {
+    /// Creates the functions and lets `role` call them, or prints the SQL for this.
+    pub(super) fn run(&self, global: &Global, print: bool, role: Option<&str>) -> Result<Exit, Failure> {
+        let grantee = role.map(|role| Grantee { role, is_relay: false, grants: consumer_grants() });
         if print {
             data(CONSUMER_SQL)?;
+            if let Some(grantee) = &grantee {
+                // None of these grants names the database.
+                data(&format!("\n{}", statements(grantee, "")))?;
+            }
             return Ok(Exit::Done);
         }
         let connect = match &self.database {
             Some(url) => typed_database(url).map_err(|fault| Failure::usage([fault]))?,
             None => global.load_quietly()?.source.connect,
         };
-        let done = runtime()?.block_on(init_consumer(&connect))?;
+        let runtime = runtime()?;
+        let done = runtime.block_on(init_consumer(&connect, role))?;
         super::print_step(done.outcome == Outcome::Created, &done.what)?;
+        if let Some(grantee) = &grantee {
+            runtime.block_on(grant_missing(&connect, grantee))?;
+        }
         Ok(Exit::Done)
     }
 }
