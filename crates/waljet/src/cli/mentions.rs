@@ -66,6 +66,22 @@ fn every_command_that_a_message_a_hint_or_a_page_names_exists() {
 }
 
 #[test]
+fn every_command_line_on_a_page_is_accepted() {
+    let mut wrong = Vec::new();
+    let mut count = 0;
+    for page in pages() {
+        for line in command_lines(&read(&page)) {
+            count += 1;
+            if let Err(error) = Cli::command().try_get_matches_from(&line) {
+                wrong.push(format!("{}: {}: {}", page.display(), line.join(" "), error.kind()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "commands that the program refuses:\n{}", wrong.join("\n"));
+    assert!(count > 25, "only {count} were found");
+}
+
+#[test]
 fn every_key_that_a_message_a_hint_or_a_page_names_exists() {
     let mut wrong = Vec::new();
     for (place, text) in texts() {
@@ -108,6 +124,8 @@ fn what_does_not_exist_is_found() {
     ] {
         assert_eq!(unknown_commands(text), [""; 0], "{text}");
     }
+    let page = "```sh\nA=b waljet trace 'a b' | head  # c\ncargo run -p waljet\nwaljet route \\\n  --sample 2\n```\n`waljet x`";
+    assert_eq!(command_lines(page), [vec!["waljet", "trace", "a b"], vec!["waljet", "route", "--sample", "2"]]);
     assert_eq!(unknown_keys("set nats.tls.ca_file, or nats.tls.ca and nats.password_file"), ["nats.tls.ca_file"]);
     let code = "f(\"a \\\"b\\\" c\", 'x', '\"', r#\"raw \"x\"\"#) // \"comment\"\n\"two \\\n    lines\"";
     assert_eq!(literals(code), ["a \"b\" c", "raw \"x\"", "two lines"]);
@@ -126,15 +144,52 @@ fn texts() -> Vec<(String, String)> {
         let (source, _) = source.split_once("#[cfg(test)]").unwrap_or((&source, ""));
         texts.extend(literals(source).into_iter().map(|text| (file.display().to_string(), text)));
     }
-    let mut pages = Vec::new();
-    collect(&root.join("docs"), "md", &mut pages);
-    pages.extend(Some(root.join("README.md")).filter(|page| page.exists()));
-    for page in pages {
+    for page in pages() {
         texts.extend(code(&read(&page)).into_iter().map(|text| (page.display().to_string(), text)));
     }
     texts.push(("docker-compose.yml".to_owned(), read(&root.join("docker-compose.yml"))));
     assert!(texts.len() > 500, "only {} texts were found", texts.len());
     texts
+}
+
+/// Returns all pages for users.
+fn pages() -> Vec<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut pages = vec![root.join("README.md")];
+    collect(&root.join("docs"), "md", &mut pages);
+    pages
+}
+
+/// Returns the commands of waljet in the shell blocks of a page, each as its words.
+fn command_lines(page: &str) -> Vec<Vec<String>> {
+    let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let lines = blocks.flat_map(|block| block.replace("\\\n", " ").lines().map(words).collect::<Vec<_>>());
+    let commands = lines.filter_map(|words| {
+        let at = words.iter().position(|word| word == "waljet" || word.ends_with("/waljet"))?;
+        // Before it, there is nothing but variables, or a container in which it runs.
+        let runs = words[..at].iter().all(|word| word.contains('=')) || words[..at].contains(&"exec".to_owned());
+        runs.then(|| words[at..].to_vec())
+    });
+    commands.collect()
+}
+
+/// Splits a line as a shell does, up to a comment or another command.
+fn words(line: &str) -> Vec<String> {
+    let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
+    for c in line.chars() {
+        match (quote, c) {
+            (Some(open), _) if open == c => quote = None,
+            (Some(_), _) => word.push(c),
+            (None, '\'' | '"') => quote = Some(c),
+            (None, '#') if word.is_empty() => break,
+            (None, '|' | ';' | '&' | '>') => break,
+            (None, _) if c.is_whitespace() => words.push(std::mem::take(&mut word)),
+            (None, _) => word.push(c),
+        }
+    }
+    words.push(word);
+    words.retain(|word| !word.is_empty());
+    words
 }
 
 fn read(path: &Path) -> String {
@@ -170,6 +225,8 @@ fn code(page: &str) -> Vec<String> {
 fn unknown_commands(text: &str) -> Vec<String> {
     let root = Cli::command();
     let mut wrong = Vec::new();
+    // There, it is the name of a role.
+    let text = text.replace("--grant-to waljet", "--grant-to ROLE");
     for (at, name) in text.match_indices("waljet ") {
         if text[..at].chars().next_back().is_some_and(|before| before.is_alphanumeric() || "-_/.".contains(before)) {
             continue;

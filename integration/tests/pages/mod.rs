@@ -1,0 +1,10 @@
+//! The commands and the SQL of the pages work. These tests read them from the pages and run them on real servers.
+
+mod compose;
+mod install;
+mod others;
+mod page;
+mod terminal;
+
+pub(crate) use page::{blocks, section};
+pub(crate) use terminal::{Terminal, run_sql};
