@@ -1,4 +1,4 @@
-# Two relays: one publishes. The other waits for the slot, and takes over within two seconds after the first one ends.
+# Two relays: one publishes. The other waits for the slot, and takes over when the first one ends (docs/deployment.md#two-relays).
 #
 # Write your servers into the configuration and your image into the Deployment. Create the secrets separately:
 #
@@ -76,8 +76,7 @@ spec:
               path: /readyz?standby=ok
               port: admin
             periodSeconds: 5
-          # The relay uses 16 MiB with a steady load, 30 with a backlog, and 64 with a transaction of a gigabyte. There is no CPU
-          # limit, because it would only add latency.
+          # docs/sizing.md says how much memory a relay needs. There is no CPU limit, because it would only add latency.
           resources:
             requests:
               cpu: 50m

@@ -209,7 +209,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         BATCH,
         "The broker ended a batch before its last message: a message was lost, or the stream has a new leader. waljet reads \
-         which events the stream contains, and continues from there. In mode `auto`, it uses `chain` or `serial` for ten minutes \
+         which events the stream contains, and continues from there. In mode `auto`, it uses another mode for ten minutes \
          after three such failures in a row without progress.",
     ),
     (
@@ -229,7 +229,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The broker refused the batch of a transaction: it already knows the id of one of the events, or two of them have the \
          same id. waljet reads the stream back and skips events that are stored. If they are not stored, two events have the \
          same id. Then the events of the transaction are published one by one, with the header `Waljet-Atomic: split`, and the \
-         broker drops the second event with the same id. Make the ids unique.",
+         second event with the same id becomes a dead letter (`same-id`). Make the ids unique.",
     ),
     (
         DUPLICATE_IN_PROCESS,

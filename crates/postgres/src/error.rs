@@ -128,7 +128,10 @@ pub const CODES: &[(Code, &str)] = &[
         AUTHENTICATION_METHOD,
         "pg_hba.conf requires an authentication method that waljet does not support. Use scram-sha-256, cert, md5, password, peer or trust for this role.",
     ),
-    (PRIVILEGE, "The role lacks a privilege. The hint contains the statement that grants it."),
+    (
+        PRIVILEGE,
+        "The role lacks a privilege. The hint contains the statement that grants it, or a command for a superuser. `waljet init --grant-to ROLE` grants all that the relay needs.",
+    ),
     (
         ROLE_MISSING,
         "`waljet init` is to grant privileges to a role that does not exist. The hint holds the statement that creates it.",
@@ -201,7 +204,7 @@ pub const CODES: &[(Code, &str)] = &[
     (SLOT_ADVANCE, "A slot's confirmed position can only move forward. Choose a position after the current one."),
     (
         CATCH_UP,
-        "A catch-up from the outbox table started but did not finish. Events of the lost slot may be missing from the stream. Start the catch-up again with `waljet run --catch-up`; if `postgres.on_gap` is \"catch-up\", start the relay. Events that are already stored are not sent again.",
+        "A catch-up from the outbox table started but did not finish. Events of the lost slot may be missing from the stream. A relay that runs a catch-up repeats it after a lost connection. If that relay has ended, start the catch-up again with `waljet run --catch-up`; if `postgres.on_gap` is \"catch-up\", start the relay. Events that are already stored are not sent again.",
     ),
     (
         REPLAY_WINDOW,
@@ -246,7 +249,7 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         PUBLICATION_MISSING,
-        "The publication does not exist, or did not exist at the slot's position in the WAL. The server skips the rows that were written without it, and never sends them later.",
+        "The publication does not exist, or did not exist at the slot's position in the WAL. The server skips the rows that were written without it, and never sends them later. Create it with `waljet init`. If the slot existed while it was missing, the relay ends with exit code 4: then `waljet run --catch-up` publishes these rows from the table.",
     ),
     (
         PUBLICATION_TABLE,

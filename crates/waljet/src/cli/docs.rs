@@ -6,6 +6,7 @@ use clap::{Arg, ArgAction, CommandFactory, Subcommand};
 use clap_complete::Shell;
 use waljet_fault::{Action, Code};
 use waljet_jetstream::error::ANSWERS;
+use waljet_pipeline::error::{CATCH_UP, NOT_DRAINED};
 
 use super::{Cli, EXIT_CODES};
 use crate::error::{CODES, CONFIG_VALUE, OUTPUT, codes, halt};
@@ -104,12 +105,15 @@ fn errors_page() -> String {
     text
 }
 
-/// Returns what a running relay does about this code, and which JetStream errors belong to it. `None` for this crate's own codes.
+/// Returns what a running relay does about this code, and which JetStream errors belong to it. `None` if the relay does not act
+/// on it: errors of commands, and of a relay that is ending anyway.
 fn effect(code: Code) -> Option<String> {
-    if CODES.iter().any(|(own, _)| *own == code) {
+    // Only the process that runs a catch-up repeats it. For the next one, it is a gap.
+    let action = if code == CATCH_UP { Action::Gap } else { code.action() };
+    if code == NOT_DRAINED || CODES.iter().any(|(own, _)| *own == code) {
         return None;
     }
-    let effect = match code.action() {
+    let effect = match action {
         Action::Retry => "The relay tries again by itself.",
         Action::DeadLetter => "The event becomes a dead letter.",
         Action::Halt => "A person has to fix this.",
@@ -224,6 +228,14 @@ mod tests {
     fn a_code_leads_to_what_it_means() {
         assert!(meaning("[stream-full]").is_ok_and(|text| text.starts_with("The stream has reached")));
         assert!(meaning("stream-empty").is_err_and(|failure| failure.exit == Exit::Usage));
+    }
+
+    #[test]
+    fn codes_that_end_the_relay_do_not_promise_a_retry() {
+        for code in ["catch-up-blind", "catch-up-unfinished"] {
+            assert!(meaning(code).is_ok_and(|text| text.ends_with("exit code 4.\n")), "{code}");
+        }
+        assert!(meaning("not-drained").is_ok_and(|text| !text.contains("tries again")));
     }
 
     #[test]

@@ -304,7 +304,7 @@ pub(crate) const KEYS: &[Key] = &[
         "publisher.mode",
         choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
-        "How the relay keeps events in order. `fast`: in the broker's fast-ingest batches (nats-server 2.14, stream with `allow_batched`). `chain`: each message names the expected last sequence. `lanes`: one event of each aggregate at a time. `serial`: one event at a time. `auto` uses the first of these that keeps the order. `atomic`, which `auto` never uses, stores all events of a transaction at once (nats-server 2.12.1, stream with `allow_atomic`, at most 1,000 events).",
+        "How the relay keeps events in order. `fast`: in the broker's fast-ingest batches (nats-server 2.14, stream with `allow_batched`). `chain`: each message names the expected last sequence. `lanes`: one event of each aggregate at a time. `serial`: one event at a time. `auto` uses the first of these that keeps the order. `atomic`, which `auto` never uses, stores all events of a transaction at once (nats-server 2.12.1, stream with `allow_atomic`); a large transaction is split.",
     ),
     key(
         "publisher.ack_timeout",
