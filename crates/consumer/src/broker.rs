@@ -18,7 +18,7 @@ use waljet_fault::Fault;
 
 use crate::error::{BROKER, STREAM};
 use crate::event::Event;
-use crate::rules::Place;
+use crate::rules::Position;
 use crate::rules::gap::{Gap, Seen, same_stream};
 
 /// Messages that are asked for at once, and their bytes, as large as those of the stream are on average.
@@ -30,7 +30,7 @@ const CONSUMER_LIFE: Duration = Duration::from_secs(60);
 const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
 /// Where the messages go that were read.
-type Messages = mpsc::Sender<Result<(Place, Event), Gap>>;
+type Messages = mpsc::Sender<Result<(Position, Event), Gap>>;
 
 /// A stream, and the subjects that are read.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl Broker {
     ///
     /// # Errors
     ///
-    /// There is none, or it cannot be read by place.
+    /// There is none, or it cannot be read by position.
     pub(crate) async fn find(context: Context, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
         let mut broker = Self { context, stream: stream.unwrap_or_default(), subjects };
         if broker.stream.is_empty() {
@@ -182,8 +182,8 @@ impl Broker {
         }
     }
 
-    /// Returns what the stream looks like, and whether it still has the message at this place.
-    pub(crate) async fn look(&self, place: Place) -> Result<Seen, Refused> {
+    /// Returns what the stream looks like, and whether it still has the message at this position.
+    pub(crate) async fn look(&self, position: Position) -> Result<Seen, Refused> {
         // In this order: what the stream had then, the last message was published before it or after it.
         let info = self.info().await?;
         let mut last_match = None;
@@ -191,7 +191,7 @@ impl Broker {
             let last = self.message(json!({ "last_by_subj": subject })).await?;
             last_match = last_match.max(last.map(|last| last.seq));
         }
-        let at = match place.sequence {
+        let at = match position.sequence {
             0 => None,
             sequence => self.message(json!({ "seq": sequence })).await?,
         };
@@ -199,15 +199,15 @@ impl Broker {
             created: micros(&info.created),
             // An empty stream that never had a message says 0.
             first: info.state.first_seq.max(1),
-            last: Place { sequence: info.state.last_seq, stored_at: micros(&info.state.last_ts) },
+            last: Position { sequence: info.state.last_seq, stored_at: micros(&info.state.last_ts) },
             last_match,
             stored_at: at.map(|at| micros(&at.time)),
         })
     }
 
-    /// Returns the place behind which the messages are that were stored after this one.
-    pub(crate) async fn place_at(&self, place: Place) -> Result<Place, Refused> {
-        let after = commit_time(Timestamp(place.stored_at.saturating_add(1))).unwrap_or_default();
+    /// Returns the position after which the messages are that were stored after this one.
+    pub(crate) async fn position_at(&self, position: Position) -> Result<Position, Refused> {
+        let after = commit_time(Timestamp(position.stored_at.saturating_add(1))).unwrap_or_default();
         let config = json!({
             "deliver_policy": "by_start_time", "opt_start_time": after, "ack_policy": "none", "inactive_threshold": 1_000_000_000u64,
             "mem_storage": true, "num_replicas": 1,
@@ -218,22 +218,22 @@ impl Broker {
         let _ = self.request::<Value>(&format!("CONSUMER.DELETE.{}.{}", self.stream, created.name), &json!({})).await;
         let sequence = created.delivered.stream_seq;
         let before = if sequence == 0 { None } else { self.message(json!({ "seq": sequence })).await? };
-        Ok(Place { sequence, stored_at: before.map_or(place.stored_at, |before| micros(&before.time)) })
+        Ok(Position { sequence, stored_at: before.map_or(position.stored_at, |before| micros(&before.time)) })
     }
 
-    /// Sends the messages behind a sequence, in order. Begins again by itself after each fault, until nobody takes them any more.
+    /// Sends the messages after a sequence, in order. Begins again by itself after each fault, until nobody takes them any more.
     ///
-    /// `last` is the last message that was read for certain. If the stream has another one there when reading begins again, the messages behind it
+    /// `last` is the last message that was read for certain. If the stream has another one there when reading begins again, the messages after it
     /// are others, too, and what is sent last is this gap.
-    pub(crate) async fn read(self, created: i64, mut last: Place, mut behind: u64, messages: Messages) {
+    pub(crate) async fn read(self, created: i64, mut last: Position, mut after: u64, messages: Messages) {
         let mut pause = PAUSES.0;
         loop {
-            let before = behind;
-            match self.read_once(created, &mut last, &mut behind, &messages).await {
+            let before = after;
+            match self.read_once(created, &mut last, &mut after, &messages).await {
                 Ok(()) => return,
                 Err(error) => tracing::warn!(error, stream = self.stream, "reading the stream failed, trying again"),
             }
-            pause = if behind > before { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
+            pause = if after > before { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
             tokio::select! {
                 () = sleep(pause) => {}
                 () = messages.closed() => return,
@@ -244,8 +244,8 @@ impl Broker {
     async fn read_once(
         &self,
         created: i64,
-        last: &mut Place,
-        behind: &mut u64,
+        last: &mut Position,
+        after: &mut u64,
         messages: &Messages,
     ) -> Result<(), String> {
         let failed = |error: &dyn StdError| error.to_string();
@@ -261,7 +261,7 @@ impl Broker {
         }
         let info = self.info().await.map_err(|refused| refused.fault("look at the stream").summary())?;
         let config = pull::Config {
-            deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: *behind + 1 },
+            deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: *after + 1 },
             ack_policy: AckPolicy::None,
             filter_subject: if let [subject] = &*self.subjects { subject.clone() } else { String::new() },
             filter_subjects: if self.subjects.len() > 1 { self.subjects.clone() } else { Vec::new() },
@@ -293,19 +293,19 @@ impl Broker {
             if number != delivered {
                 return Err(format!("message {delivered} of the consumer got lost on its way"));
             }
-            let place = Place { sequence, stored_at };
+            let position = Position { sequence, stored_at };
             let event = Event::new(message.message, &self.stream, sequence);
-            if messages.send(Ok((place, event))).await.is_err() {
+            if messages.send(Ok((position, event))).await.is_err() {
                 return Ok(());
             }
-            *behind = sequence;
-            *last = if sequence > last.sequence { place } else { *last };
+            *after = sequence;
+            *last = if sequence > last.sequence { position } else { *last };
         }
     }
 }
 
 /// Reads the time from the subject for acknowledgements: `$JS.ACK.<stream>.<consumer>.<deliveries>.<sequence>.<number>.<time>.<pending>`, with
-/// domain and account behind `ACK` in newer versions.
+/// domain and account after `ACK` in newer versions.
 fn stored_at(reply: &str) -> Option<i64> {
     let tokens: Vec<&str> = reply.split('.').collect();
     let index = if tokens.len() == 9 { 7 } else { 9 };

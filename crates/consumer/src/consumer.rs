@@ -149,7 +149,7 @@ impl fmt::Debug for Consumer {
 }
 
 impl Consumer {
-    /// Names the consumer. Its place in the stream is kept in the database under this name, and all processes with the same name share the work.
+    /// Names the consumer. Its position in the stream is kept in the database under this name, and all processes with the same name share the work.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
@@ -157,7 +157,7 @@ impl Consumer {
 
     /// Sets which events are read, such as `outbox.order.>`. Call it again for more subjects (nats-server 2.10 or later).
     ///
-    /// A subject that is added later counts from the consumer's place on.
+    /// A subject that is added later counts from the consumer's position on.
     pub fn subject(mut self, subject: impl Into<String>) -> Self {
         self.subjects.push(subject.into());
         self
@@ -203,7 +203,7 @@ impl Consumer {
         self
     }
 
-    /// Goes on behind a gap. The error that reports the gap has the word for it; any other gap still ends the consumer.
+    /// Continues after a gap. The error that reports the gap has the word for it; any other gap still ends the consumer.
     pub fn accept_gap(mut self, word: impl Into<String>) -> Self {
         self.accepted.push(word.into());
         self
@@ -259,7 +259,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// The consumer cannot go on; see [`error`](crate::error). What can heal by itself is no error.
+    /// The consumer cannot continue; see [`error`](crate::error). What can heal by itself is no error.
     pub async fn run<F, E>(self, handler: F) -> Result<(), Error>
     where
         F: AsyncFn(&mut Transaction<'_>, &Event) -> Result<(), E>,

@@ -151,7 +151,7 @@ impl Events {
     ///
     /// # Errors
     ///
-    /// The consumer cannot go on; see [`error`](crate::error). What can heal by itself is no error.
+    /// The consumer cannot continue; see [`error`](crate::error). What can heal by itself is no error.
     pub async fn next(&mut self) -> Result<Option<Delivery>, Error> {
         if let Some(delivery) = self.deliveries.recv().await {
             return Ok(Some(delivery));

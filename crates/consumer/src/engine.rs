@@ -10,7 +10,7 @@ use crate::broker::Refused;
 use crate::database::{STAND_BY, Taken};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
 use crate::keeper::{Job, Reply};
-use crate::rules::Place;
+use crate::rules::Position;
 use crate::rules::gap::{Gap, Seen, can_begin};
 use crate::service::{Service, stopped};
 use crate::session::{End, Session};
@@ -19,7 +19,7 @@ use crate::session::{End, Session};
 const AGAIN: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Runs until the service stops, or the consumer cannot go on.
+    /// Runs until the service stops, or the consumer cannot continue.
     pub(crate) async fn run(mut self) -> Result<(), Fault> {
         let mut may_add = true;
         loop {
@@ -36,7 +36,7 @@ impl Service {
             tracing::info!(
                 consumer = self.name,
                 stream = self.broker.stream,
-                after = taken.place.sequence,
+                after = taken.position.sequence,
                 "owner of the consumer"
             );
             let end = self.own(since, taken).await;
@@ -57,7 +57,7 @@ impl Service {
 
     /// Waits until nobody owns the consumer, and takes it.
     async fn stand_by(&self, mut may_add: bool) -> Result<(Instant, Taken), Fault> {
-        let mut is_told = false;
+        let mut is_logged = false;
         loop {
             let since = Instant::now();
             match self.perform(Job::Look(self.name.clone())).await? {
@@ -76,8 +76,8 @@ impl Service {
                     let what = format!("consumer {:?} was removed from table waljet.consumer", self.name);
                     return Err(Fault::new(REMOVED, what).hint("started again, it begins as a new one"));
                 }
-                _ if !is_told => {
-                    is_told = true;
+                _ if !is_logged => {
+                    is_logged = true;
                     tracing::info!(consumer = self.name, "another process is the owner, standing by");
                 }
                 _ => {}
@@ -87,16 +87,16 @@ impl Service {
     }
 
     async fn add(&self) -> Result<(), Fault> {
-        let seen = self.look(Place::default()).await?;
-        let beginning = Place { sequence: seen.first - 1, stored_at: 0 };
-        let place = if self.only_new { seen.last } else { beginning };
+        let seen = self.look(Position::default()).await?;
+        let beginning = Position { sequence: seen.first - 1, stored_at: 0 };
+        let position = if self.only_new { seen.last } else { beginning };
         let (name, stream) = (self.name.clone(), self.broker.stream.clone());
-        self.perform(Job::Add { name, stream, created: seen.created, place }).await.map(drop)
+        self.perform(Job::Add { name, stream, created: seen.created, position }).await.map(drop)
     }
 
     /// Asks the stream until it answers.
-    async fn look(&self, place: Place) -> Result<Seen, Fault> {
-        until_answered(&self.broker.stream, || self.broker.look(place)).await
+    async fn look(&self, position: Position) -> Result<Seen, Fault> {
+        until_answered(&self.broker.stream, || self.broker.look(position)).await
     }
 
     async fn own(&mut self, since: Instant, mut taken: Taken) -> Result<End, Fault> {
@@ -106,25 +106,25 @@ impl Service {
                 format!("consumer {name:?} reads stream {stream:?}, but its service names {:?}", self.broker.stream);
             return Err(Fault::new(SETTINGS, what).hint("give the consumer of the other stream another name"));
         }
-        let seen = self.look(taken.place).await?;
-        if let Err(gap) = can_begin(taken.created, taken.place, &seen) {
-            let word = word(gap, taken.place, seen.created);
+        let seen = self.look(taken.position).await?;
+        if let Err(gap) = can_begin(taken.created, taken.position, &seen) {
+            let word = word(gap, taken.position, seen.created);
             if !self.accepted.contains(&word) {
                 return Err(self.fault(gap, Some(&word)));
             }
-            let place = until_answered(&self.broker.stream, || self.broker.place_at(taken.place)).await?;
+            let position = until_answered(&self.broker.stream, || self.broker.position_at(taken.position)).await?;
             tracing::warn!(
                 consumer = self.name,
                 gap = word,
-                after = place.sequence,
-                "the gap was accepted, going on behind it"
+                after = position.sequence,
+                "the gap was accepted, continuing after it"
             );
-            (taken.created, taken.place) = (seen.created, place);
-            if let Reply::NotOwner = self.perform(Job::MoveTo(taken.owned, taken.created, place)).await? {
+            (taken.created, taken.position) = (seen.created, position);
+            if let Reply::NotOwner = self.perform(Job::MoveTo(taken.owned, taken.created, position)).await? {
                 return Ok(End::TakenOver);
             }
         }
-        let Reply::Opened(opened) = self.perform(Job::Open(taken.owned, taken.place)).await? else {
+        let Reply::Opened(opened) = self.perform(Job::Open(taken.owned, taken.position)).await? else {
             return Ok(End::TakenOver);
         };
         match Session::new(self, since, &taken, opened).run(self).await? {
@@ -133,7 +133,7 @@ impl Service {
         }
     }
 
-    /// Reports a gap. It has a word only if the consumer's place is known to be affected.
+    /// Reports a gap. It has a word only if the consumer's position is known to be affected.
     fn fault(&self, gap: Gap, word: Option<&str>) -> Fault {
         let stream = &self.broker.stream;
         let (code, what) = match gap {
@@ -148,7 +148,7 @@ impl Service {
             ),
         };
         let hint = match word {
-            Some(word) => format!("publish them again with `waljet replay`, and go on with `.accept_gap({word:?})`"),
+            Some(word) => format!("publish them again with `waljet replay`, and continue with `.accept_gap({word:?})`"),
             None => "publish them again with `waljet replay`, and start the consumer again".to_owned(),
         };
         Fault::new(code, format!("events may be missing: {what}")).hint(hint)
@@ -156,11 +156,11 @@ impl Service {
 }
 
 /// Names a gap, so that accepting it accepts no other one.
-fn word(gap: Gap, place: Place, created: i64) -> String {
+fn word(gap: Gap, position: Position, created: i64) -> String {
     match gap {
         Gap::Recreated => format!("recreated-{created}"),
-        Gap::WentBack => format!("went-back-{}", place.sequence),
-        Gap::Expired { .. } => format!("expired-{}", place.sequence),
+        Gap::WentBack => format!("went-back-{}", position.sequence),
+        Gap::Expired { .. } => format!("expired-{}", position.sequence),
     }
 }
 
@@ -172,7 +172,7 @@ async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(
         match ask().await {
             Ok(answer) => return Ok(answer),
             Err(Refused::NotFound) => {
-                let hint = "the consumer goes on when it is there again, after a word about the gap";
+                let hint = "the consumer continues when it is there again, after a word about the gap";
                 return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
             }
             Err(refused) => {

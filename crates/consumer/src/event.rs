@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_without_an_id_has_its_place_as_id() {
+    fn a_message_without_an_id_has_its_position_as_id() {
         assert_eq!(event(&[]).id(), "OUTBOX:7");
     }
 

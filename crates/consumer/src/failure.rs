@@ -106,6 +106,6 @@ mod tests {
             assert_eq!(of(&*error), Failure::Rejected);
             assert!(text(&*error).ends_with("the event can never be processed: no currency"), "{}", text(&*error));
         }
-        assert_eq!(of(&io::Error::other("the provider is away")), Failure::Event);
+        assert_eq!(of(&io::Error::other("the provider is unavailable")), Failure::Event);
     }
 }

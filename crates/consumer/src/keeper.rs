@@ -1,4 +1,4 @@
-//! Does what the owner needs from the database, one thing after the other, however long the database is away.
+//! Does what the owner needs from the database, one thing after the other, however long the database is unavailable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::database::{Database, Looked, Owned, Taken, add, look, open, prepare, 
 use crate::error::DATABASE;
 use crate::event::Event;
 use crate::failure;
-use crate::rules::{Command, Loaded, Opened, Place};
+use crate::rules::{Command, Loaded, Opened, Position};
 
 /// How long one thing may take. A server that needs longer does not answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,18 +26,18 @@ pub(crate) enum Job {
         name: String,
         stream: String,
         created: i64,
-        place: Place,
+        position: Position,
     },
     TakeOver {
         consumer: i32,
         owner: String,
     },
-    Open(Owned, Place),
-    MoveTo(Owned, i64, Place),
+    Open(Owned, Position),
+    MoveTo(Owned, i64, Position),
     Settle {
         owned: Owned,
-        from: Place,
-        to: Place,
+        from: Position,
+        to: Position,
     },
     Command(Owned, Command<Event>),
     /// Look for stored events whose time has come; with `true`, also for those whose predecessor is gone.
@@ -51,7 +51,7 @@ pub(crate) enum Reply {
     Looked(Option<Looked>),
     Taken(Option<Taken>),
     Opened(Opened),
-    Settled(Place),
+    Settled(Position),
     Stored,
     Loaded(Arc<str>, Loaded<Event>),
     Due(Vec<Arc<str>>),
@@ -89,7 +89,7 @@ impl Keeper {
         })
     }
 
-    /// Does a job, and tries again for as long as the database is away.
+    /// Does a job, and tries again for as long as the database is unavailable.
     pub(crate) async fn perform(self, job: Job) -> Result<Reply, Fault> {
         let mut pause = PAUSES.0;
         loop {
@@ -120,13 +120,15 @@ async fn perform(client: &mut Client, job: &Job) -> Result<Reply, tokio_postgres
     let if_owner = |is_owner, reply| if is_owner { reply } else { Reply::NotOwner };
     Ok(match job {
         Job::Look(name) => Reply::Looked(look(client, name).await?),
-        Job::Add { name, stream, created, place } => {
-            add(client, name, stream, *created, *place).await?;
+        Job::Add { name, stream, created, position } => {
+            add(client, name, stream, *created, *position).await?;
             Reply::Done
         }
         Job::TakeOver { consumer, owner } => Reply::Taken(take_over(client, *consumer, owner).await?),
-        Job::Open(owned, place) => Reply::Opened(open(client, *owned, *place).await?),
-        Job::MoveTo(owned, created, place) => if_owner(owned.move_to(client, *created, *place).await?, Reply::Done),
+        Job::Open(owned, position) => Reply::Opened(open(client, *owned, *position).await?),
+        Job::MoveTo(owned, created, position) => {
+            if_owner(owned.move_to(client, *created, *position).await?, Reply::Done)
+        }
         Job::Settle { owned, from, to } => if_owner(owned.settle(client, *from, *to).await?, Reply::Settled(*to)),
         Job::Command(owned, Command::Store(events)) => if_owner(owned.store(client, events).await?, Reply::Stored),
         Job::Command(owned, Command::Postpone(number, tried)) => {

@@ -38,7 +38,7 @@
 //! ```
 //!
 //! Start it. It creates its tables in schema `waljet`, begins with the oldest event of the stream, and waits for new ones. Stop it in any way, even
-//! with `kill -9`, and start it again: it goes on where it was, and no invoice is written twice.
+//! with `kill -9`, and start it again: it continues where it was, and no invoice is written twice.
 //!
 //! # What you can rely on
 //!
@@ -54,7 +54,7 @@
 //! # When a handler fails
 //!
 //! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on. Later events of the same
-//! aggregate wait. All others go on.
+//! aggregate wait. All others continue.
 //!
 //! After [30 seconds](Consumer::waits_after) the event is stored in table `waljet.consumer_event`, and tried again from there with longer pauses.
 //! After [15 attempts](Consumer::attempts), about half an hour, it is a dead letter: it is not tried any more, and later events of its aggregate wait for your
@@ -73,7 +73,7 @@
 //!
 //! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once.
 //!
-//! **A database that is away is no attempt.** Neither is a serialization failure or a deadlock. The consumer tries again until the database is back, however
+//! **A database that is unavailable is no attempt.** Neither is a serialization failure or a deadlock. The consumer tries again until the database is back, however
 //! long that takes.
 //!
 //! # Effects outside of the database

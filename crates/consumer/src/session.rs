@@ -14,10 +14,10 @@ use crate::delivery::{Delivery, Outcome, Ownership};
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
-use crate::rules::{Arrived, Flow, Lease, Opened, Place, REMEMBERED, Read, Ticket, Time};
+use crate::rules::{Arrived, Flow, Lease, Opened, Position, REMEMBERED, Read, Ticket, Time};
 use crate::service::{Service, stopped};
 
-/// How often the place moves on.
+/// How often the position moves on.
 const TICK: Duration = Duration::from_secs(1);
 /// How often the database hears of the owner while nothing happens.
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -35,24 +35,24 @@ pub(crate) enum End {
 }
 
 /// What the stream looked like, and what was read and finished before it was asked.
-type Look = BoxFuture<'static, (u64, Place, Result<Seen, Refused>)>;
+type Look = BoxFuture<'static, (u64, Position, Result<Seen, Refused>)>;
 
 pub(crate) struct Session {
     flow: Flow<Event>,
     reading: Reading,
     ownership: Arc<Ownership>,
     outcomes: mpsc::Receiver<(Ticket, Outcome)>,
-    messages: mpsc::Receiver<Result<(Place, Event), Gap>>,
+    messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
     created: i64,
     /// What the database has, and what it is to have.
-    settled: (Place, Instant),
-    place: Place,
+    settled: (Position, Instant),
+    position: Position,
     /// When stored events were last looked for, and when they were woken.
     due: (Instant, Instant),
     job: Option<(Time, BoxFuture<'static, Result<Reply, Fault>>)>,
     look: Option<Look>,
     /// When the stream was last looked at, and up to where everything was read and finished then.
-    looked: (Instant, u64, Place),
+    looked: (Instant, u64, Position),
     stopping: bool,
     has_ignored: bool,
 }
@@ -72,22 +72,22 @@ impl Session {
         let lease = Mutex::new(Lease::default());
         let ownership = Arc::new(Ownership { owned: taken.owned, since, lease, outcomes: sender });
         let (sender, messages) = mpsc::channel(READ_AHEAD);
-        // A few messages before the place, whose ids are remembered. It ends when nobody takes its messages any more.
-        let (broker, behind) = (service.broker.clone(), taken.place.sequence.saturating_sub(REMEMBERED));
-        tokio::spawn(broker.read(taken.created, taken.place, behind, sender));
+        // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any more.
+        let (broker, after) = (service.broker.clone(), taken.position.sequence.saturating_sub(REMEMBERED));
+        tokio::spawn(broker.read(taken.created, taken.position, after, sender));
         Self {
             flow: Flow::new(opened, service.limits),
-            reading: Reading::new(taken.place),
+            reading: Reading::new(taken.position),
             ownership,
             outcomes,
             messages,
             created: taken.created,
-            settled: (taken.place, since),
-            place: taken.place,
+            settled: (taken.position, since),
+            position: taken.position,
             due: (since, since),
             job: None,
             look: None,
-            looked: (since, 0, taken.place),
+            looked: (since, 0, taken.position),
             stopping: false,
             has_ignored: false,
         }
@@ -124,7 +124,7 @@ impl Session {
                     }
                 }
                 Some(message) = self.messages.recv(), if can_read => match message {
-                    Ok((place, event)) => self.read(place, event, service),
+                    Ok((position, event)) => self.read(position, event, service),
                     Err(gap) => return Ok(End::Gap(gap)),
                 },
                 reply = ready(self.job.as_mut().map(|(_, job)| job)) => {
@@ -132,9 +132,9 @@ impl Session {
                         return Ok(End::TakenOver);
                     }
                 }
-                (read, place, seen) = ready(self.look.as_mut()) => {
+                (read, position, seen) = ready(self.look.as_mut()) => {
                     self.look = None;
-                    if let Err(gap) = self.looked(read, place, seen) {
+                    if let Err(gap) = self.looked(read, position, seen) {
                         return Ok(End::Gap(gap));
                     }
                 }
@@ -146,37 +146,37 @@ impl Session {
         }
     }
 
-    /// Moves the place on once more, so that the next start has less to read.
+    /// Moves the position on once more, so that the next start has less to read.
     async fn finish(mut self, service: &Service) -> End {
-        let (read, place) = (self.reading.read(), self.flow.done_to());
-        let Ok(seen) = timeout(TICK, service.broker.look(place)).await else { return End::Stopped };
-        if let Err(gap) = self.looked(read, place, seen) {
+        let (read, position) = (self.reading.read(), self.flow.done_to());
+        let Ok(seen) = timeout(TICK, service.broker.look(position)).await else { return End::Stopped };
+        if let Err(gap) = self.looked(read, position, seen) {
             return End::Gap(gap);
         }
-        let job = Job::Settle { owned: self.ownership.owned, from: self.settled.0, to: self.place };
+        let job = Job::Settle { owned: self.ownership.owned, from: self.settled.0, to: self.position };
         // If it fails, the next owner skips what is finished.
         let _ = timeout(TICK, service.keeper.clone().perform(job)).await;
         End::Stopped
     }
 
-    fn read(&mut self, place: Place, event: Event, service: &Service) {
-        if place.sequence > self.reading.read() {
-            self.reading.received(place.sequence);
+    fn read(&mut self, position: Position, event: Event, service: &Service) {
+        if position.sequence > self.reading.read() {
+            self.reading.received(position.sequence);
         }
         let (key, short_key) = event.keys();
         let ignored = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
         let (id, size) = (event.shared_id(), event.size());
-        let read = self.flow.read(Arrived { place, id, key, short_key, ignored, size, message: Arc::new(event) });
+        let read = self.flow.read(Arrived { position, id, key, short_key, ignored, size, message: Arc::new(event) });
         if read == Read::Ignored && !std::mem::replace(&mut self.has_ignored, true) {
             tracing::info!(
                 consumer = service.name,
-                sequence = place.sequence,
+                sequence = position.sequence,
                 "ignoring the copies of a replay; `.replay(\"RUN\")` processes them"
             );
         }
     }
 
-    /// Takes note of what a handler did. Returns false if there is another owner.
+    /// Records what a handler did. Returns false if there is another owner.
     fn ended(&mut self, ticket: Ticket, outcome: Outcome) -> bool {
         match outcome {
             Outcome::Succeeded => self.flow.succeeded(ticket),
@@ -193,9 +193,9 @@ impl Session {
         }
         let owned = self.ownership.owned;
         let (settled, at) = self.settled;
-        let moved = self.place.sequence > settled.sequence && at.elapsed() >= TICK / 2;
+        let moved = self.position.sequence > settled.sequence && at.elapsed() >= TICK / 2;
         let job = if moved || at.elapsed() >= HEARTBEAT || !self.ownership.holds() {
-            Job::Settle { owned, from: settled, to: self.place }
+            Job::Settle { owned, from: settled, to: self.position }
         } else if self.flow.has_stored() && self.due.0.elapsed() >= TICK {
             let wake = self.due.1.elapsed() >= WAKE;
             self.due = (Instant::now(), if wake { Instant::now() } else { self.due.1 });
@@ -212,9 +212,9 @@ impl Session {
     fn answered(&mut self, reply: Reply) -> bool {
         let sent = self.job.take().map(|(sent, _)| sent).unwrap_or_default();
         match reply {
-            Reply::Settled(place) => {
+            Reply::Settled(position) => {
                 self.ownership.lease.lock().unwrap_or_else(PoisonError::into_inner).confirm(sent);
-                self.settled = (place, Instant::now());
+                self.settled = (position, Instant::now());
             }
             Reply::Stored => self.flow.stored(),
             Reply::Loaded(key, loaded) => self.flow.loaded(&key, loaded),
@@ -225,31 +225,31 @@ impl Session {
         true
     }
 
-    /// Asks what the stream looks like, before the place moves on.
+    /// Asks what the stream looks like, before the position moves on.
     fn look_again(&mut self, service: &Service) {
-        let (read, place, broker) = (self.reading.read(), self.flow.done_to(), service.broker.clone());
-        let (at, read_then, place_then) = self.looked;
-        let is_idle = read == read_then && place == place_then;
+        let (read, position, broker) = (self.reading.read(), self.flow.done_to(), service.broker.clone());
+        let (at, read_then, position_then) = self.looked;
+        let is_idle = read == read_then && position == position_then;
         if self.look.is_none() && !self.stopping && (!is_idle || at.elapsed() >= IDLE) {
-            self.looked = (Instant::now(), read, place);
-            self.look = Some(Box::pin(async move { (read, place, broker.look(place).await) }));
+            self.looked = (Instant::now(), read, position);
+            self.look = Some(Box::pin(async move { (read, position, broker.look(position).await) }));
         }
     }
 
-    fn looked(&mut self, read: u64, place: Place, seen: Result<Seen, Refused>) -> Result<(), Gap> {
+    fn looked(&mut self, read: u64, position: Position, seen: Result<Seen, Refused>) -> Result<(), Gap> {
         let seen = match seen {
             Ok(seen) => seen,
             Err(Refused::NotFound) => return Err(Gap::Recreated),
             Err(refused) => {
-                tracing::warn!(error = refused.fault("look at the stream").summary(), "the place does not move on");
+                tracing::warn!(error = refused.fault("look at the stream").summary(), "the position does not move on");
                 return Ok(());
             }
         };
-        same_stream(self.created, place, &seen)?;
+        same_stream(self.created, position, &seen)?;
         if let Some(last) = self.reading.check(read, &seen)? {
             self.flow.skip_to(last);
         }
-        self.place = place;
+        self.position = position;
         Ok(())
     }
 }

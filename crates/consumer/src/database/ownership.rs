@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, IsolationLevel, Transaction};
 
 use super::SCHEMA;
-use crate::rules::{LEASE, Opened, Place, Ticket};
+use crate::rules::{LEASE, Opened, Position, Ticket};
 
 /// The number of the locks, WALJ in ASCII. The second half is the consumer's id.
 const LOCK: i32 = 1_463_897_418;
@@ -54,7 +54,7 @@ pub(crate) enum Begun {
 /// Claims an event, as the first statement of the transaction that has its effect.
 pub(crate) async fn begin(tx: &Transaction<'_>, owned: Owned, ticket: Ticket) -> Result<Begun, Error> {
     let (sequence, stored_at) = match ticket {
-        Ticket::Stream(place) => (place.sequence.cast_signed(), Some(place.stored_at)),
+        Ticket::Stream(position) => (position.sequence.cast_signed(), Some(position.stored_at)),
         Ticket::Stored(number) => (number, None),
     };
     let begun = tx
@@ -96,19 +96,25 @@ pub(crate) async fn prepare(client: &mut Client) -> Result<(), Error> {
 /// Looks for a consumer.
 pub(crate) async fn look(client: &Client, name: &str) -> Result<Option<Looked>, Error> {
     let statement = format!(
-        "SELECT c.id, {FREE} FROM waljet.consumer c JOIN waljet.consumer_place p ON p.consumer = c.id WHERE c.name = $1"
+        "SELECT c.id, {FREE} FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
     );
     let row = client.query_typed_opt(&statement, &[(&name, Type::TEXT), (&LEASE.as_secs_f64(), Type::FLOAT8)]).await?;
     row.map(|row| Ok(Looked { consumer: row.try_get(0)?, free: row.try_get(1)? })).transpose()
 }
 
-/// Adds a consumer that begins behind this place, unless it is there.
-pub(crate) async fn add(client: &Client, name: &str, stream: &str, created: i64, place: Place) -> Result<(), Error> {
+/// Adds a consumer that begins after this position, unless it is there.
+pub(crate) async fn add(
+    client: &Client,
+    name: &str,
+    stream: &str,
+    created: i64,
+    position: Position,
+) -> Result<(), Error> {
     let statement = "
         WITH added AS (
             INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, $3)
             ON CONFLICT DO NOTHING RETURNING id)
-        INSERT INTO waljet.consumer_place (consumer, done_to, stored_at, seen_at) SELECT id, $4, $5, now() FROM added";
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, $4, $5, now() FROM added";
     client
         .execute_typed(
             statement,
@@ -116,8 +122,8 @@ pub(crate) async fn add(client: &Client, name: &str, stream: &str, created: i64,
                 (&name, Type::TEXT),
                 (&stream, Type::TEXT),
                 (&created, Type::INT8),
-                (&place.sequence.cast_signed(), Type::INT8),
-                (&place.stored_at, Type::INT8),
+                (&position.sequence.cast_signed(), Type::INT8),
+                (&position.stored_at, Type::INT8),
             ],
         )
         .await
@@ -142,20 +148,19 @@ pub(crate) async fn take_over(client: &mut Client, consumer: i32, owner: &str) -
         return Ok(None);
     }
     let statement = format!(
-        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $3 FROM waljet.consumer_place p
+        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $3 FROM waljet.consumer_position p
         WHERE c.id = $1 AND p.consumer = c.id AND {FREE}
         RETURNING c.epoch, c.stream, c.stream_created, p.done_to, p.stored_at"
     );
     let lease = LEASE.as_secs_f64();
     let params = [(&consumer as _, Type::INT4), (&lease as _, Type::FLOAT8), (&owner as _, Type::TEXT)];
     let Some(row) = tx.query_typed_opt(&statement, &params).await? else { return Ok(None) };
-    let seen =
-        "UPDATE waljet.consumer_place SET seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = $1";
+    let seen = "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = $1";
     tx.execute_typed(seen, &[(&consumer, Type::INT4)]).await?;
     tx.commit().await?;
-    let place = Place { sequence: row.try_get::<_, i64>(3)?.cast_unsigned(), stored_at: row.try_get(4)? };
+    let position = Position { sequence: row.try_get::<_, i64>(3)?.cast_unsigned(), stored_at: row.try_get(4)? };
     let owned = Owned { consumer, epoch: row.try_get(0)? };
-    Ok(Some(Taken { owned, stream: row.try_get(1)?, created: row.try_get(2)?, place }))
+    Ok(Some(Taken { owned, stream: row.try_get(1)?, created: row.try_get(2)?, position }))
 }
 
 /// What a new owner finds.
@@ -164,23 +169,23 @@ pub(crate) struct Taken {
     pub(crate) owned: Owned,
     pub(crate) stream: String,
     pub(crate) created: i64,
-    pub(crate) place: Place,
+    pub(crate) position: Position,
 }
 
-/// Reads what is finished behind a place, and which keys have stored events.
-pub(crate) async fn open(client: &Client, owned: Owned, place: Place) -> Result<Opened, Error> {
+/// Reads what is finished after a position, and which keys have stored events.
+pub(crate) async fn open(client: &Client, owned: Owned, position: Position) -> Result<Opened, Error> {
     let consumer = [(&owned.consumer as _, Type::INT4)];
     let statement = "SELECT sequence, stored_at FROM waljet.consumer_done WHERE consumer = $1";
     let mut done = HashSet::new();
     for row in client.query_typed(statement, &consumer).await? {
-        done.insert(Place { sequence: row.try_get::<_, i64>(0)?.cast_unsigned(), stored_at: row.try_get(1)? });
+        done.insert(Position { sequence: row.try_get::<_, i64>(0)?.cast_unsigned(), stored_at: row.try_get(1)? });
     }
     let statement = "SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = $1";
     let mut held = Vec::new();
     for row in client.query_typed(statement, &consumer).await? {
         held.push(Arc::from(row.try_get::<_, &str>(0)?));
     }
-    Ok(Opened { done_to: place, done, held })
+    Ok(Opened { done_to: position, done, held })
 }
 
 impl Owned {
@@ -195,14 +200,14 @@ impl Owned {
         Ok(own.map(|_| tx))
     }
 
-    /// Tells the database that the owner is alive, and moves its place on. False if there is another owner.
-    pub(crate) async fn settle(self, client: &mut Client, from: Place, to: Place) -> Result<bool, Error> {
+    /// Tells the database that the owner is alive, and moves its position on. False if there is another owner.
+    pub(crate) async fn settle(self, client: &mut Client, from: Position, to: Position) -> Result<bool, Error> {
         let Some(tx) = self.begin(client).await? else { return Ok(false) };
-        let place = "
-            UPDATE waljet.consumer_place
+        let position = "
+            UPDATE waljet.consumer_position
             SET done_to = $2, stored_at = $3, seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = $1";
         let (first, last) = (from.sequence.cast_signed(), to.sequence.cast_signed());
-        tx.execute_typed(place, &[(&self.consumer, Type::INT4), (&last, Type::INT8), (&to.stored_at, Type::INT8)])
+        tx.execute_typed(position, &[(&self.consumer, Type::INT4), (&last, Type::INT8), (&to.stored_at, Type::INT8)])
             .await?;
         if last > first {
             // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
@@ -213,15 +218,15 @@ impl Owned {
         Ok(true)
     }
 
-    /// Goes on in another place, or in another stream of the same name.
-    pub(crate) async fn move_to(self, client: &mut Client, created: i64, place: Place) -> Result<bool, Error> {
+    /// Continues in another position, or in another stream of the same name.
+    pub(crate) async fn move_to(self, client: &mut Client, created: i64, position: Position) -> Result<bool, Error> {
         let Some(tx) = self.begin(client).await? else { return Ok(false) };
         let stream = "UPDATE waljet.consumer SET stream_created = $2 WHERE id = $1";
         tx.execute_typed(stream, &[(&self.consumer, Type::INT4), (&created, Type::INT8)]).await?;
-        let statement = "UPDATE waljet.consumer_place SET done_to = $2, stored_at = $3 WHERE consumer = $1";
-        let sequence = place.sequence.cast_signed();
+        let statement = "UPDATE waljet.consumer_position SET done_to = $2, stored_at = $3 WHERE consumer = $1";
+        let sequence = position.sequence.cast_signed();
         let params =
-            [(&self.consumer as _, Type::INT4), (&sequence as _, Type::INT8), (&place.stored_at as _, Type::INT8)];
+            [(&self.consumer as _, Type::INT4), (&sequence as _, Type::INT8), (&position.stored_at as _, Type::INT8)];
         tx.execute_typed(statement, &params).await?;
         tx.commit().await?;
         Ok(true)
@@ -230,7 +235,7 @@ impl Owned {
     /// Lets another process become the owner at once.
     pub(crate) async fn release(self, client: &mut Client) -> Result<(), Error> {
         let Some(tx) = self.begin(client).await? else { return Ok(()) };
-        let statement = "UPDATE waljet.consumer_place SET backend = NULL WHERE consumer = $1";
+        let statement = "UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = $1";
         tx.execute_typed(statement, &[(&self.consumer, Type::INT4)]).await?;
         tx.commit().await
     }

@@ -1,6 +1,6 @@
 -- What the crate waljet-consumer keeps beside the effects of events. A role that may not create it needs, from one that may:
 --   GRANT USAGE ON SCHEMA waljet TO billing;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.consumer, waljet.consumer_place, waljet.consumer_done, waljet.consumer_event TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.consumer, waljet.consumer_position, waljet.consumer_done, waljet.consumer_event TO billing;
 --   GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint) TO billing;
 -- Times without a zone are microseconds since 2000-01-01 00:00 UTC, as the stream tells them.
 
@@ -18,7 +18,7 @@ CREATE TABLE waljet.consumer (
 );
 
 -- Written every few seconds, through a connection that its owner keeps. Another process can take over when that has ended.
-CREATE TABLE waljet.consumer_place (
+CREATE TABLE waljet.consumer_position (
     consumer  integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
     done_to   bigint      NOT NULL,
     stored_at bigint      NOT NULL,
@@ -84,6 +84,6 @@ END
 $$;
 
 COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
-COMMENT ON TABLE waljet.consumer_place IS 'Up to where in the stream each consumer has finished all events.';
-COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished behind that place.';
+COMMENT ON TABLE waljet.consumer_position IS 'Up to where in the stream each consumer has finished all events.';
+COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
 COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';

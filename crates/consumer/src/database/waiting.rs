@@ -31,12 +31,12 @@ fn pause(tried: Option<&Tried>) -> Option<f64> {
 }
 
 impl Owned {
-    /// Stores events to be tried later, but for those that are finished. False if there is another owner.
+    /// Stores events to be tried later, except those that are finished. False if there is another owner.
     pub(crate) async fn store(self, client: &mut Client, events: &[Waiting<Event>]) -> Result<bool, Error> {
         let Some(tx) = self.begin(client).await? else { return Ok(false) };
         let column = |value: &dyn Fn(&Waiting<Event>) -> i64| events.iter().map(value).collect::<Vec<_>>();
-        let sequences = column(&|event| event.place.sequence.cast_signed());
-        let times = column(&|event| event.place.stored_at);
+        let sequences = column(&|event| event.position.sequence.cast_signed());
+        let times = column(&|event| event.position.stored_at);
         let keys: Vec<&str> = events.iter().map(|event| &*event.key).collect();
         let ids: Vec<_> = events.iter().map(|event| headers::encoded(event.message.id()).into_owned()).collect();
         let heads: Vec<_> = events.iter().map(|event| event.message.head()).collect();
@@ -81,7 +81,7 @@ impl Owned {
         Ok(true)
     }
 
-    /// Notes down that a stored event failed again. False if there is another owner.
+    /// Records that a stored event failed again. False if there is another owner.
     pub(crate) async fn postpone(self, client: &mut Client, number: i64, tried: &Tried) -> Result<bool, Error> {
         let Some(tx) = self.begin(client).await? else { return Ok(false) };
         let (reason, plain) = reasons(Some(tried));

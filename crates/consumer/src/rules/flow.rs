@@ -8,7 +8,7 @@ use super::lane::{Held, Item, Lane, State};
 use super::recent::Recent;
 use super::retry::Next;
 use super::window::Window;
-use super::{Arrived, Failure, Loaded, Place, Retries, Ticket, Time, Tried, Tries, Waiting};
+use super::{Arrived, Failure, Loaded, Position, Retries, Ticket, Time, Tried, Tries, Waiting};
 
 /// The most bytes of events that have not started.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -23,7 +23,7 @@ pub(crate) struct Limits {
     pub(crate) retries: Retries,
     /// The most events in memory that have not started.
     pub(crate) queued: usize,
-    /// The most messages behind the first unfinished one. The database has a row for each that is finished.
+    /// The most messages after the first unfinished one. The database has a row for each that is finished.
     pub(crate) window: usize,
 }
 
@@ -38,9 +38,9 @@ impl Limits {
 #[derive(Debug, Default)]
 pub(crate) struct Opened {
     /// Everything up to here is finished.
-    pub(crate) done_to: Place,
-    /// What is finished behind it.
-    pub(crate) done: HashSet<Place>,
+    pub(crate) done_to: Position,
+    /// What is finished after it.
+    pub(crate) done: HashSet<Position>,
     /// The keys that have stored events.
     pub(crate) held: Vec<Arc<str>>,
 }
@@ -48,9 +48,9 @@ pub(crate) struct Opened {
 /// What the database has to do, in this order.
 #[derive(Debug)]
 pub(crate) enum Command<M> {
-    /// Store these events, but for those that are finished. Answer with [`Flow::stored`].
+    /// Store these events, except those that are finished. Answer with [`Flow::stored`].
     Store(Vec<Waiting<M>>),
-    /// Note down that a stored event failed again.
+    /// Record that a stored event failed again.
     Postpone(i64, Tried),
     /// Read the first stored events of this key. Answer with [`Flow::loaded`].
     Load(Arc<str>),
@@ -81,7 +81,7 @@ pub(crate) struct Flow<M> {
     window: Window,
     recent: Recent,
     /// What an earlier owner has finished and this one has not read yet.
-    done: HashSet<Place>,
+    done: HashSet<Position>,
     lanes: HashMap<Arc<str>, Lane<M>>,
     /// The lanes whose first event can start.
     ready: VecDeque<Arc<str>>,
@@ -123,14 +123,14 @@ impl<M> Flow<M> {
         }
     }
 
-    /// Returns the last place up to which everything is finished.
-    pub(crate) fn done_to(&self) -> Place {
+    /// Returns the last position up to which everything is finished.
+    pub(crate) fn done_to(&self) -> Position {
         self.window.done_to()
     }
 
-    /// Moves the place on to where nothing more has to be read, if everything is finished.
-    pub(crate) fn skip_to(&mut self, place: Place) {
-        self.window.skip_to(place);
+    /// Moves the position on to where nothing more has to be read, if everything is finished.
+    pub(crate) fn skip_to(&mut self, position: Position) {
+        self.window.skip_to(position);
     }
 
     /// Returns how many events are with handlers.
@@ -169,12 +169,12 @@ impl<M> Flow<M> {
 
     /// Takes a message from the stream.
     pub(crate) fn read(&mut self, arrived: Arrived<M>) -> Read {
-        let sequence = arrived.place.sequence;
+        let sequence = arrived.position.sequence;
         let is_first = self.recent.insert(&arrived.id);
-        if !self.window.push(arrived.place) {
+        if !self.window.push(arrived.position) {
             return Read::Known;
         }
-        if self.done.remove(&arrived.place) || !is_first || arrived.ignored {
+        if self.done.remove(&arrived.position) || !is_first || arrived.ignored {
             self.window.finish(sequence);
             return if is_first && arrived.ignored { Read::Ignored } else { Read::Known };
         }
@@ -188,11 +188,11 @@ impl<M> Flow<M> {
         let lane = self.lanes.entry(key.clone()).or_default();
         if let Some(held) = &mut lane.held {
             held.unstored += 1;
-            let (place, size, message) = (arrived.place, arrived.size, arrived.message);
-            self.to_store.push_back(Waiting { place, key, size, message, tried: None });
+            let (position, size, message) = (arrived.position, arrived.size, arrived.message);
+            self.to_store.push_back(Waiting { position, key, size, message, tried: None });
             return Read::New;
         }
-        let ticket = Ticket::Stream(arrived.place);
+        let ticket = Ticket::Stream(arrived.position);
         lane.events.push_back(Item { ticket, size: arrived.size, message: arrived.message, tries: Tries::default() });
         self.go_on(&key);
         Read::New
@@ -231,8 +231,8 @@ impl<M> Flow<M> {
     pub(crate) fn succeeded(&mut self, ticket: Ticket) {
         let Some(key) = self.running.remove(&ticket) else { return };
         self.succeeded += 1;
-        if let Ticket::Stream(place) = ticket {
-            self.window.finish(place.sequence);
+        if let Ticket::Stream(position) = ticket {
+            self.window.finish(position.sequence);
         }
         let Some(lane) = self.lanes.get_mut(&key) else { return };
         lane.state = State::Idle;
@@ -272,7 +272,7 @@ impl<M> Flow<M> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(event) = self.to_store.pop_front() {
             bytes += event.size;
-            self.storing.push((event.place.sequence, event.key.clone()));
+            self.storing.push((event.position.sequence, event.key.clone()));
             batch.push(event);
             if batch.len() >= STORED_AT_ONCE.0 || bytes >= STORED_AT_ONCE.1 {
                 break;
@@ -363,9 +363,9 @@ impl<M> Flow<M> {
         let mut tried = Some(tried);
         for Item { ticket, size, message, .. } in take(&mut lane.events) {
             match ticket {
-                Ticket::Stream(place) => {
+                Ticket::Stream(position) => {
                     held.unstored += 1;
-                    let waiting = Waiting { place, key: key.clone(), size, message, tried: tried.take() };
+                    let waiting = Waiting { position, key: key.clone(), size, message, tried: tried.take() };
                     self.to_store.push_back(waiting);
                 }
                 // The others of the database are there still.

@@ -1,9 +1,9 @@
 //! Whether the stream still has what was not read.
 //!
 //! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A reader is told of none of
-//! this and would go on behind the gap.
+//! this and would continue after the gap.
 
-use super::Place;
+use super::Position;
 
 /// What the stream looks like.
 #[derive(Clone, Copy, Debug, Default)]
@@ -13,7 +13,7 @@ pub(crate) struct Seen {
     /// The sequence of the first message that it still has.
     pub(crate) first: u64,
     /// The last message that it ever had.
-    pub(crate) last: Place,
+    pub(crate) last: Position,
     /// The last message that this consumer reads.
     pub(crate) last_match: Option<u64>,
     /// When the message was stored that was asked for, if the stream still has it.
@@ -25,7 +25,7 @@ pub(crate) struct Seen {
 pub(crate) enum Gap {
     /// The stream was deleted and created again.
     Recreated,
-    /// The stream ends before the consumer's place, or has another message there.
+    /// The stream ends before the consumer's position, or has another message there.
     WentBack,
     /// These messages are gone. Some may have been for this consumer.
     Expired {
@@ -36,30 +36,30 @@ pub(crate) enum Gap {
     },
 }
 
-/// Checks that the stream still is the one that was read up to a place.
+/// Checks that the stream still is the one that was read up to a position.
 ///
 /// # Errors
 ///
 /// It is not.
-pub(crate) fn same_stream(created: i64, place: Place, seen: &Seen) -> Result<(), Gap> {
+pub(crate) fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     if seen.created != created {
         return Err(Gap::Recreated);
     }
-    let is_other = place.stored_at != 0 && seen.stored_at.is_some_and(|stored_at| stored_at != place.stored_at);
-    if seen.last.sequence < place.sequence || is_other { Err(Gap::WentBack) } else { Ok(()) }
+    let is_other = position.stored_at != 0 && seen.stored_at.is_some_and(|stored_at| stored_at != position.stored_at);
+    if seen.last.sequence < position.sequence || is_other { Err(Gap::WentBack) } else { Ok(()) }
 }
 
-/// Checks that reading can begin behind a place.
+/// Checks that reading can begin after a position.
 ///
 /// # Errors
 ///
 /// Something is missing.
-pub(crate) fn can_begin(created: i64, place: Place, seen: &Seen) -> Result<(), Gap> {
-    same_stream(created, place, seen)?;
-    nothing_gone(place.sequence, seen.first)
+pub(crate) fn can_begin(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
+    same_stream(created, position, seen)?;
+    nothing_gone(position.sequence, seen.first)
 }
 
-/// Checks that the message behind `read` is there, or will be.
+/// Checks that the message after `read` is there, or will be.
 fn nothing_gone(read: u64, first: u64) -> Result<(), Gap> {
     if first > read + 1 { Err(Gap::Expired { from: read + 1, to: first - 1 }) } else { Ok(()) }
 }
@@ -71,16 +71,16 @@ fn nothing_gone(read: u64, first: u64) -> Result<(), Gap> {
 #[derive(Debug)]
 pub(crate) struct Reading {
     read: u64,
-    /// Since the last check: the message before each hole, and the one behind it.
+    /// Since the last check: the message before each hole, and the one after it.
     holes: Vec<(u64, u64)>,
     /// Where the last check found that messages are gone, while nothing more was to come.
     idle_at: Option<u64>,
 }
 
 impl Reading {
-    /// Begins behind a place.
-    pub(crate) fn new(place: Place) -> Self {
-        Self { read: place.sequence, holes: Vec::new(), idle_at: None }
+    /// Begins after a position.
+    pub(crate) fn new(position: Position) -> Self {
+        Self { read: position.sequence, holes: Vec::new(), idle_at: None }
     }
 
     /// Returns up to where everything was read.
@@ -88,7 +88,7 @@ impl Reading {
         self.read
     }
 
-    /// Takes note of the next message.
+    /// Records the next message.
     pub(crate) fn received(&mut self, sequence: u64) {
         if sequence > self.read + 1 {
             self.holes.push((self.read, sequence));
@@ -103,11 +103,11 @@ impl Reading {
     /// # Errors
     ///
     /// Messages are gone that may not have been read.
-    pub(crate) fn check(&mut self, read: u64, seen: &Seen) -> Result<Option<Place>, Gap> {
-        for (before, behind) in self.holes.iter().filter(|(_, behind)| *behind <= read) {
-            nothing_gone(*before, seen.first.min(*behind))?;
+    pub(crate) fn check(&mut self, read: u64, seen: &Seen) -> Result<Option<Position>, Gap> {
+        for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
+            nothing_gone(*before, seen.first.min(*after))?;
         }
-        self.holes.retain(|(_, behind)| *behind > read);
+        self.holes.retain(|(_, after)| *after > read);
         if self.read > read || seen.last_match.is_some_and(|last| last > read) {
             return Ok(None);
         }
@@ -125,13 +125,13 @@ impl Reading {
 mod tests {
     use super::*;
 
-    const PLACE: Place = Place { sequence: 100, stored_at: 7 };
+    const POSITION: Position = Position { sequence: 100, stored_at: 7 };
 
     fn seen(first: u64, last: u64) -> Seen {
         Seen {
             created: 1,
             first,
-            last: Place { sequence: last, stored_at: 9 },
+            last: Position { sequence: last, stored_at: 9 },
             last_match: Some(last),
             stored_at: None,
         }
@@ -139,17 +139,17 @@ mod tests {
 
     #[test]
     fn another_stream_an_older_one_and_one_that_lost_its_oldest_messages_are_gaps() {
-        assert_eq!(can_begin(1, PLACE, &seen(101, 100)), Ok(()));
-        assert_eq!(can_begin(2, PLACE, &seen(1, 200)), Err(Gap::Recreated));
-        assert_eq!(can_begin(1, PLACE, &seen(1, 99)), Err(Gap::WentBack));
-        assert_eq!(can_begin(1, PLACE, &Seen { stored_at: Some(8), ..seen(1, 200) }), Err(Gap::WentBack));
-        assert_eq!(can_begin(1, PLACE, &Seen { stored_at: Some(7), ..seen(1, 200) }), Ok(()));
-        assert_eq!(can_begin(1, PLACE, &seen(105, 200)), Err(Gap::Expired { from: 101, to: 104 }));
+        assert_eq!(can_begin(1, POSITION, &seen(101, 100)), Ok(()));
+        assert_eq!(can_begin(2, POSITION, &seen(1, 200)), Err(Gap::Recreated));
+        assert_eq!(can_begin(1, POSITION, &seen(1, 99)), Err(Gap::WentBack));
+        assert_eq!(can_begin(1, POSITION, &Seen { stored_at: Some(8), ..seen(1, 200) }), Err(Gap::WentBack));
+        assert_eq!(can_begin(1, POSITION, &Seen { stored_at: Some(7), ..seen(1, 200) }), Ok(()));
+        assert_eq!(can_begin(1, POSITION, &seen(105, 200)), Err(Gap::Expired { from: 101, to: 104 }));
     }
 
     #[test]
     fn holes_are_harmless_as_long_as_nothing_is_gone() {
-        let mut reading = Reading::new(PLACE);
+        let mut reading = Reading::new(POSITION);
         reading.received(110);
         assert_eq!(reading.check(110, &seen(101, 120)), Ok(None));
         // Older ones may go once they were read.
@@ -160,10 +160,13 @@ mod tests {
 
     #[test]
     fn messages_for_others_can_expire_while_there_is_nothing_to_read() {
-        let mut reading = Reading::new(PLACE);
+        let mut reading = Reading::new(POSITION);
         let others = |first, last| Seen { last_match: Some(90), ..seen(first, last) };
-        assert_eq!(reading.check(100, &others(50, 150)), Ok(Some(Place { sequence: 150, stored_at: 9 })));
-        assert_eq!(reading.check(150, &others(140, 300)).map(|place| place.map(|place| place.sequence)), Ok(Some(300)));
+        assert_eq!(reading.check(100, &others(50, 150)), Ok(Some(Position { sequence: 150, stored_at: 9 })));
+        assert_eq!(
+            reading.check(150, &others(140, 300)).map(|position| position.map(|position| position.sequence)),
+            Ok(Some(300))
+        );
         // These came and went between two checks.
         assert_eq!(reading.check(300, &others(310, 320)), Ok(None));
         assert_eq!(reading.check(300, &others(310, 320)), Err(Gap::Expired { from: 301, to: 309 }));

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Place, Tried, Tries};
+use super::{Position, Tried, Tries};
 
 /// Names an event while it is processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Ticket {
     /// It comes from the stream.
-    Stream(Place),
+    Stream(Position),
     /// It was stored to be tried later, in the row with this number.
     Stored(i64),
 }
@@ -17,7 +17,7 @@ pub(crate) enum Ticket {
 /// A message that was read from the stream.
 #[derive(Debug)]
 pub(crate) struct Arrived<M> {
-    pub(crate) place: Place,
+    pub(crate) position: Position,
     pub(crate) id: Arc<str>,
     /// What keeps its order: aggregate type and id.
     pub(crate) key: Arc<str>,
@@ -32,7 +32,7 @@ pub(crate) struct Arrived<M> {
 /// An event that has to be stored, to be tried later.
 #[derive(Debug)]
 pub(crate) struct Waiting<M> {
-    pub(crate) place: Place,
+    pub(crate) position: Position,
     pub(crate) key: Arc<str>,
     pub(crate) size: usize,
     pub(crate) message: Arc<M>,

@@ -16,7 +16,7 @@ const DOUBTFUL: u32 = 3;
 /// How often an event is tried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Retries {
-    /// After this time it is stored, so that the stream's place can move on.
+    /// After this time it is stored, so that the stream's position can move on.
     pub(crate) in_memory: Duration,
     /// After so many attempts it is a dead letter.
     pub(crate) attempts: u32,
@@ -27,7 +27,7 @@ pub(crate) struct Retries {
 pub(crate) enum Failure {
     /// The event could not be processed.
     Event,
-    /// The database was away, or refused the transaction because of others. This says nothing about the event.
+    /// The database was unavailable, or refused the transaction because of others. This says nothing about the event.
     Server,
     /// The handler says that the event can never be processed.
     Rejected,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::{Loaded, Opened, Place, Stored, Ticket, Time, Tried, Waiting};
+use super::super::{Loaded, Opened, Position, Stored, Ticket, Time, Tried, Waiting};
 use super::stream::Message;
 
 /// A stored event.
@@ -37,8 +37,8 @@ pub(super) enum Begun {
 pub(super) struct Database {
     pub(super) epoch: u64,
     pub(super) created: i64,
-    pub(super) place: Place,
-    done: BTreeSet<Place>,
+    pub(super) position: Position,
+    done: BTreeSet<Position>,
     rows: BTreeMap<i64, Row>,
     last_row: i64,
     open: Vec<Transaction>,
@@ -55,7 +55,7 @@ impl Database {
     pub(super) fn begin(&mut self, transaction: Transaction) -> Begun {
         let Transaction { epoch, ticket } = transaction;
         let is_done = match ticket {
-            Ticket::Stream(place) => self.done.contains(&place),
+            Ticket::Stream(position) => self.done.contains(&position),
             Ticket::Stored(row) => !self.rows.contains_key(&row),
         };
         if epoch != self.epoch {
@@ -75,7 +75,7 @@ impl Database {
         let was_open = self.roll_back(transaction);
         if was_open {
             match transaction.ticket {
-                Ticket::Stream(place) => drop(self.done.insert(place)),
+                Ticket::Stream(position) => drop(self.done.insert(position)),
                 Ticket::Stored(row) => drop(self.rows.remove(&row)),
             }
             self.effects.push(effect);
@@ -95,14 +95,14 @@ impl Database {
         self.epoch += 1;
         let held: BTreeSet<_> = self.rows.values().map(|row| row.key.clone()).collect();
         let done = self.done.iter().copied().collect();
-        (self.epoch, Opened { done_to: self.place, done, held: held.into_iter().collect() })
+        (self.epoch, Opened { done_to: self.position, done, held: held.into_iter().collect() })
     }
 
-    /// Moves the place on, and forgets what lies before it.
-    pub(super) fn settle(&mut self, epoch: u64, place: Place) -> bool {
+    /// Moves the position on, and forgets what lies before it.
+    pub(super) fn settle(&mut self, epoch: u64, position: Position) -> bool {
         if epoch == self.epoch {
-            self.place = place;
-            self.done.retain(|done| done.sequence > place.sequence);
+            self.position = position;
+            self.done.retain(|done| done.sequence > position.sequence);
         }
         epoch == self.epoch
     }
@@ -111,7 +111,7 @@ impl Database {
         if epoch != self.epoch {
             return false;
         }
-        for event in events.iter().filter(|event| self.done.insert(event.place)) {
+        for event in events.iter().filter(|event| self.done.insert(event.position)) {
             self.last_row += 1;
             let (attempts, due, dead) = match &event.tried {
                 Some(tried) => (tried.attempts, tried.next.map(|pause| now + pause), tried.next.is_none()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::super::gap::{Reading, Seen, same_stream};
-use super::super::{Arrived, Command, Failure, Flow, Limits, Opened, Place, Read, Retries, Ticket, Time};
+use super::super::{Arrived, Command, Failure, Flow, Limits, Opened, Position, Read, Retries, Ticket, Time};
 use super::counts::Counts;
 use super::database::{Begun, Database, Transaction};
 use super::stream::{Message, Stream};
@@ -37,11 +37,11 @@ pub(super) struct Process {
     /// The reader's last message.
     cursor: u64,
     /// The last message that was read for certain, and how often the stream had lost its readers then.
-    last: Place,
+    last: Position,
     restarts: u32,
     handlers: Vec<Handler>,
     /// What the stream looked like, with what was read and finished before it was asked.
-    asked: Option<(u64, Place, Seen)>,
+    asked: Option<(u64, Position, Seen)>,
     /// A command whose reply got lost: it is sent again.
     unanswered: Option<Command<Message>>,
     pub(super) frozen: bool,
@@ -49,16 +49,16 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) fn new(epoch: u64, stream: &Stream, opened: Opened) -> Self {
-        let place = opened.done_to;
+        let position = opened.done_to;
         Self {
             epoch,
             created: stream.created,
-            last: place,
+            last: position,
             restarts: stream.restarts,
             flow: Flow::new(opened, LIMITS),
-            reading: Reading::new(place),
+            reading: Reading::new(position),
             // A few messages before, whose ids are remembered.
-            cursor: place.sequence.saturating_sub(super::super::REMEMBERED),
+            cursor: position.sequence.saturating_sub(super::super::REMEMBERED),
             handlers: Vec::new(),
             asked: None,
             unanswered: None,
@@ -118,13 +118,13 @@ impl Process {
             return Ok(());
         }
         let Some(message) = stream.next(self.cursor) else { return Ok(()) };
-        self.cursor = message.place.sequence;
-        self.last = if self.cursor > self.last.sequence { message.place } else { self.last };
-        if message.place.sequence > self.reading.read() {
-            self.reading.received(message.place.sequence);
+        self.cursor = message.position.sequence;
+        self.last = if self.cursor > self.last.sequence { message.position } else { self.last };
+        if message.position.sequence > self.reading.read() {
+            self.reading.received(message.position.sequence);
         }
         let read = self.flow.read(Arrived {
-            place: message.place,
+            position: message.position,
             id: message.id.clone(),
             key: message.event.unwrap_or_default().0.to_string().into(),
             short_key: None,
@@ -226,18 +226,18 @@ impl Process {
         Ok(())
     }
 
-    /// Asks the stream, and at the next time moves the place on.
+    /// Asks the stream, and at the next time moves the position on.
     fn settle(&mut self, stream: &Stream, database: &mut Database) -> Result<(), End> {
-        let Some((read, place, seen)) = self.asked.take() else {
-            let place = self.flow.done_to();
-            self.asked = Some((self.reading.read(), place, stream.seen(place)));
+        let Some((read, position, seen)) = self.asked.take() else {
+            let position = self.flow.done_to();
+            self.asked = Some((self.reading.read(), position, stream.seen(position)));
             return Ok(());
         };
-        same_stream(self.created, place, &seen).map_err(|_| End::Gap)?;
+        same_stream(self.created, position, &seen).map_err(|_| End::Gap)?;
         let idle = self.reading.check(read, &seen).map_err(|_| End::Gap)?;
         if let Some(last) = idle {
             self.flow.skip_to(last);
         }
-        if database.settle(self.epoch, place) { Ok(()) } else { Err(End::TakenOver) }
+        if database.settle(self.epoch, position) { Ok(()) } else { Err(End::TakenOver) }
     }
 }

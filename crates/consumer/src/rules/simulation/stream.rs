@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::Place;
+use super::super::Position;
 use super::super::gap::Seen;
 
 /// One message.
 #[derive(Clone, Debug)]
 pub(super) struct Message {
-    pub(super) place: Place,
+    pub(super) position: Position,
     pub(super) id: Arc<str>,
     /// Which aggregate, and which of its events. Messages for others have none.
     pub(super) event: Option<(usize, u32)>,
@@ -23,7 +23,7 @@ pub(super) struct Stream {
     /// How often it has lost its readers.
     pub(super) restarts: u32,
     pub(super) messages: VecDeque<Message>,
-    pub(super) last: Place,
+    pub(super) last: Position,
     clock: i64,
     /// How many events each aggregate has.
     pub(super) events: Vec<u32>,
@@ -35,7 +35,7 @@ impl Stream {
             created: 1,
             restarts: 0,
             messages: VecDeque::new(),
-            last: Place::default(),
+            last: Position::default(),
             clock: 1,
             events: vec![0; aggregates],
         }
@@ -43,8 +43,8 @@ impl Stream {
 
     fn store(&mut self, id: Arc<str>, event: Option<(usize, u32)>, copy: bool) {
         self.clock += 1;
-        self.last = Place { sequence: self.last.sequence + 1, stored_at: self.clock };
-        self.messages.push_back(Message { place: self.last, id, event, copy });
+        self.last = Position { sequence: self.last.sequence + 1, stored_at: self.clock };
+        self.messages.push_back(Message { position: self.last, id, event, copy });
     }
 
     pub(super) fn publish(&mut self, aggregate: usize) {
@@ -82,9 +82,9 @@ impl Stream {
         self.restarts += 1;
         let kept = self.messages.len().saturating_sub(count);
         let lost: Vec<_> = self.messages.drain(kept..).collect();
-        self.last = lost.first().map_or(self.last, |first| Place {
-            sequence: first.place.sequence - 1,
-            stored_at: first.place.stored_at - 1,
+        self.last = lost.first().map_or(self.last, |first| Position {
+            sequence: first.position.sequence - 1,
+            stored_at: first.position.stored_at - 1,
         });
         lost
     }
@@ -93,32 +93,32 @@ impl Stream {
     pub(super) fn recreate(&mut self) -> Vec<Message> {
         self.created += 1;
         self.restarts += 1;
-        self.last = Place::default();
+        self.last = Position::default();
         self.messages.drain(..).collect()
     }
 
     /// Returns what the broker tells about itself, and about one message.
-    pub(super) fn seen(&self, place: Place) -> Seen {
-        let at = self.messages.iter().find(|message| message.place.sequence == place.sequence);
+    pub(super) fn seen(&self, position: Position) -> Seen {
+        let at = self.messages.iter().find(|message| message.position.sequence == position.sequence);
         let matching = self.messages.iter().rev().find(|message| message.event.is_some());
         Seen {
             created: self.created,
-            first: self.messages.front().map_or(self.last.sequence + 1, |first| first.place.sequence),
+            first: self.messages.front().map_or(self.last.sequence + 1, |first| first.position.sequence),
             last: self.last,
-            last_match: matching.map(|message| message.place.sequence),
-            stored_at: at.map(|message| message.place.stored_at),
+            last_match: matching.map(|message| message.position.sequence),
+            stored_at: at.map(|message| message.position.stored_at),
         }
     }
 
     /// Returns the next message for the consumer.
-    pub(super) fn next(&self, behind: u64) -> Option<&Message> {
-        self.messages.iter().find(|message| message.place.sequence > behind && message.event.is_some())
+    pub(super) fn next(&self, after: u64) -> Option<&Message> {
+        self.messages.iter().find(|message| message.position.sequence > after && message.event.is_some())
     }
 
-    /// Returns the last place that was stored no later than this one.
-    pub(super) fn place_at(&self, place: Place) -> Place {
-        let before = self.messages.iter().take_while(|message| message.place.stored_at <= place.stored_at).last();
-        let first = self.messages.front().map_or(self.last.sequence + 1, |first| first.place.sequence);
-        before.map_or(Place { sequence: first - 1, ..place }, |message| message.place)
+    /// Returns the last position that was stored no later than this one.
+    pub(super) fn position_at(&self, position: Position) -> Position {
+        let before = self.messages.iter().take_while(|message| message.position.stored_at <= position.stored_at).last();
+        let first = self.messages.front().map_or(self.last.sequence + 1, |first| first.position.sequence);
+        before.map_or(Position { sequence: first - 1, ..position }, |message| message.position)
     }
 }

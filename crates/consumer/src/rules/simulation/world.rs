@@ -55,8 +55,9 @@ impl World {
             self.now += Time::from_millis(100);
             self.step(false);
             self.counts.dead_letters += self.database.retry_dead_letters(self.now);
-            // Only where the place has come to the end, too, was everything checked that was read.
-            let is_settled = self.database.place.sequence >= self.stream.last.sequence && self.database.stored() == 0;
+            // Only where the position has come to the end, too, was everything checked that was read.
+            let is_settled =
+                self.database.position.sequence >= self.stream.last.sequence && self.database.stored() == 0;
             if is_settled && self.processes.last().is_some_and(|owner| owner.is_idle(&self.stream)) {
                 return self.compare();
             }
@@ -117,7 +118,7 @@ impl World {
         let end = process.step(stream, database, self.now, &mut self.random, chaos, &mut self.counts);
         if let Err(end) = end {
             let process = self.processes.remove(index);
-            // Only the owner can move the place.
+            // Only the owner can move the position.
             let accepts = matches!(end, End::Gap) && process.epoch == self.database.epoch;
             process.crash(&mut self.database);
             if accepts {
@@ -137,11 +138,11 @@ impl World {
         self.counts.taken_over += 1;
     }
 
-    /// An operator lets the consumer go on behind the gap.
+    /// An operator lets the consumer continue after the gap.
     fn accept_gap(&mut self) {
         self.counts.gaps += 1;
         self.database.created = self.stream.created;
-        self.database.place = self.stream.place_at(self.database.place);
+        self.database.position = self.stream.position_at(self.database.position);
     }
 
     /// Compares the effects with the events.
