@@ -4,9 +4,8 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
-use async_nats::jetstream::{Context, ErrorCode};
-
 use async_nats::jetstream::response::Response;
+use async_nats::jetstream::{Context, ErrorCode};
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -37,7 +36,7 @@ type Messages = mpsc::Sender<Result<(Position, Event), Gap>>;
 pub(crate) struct Broker {
     context: Context,
     pub(crate) stream: String,
-    subjects: Vec<String>,
+    pub(crate) subjects: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -1,121 +1,43 @@
 //! How a consumer is set up.
 
-use std::error::Error as StdError;
 use std::fmt;
 use std::future::Future;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use async_nats::ConnectOptions;
-use async_nats::jetstream::{self, Context};
+use async_nats::jetstream::Context;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
-use tokio_postgres::Transaction;
 use waljet_fault::Fault;
 
 use crate::broker::Broker;
-use crate::database::Database;
 use crate::delivery::Events;
-use crate::error::{BROKER, Error, SETTINGS};
-use crate::event::Event;
+use crate::error::{Error, SETTINGS};
 use crate::keeper::Keeper;
-use crate::process::{apply, call, each};
+use crate::nats::Nats;
+use crate::process::Handlers;
 use crate::rules::{Limits, Retries};
 use crate::service::Service;
+use crate::sql::Pool;
 
 /// The most events that are processed at the same time. Each needs a connection to the database.
 const MOST_LANES: usize = 1000;
+/// The longest time limit of a handler.
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// The longest name of a consumer, in bytes.
 const LONGEST_NAME: usize = 200;
 
-/// A NATS server, and how to log in. A URL alone is enough in many cases.
-///
-/// ```
-/// use waljet_consumer::Nats;
-///
-/// let nats = Nats::new("tls://nats.example:4222").credentials("/run/secrets/billing.creds");
-/// ```
-#[derive(Clone, Debug)]
-pub struct Nats {
-    url: String,
-    credentials: Option<PathBuf>,
-    authorities: Option<PathBuf>,
-    identity: Option<(PathBuf, PathBuf)>,
-}
-
-impl Nats {
-    /// Names the server, or several ones with commas between them. A URL can have a user and a password.
-    #[must_use]
-    pub fn new(url: impl Into<String>) -> Self {
-        Self { url: url.into(), credentials: None, authorities: None, identity: None }
-    }
-
-    /// Sets the file with the user's credentials (`.creds`).
-    #[must_use]
-    pub fn credentials(mut self, file: impl Into<PathBuf>) -> Self {
-        self.credentials = Some(file.into());
-        self
-    }
-
-    /// Sets the file with the authorities (PEM) that sign the server's certificate.
-    #[must_use]
-    pub fn authorities(mut self, file: impl Into<PathBuf>) -> Self {
-        self.authorities = Some(file.into());
-        self
-    }
-
-    /// Sets the files with the client's certificate and key (PEM).
-    #[must_use]
-    pub fn identity(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.identity = Some((certificate.into(), key.into()));
-        self
-    }
-
-    async fn connect(self) -> Result<Context, Fault> {
-        let failed = |cause: Box<dyn StdError + Send + Sync>| {
-            Fault::new(BROKER, "could not connect to the NATS server")
-                .hint("check its URL and the credentials")
-                .cause(cause)
-        };
-        let mut options = ConnectOptions::new().name("waljet-consumer");
-        if let Some(file) = self.credentials {
-            options = options.credentials_file(file).await.map_err(|error| failed(error.into()))?;
-        }
-        if let Some(file) = self.authorities {
-            options = options.add_root_certificates(file);
-        }
-        if let Some((certificate, key)) = self.identity {
-            options = options.add_client_certificate(certificate, key);
-        }
-        let urls: Vec<&str> = self.url.split(',').map(str::trim).collect();
-        let client = options.connect(urls).await.map_err(|error| failed(error.into()))?;
-        Ok(jetstream::new(client))
-    }
-}
-
-impl From<&str> for Nats {
-    fn from(url: &str) -> Self {
-        Self::new(url)
-    }
-}
-
-impl From<String> for Nats {
-    fn from(url: String) -> Self {
-        Self::new(url)
-    }
-}
-
-/// Connects to the server that has the stream.
+/// Connects to the server that has the stream. `pool` leads to the database in which the events have their effects.
 ///
 /// # Errors
 ///
 /// The server cannot be reached, or refuses the login.
-pub async fn connect(nats: impl Into<Nats>, database: Database) -> Result<Consumer, Error> {
+pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<Consumer<P>, Error> {
     let context = nats.into().connect().await?;
     let retries = Retries { in_memory: Duration::from_secs(30), attempts: 15 };
     Ok(Consumer {
         context,
-        database,
+        pool,
+        timeout: retries.in_memory,
         name: String::new(),
         stream: None,
         subjects: Vec::new(),
@@ -129,9 +51,10 @@ pub async fn connect(nats: impl Into<Nats>, database: Database) -> Result<Consum
 
 /// A consumer that is being set up. It begins with [`run`](Self::run), [`call`](Self::call) or [`events`](Self::events).
 #[must_use = "it begins with `run`, `call` or `events`"]
-pub struct Consumer {
+pub struct Consumer<P> {
     context: Context,
-    database: Database,
+    pool: P,
+    timeout: Duration,
     name: String,
     stream: Option<String>,
     subjects: Vec<String>,
@@ -142,14 +65,15 @@ pub struct Consumer {
     stop: Option<BoxFuture<'static, ()>>,
 }
 
-impl fmt::Debug for Consumer {
+impl<P> fmt::Debug for Consumer<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer").field("name", &self.name).field("subjects", &self.subjects).finish_non_exhaustive()
     }
 }
 
-impl Consumer {
-    /// Names the consumer. Its position in the stream is kept in the database under this name, and all processes with the same name share the work.
+impl<P: Pool + Clone> Consumer<P> {
+    /// Names the consumer. Its position in the stream is kept in the database under this name. Of all processes with the same name, one
+    /// works and the others stand by.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
@@ -169,8 +93,8 @@ impl Consumer {
         self
     }
 
-    /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. [`run`](Self::run) opens as many
-    /// connections to the database.
+    /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. Each needs a connection
+    /// of the pool, and the consumer keeps one more for itself.
     pub fn lanes(mut self, lanes: usize) -> Self {
         self.limits.lanes = lanes;
         self
@@ -191,6 +115,12 @@ impl Consumer {
         self
     }
 
+    /// Sets how long a handler of `run` or `call` may take, 30 s unless set. Then it is cancelled, and the event is stored and tried again later.
+    pub fn timeout(mut self, time: Duration) -> Self {
+        self.timeout = time;
+        self
+    }
+
     /// Sets after how many attempts an event is a dead letter, 15 unless set: about half an hour.
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.limits.retries.attempts = attempts;
@@ -203,16 +133,16 @@ impl Consumer {
         self
     }
 
-    /// Continues after a gap. The error that reports the gap has the word for it; any other gap still ends the consumer.
-    pub fn accept_gap(mut self, word: impl Into<String>) -> Self {
-        self.accepted.push(word.into());
+    /// Continues after a gap. The error that reports the gap has its id; any other gap still ends the consumer.
+    pub fn accept_gap(mut self, id: impl Into<String>) -> Self {
+        self.accepted.push(id.into());
         self
     }
 
     /// Stops when this future is ready: events that are being processed are finished, no others begin, and another process can take over at once.
     ///
     /// ```no_run
-    /// # async fn example(consumer: waljet_consumer::Consumer) {
+    /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
     /// let consumer = consumer.stop_when(async { _ = tokio::signal::ctrl_c().await });
     /// # }
     /// ```
@@ -221,115 +151,30 @@ impl Consumer {
         self
     }
 
-    /// Has the effect of each event in your database.
-    ///
-    /// The transaction is opened and committed for you. If the handler returns an error, the transaction is rolled back, and the event is tried
-    /// again later. Use `tx` for everything that the handler writes.
-    ///
-    /// ```no_run
-    /// use tokio_postgres::{NoTls, Transaction};
-    /// use waljet_consumer::{Database, Event};
-    ///
-    /// async fn bill(tx: &Transaction<'_>, event: &Event) -> anyhow::Result<()> {
-    ///     let order = event.aggregate_id().unwrap_or_default().into_owned();
-    ///     tx.execute("INSERT INTO invoice (order_id) VALUES ($1)", &[&order]).await?;
-    ///     Ok(())
-    /// }
-    ///
-    /// # async fn example() -> anyhow::Result<()> {
-    /// let database = Database::new("postgres://billing@localhost/shop", NoTls)?;
-    /// waljet_consumer::connect("nats://localhost", database)
-    ///     .await?
-    ///     .named("billing")
-    ///     .subject("outbox.order.>")
-    ///     .run(async |tx, event| bill(tx, event).await)
-    ///     .await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// It can also run beside the rest of your service:
-    ///
-    /// ```no_run
-    /// # async fn bill(_: &tokio_postgres::Transaction<'_>, _: &waljet_consumer::Event) -> anyhow::Result<()> { Ok(()) }
-    /// # async fn example(consumer: waljet_consumer::Consumer) {
-    /// let billing = tokio::spawn(consumer.run(async |tx, event| bill(tx, event).await));
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// The consumer cannot continue; see [`error`](crate::error). What can heal by itself is no error.
-    pub async fn run<F, E>(self, handler: F) -> Result<(), Error>
-    where
-        F: AsyncFn(&mut Transaction<'_>, &Event) -> Result<(), E>,
-        E: Into<Box<dyn StdError + Send + Sync>>,
-    {
-        let database = self.database.clone();
-        each(self.events().await?, |delivery| apply(&database, &handler, delivery)).await
-    }
-
-    /// Has an effect outside of the database for each event, such as a payment or an e-mail.
-    ///
-    /// First `effect` calls the provider. No transaction is open then. Give the provider [`Event::id`] as idempotency key: after a crash the call
-    /// is made again, and the provider has to recognize it. Then `store` writes the answer, in one transaction with the consumer's own record
-    /// of the event.
-    ///
-    /// ```no_run
-    /// # use tokio_postgres::NoTls;
-    /// # use waljet_consumer::{Consumer, Event};
-    /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
-    /// # async fn example(consumer: Consumer) -> anyhow::Result<()> {
-    /// consumer
-    ///     .call(
-    ///         async |event| charge(event.id(), event.json()?).await,
-    ///         async |tx, event, payment| {
-    ///             tx.execute("INSERT INTO payment (event_id, number) VALUES ($1, $2)", &[&event.id(), &payment]).await.map(drop)
-    ///         },
-    ///     )
-    ///     .await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// Providers forget their keys after a time, often a day. [`attempts`](Self::attempts) and [`waits_after`](Self::waits_after) decide how long
-    /// the crate tries. Before you retry an older dead letter, ask the provider whether the call was made.
-    ///
-    /// # Errors
-    ///
-    /// As for [`run`](Self::run).
-    pub async fn call<T, F, E, G, H>(self, effect: F, store: G) -> Result<(), Error>
-    where
-        F: AsyncFn(&Event) -> Result<T, E>,
-        E: Into<Box<dyn StdError + Send + Sync>>,
-        G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
-        H: Into<Box<dyn StdError + Send + Sync>>,
-    {
-        let database = self.database.clone();
-        each(self.events().await?, |delivery| call(&database, &effect, &store, delivery)).await
+    pub(crate) fn handlers(&self) -> Handlers<P> {
+        Handlers { pool: self.pool.clone(), limit: self.timeout }
     }
 
     /// Returns the events, for services that open their own transactions.
     ///
     /// ```no_run
-    /// # use tokio_postgres::Client;
+    /// # use sqlx::PgPool;
     /// # use waljet_consumer::{Consumer, Delivery, Event};
-    /// # async fn bill(tx: &tokio_postgres::Transaction<'_>, event: &Event) -> anyhow::Result<()> { Ok(()) }
-    /// async fn process(client: &mut Client, mut event: Delivery) -> anyhow::Result<()> {
-    ///     let tx = client.transaction().await?;
-    ///     if event.begin(&tx).await? {
-    ///         bill(&tx, &event).await?;
+    /// # async fn bill(tx: &mut sqlx::PgConnection, event: &Event) -> anyhow::Result<()> { Ok(()) }
+    /// async fn process(pool: &PgPool, event: &mut Delivery) -> anyhow::Result<()> {
+    ///     let mut tx = pool.begin().await?;
+    ///     if event.begin(&mut tx).await? {
+    ///         bill(&mut tx, event).await?;
     ///     }
-    ///     tx.commit().await?;
-    ///     event.done(); // only after the commit
-    ///     Ok(())
+    ///     Ok(tx.commit().await?)
     /// }
     ///
-    /// # async fn example(consumer: Consumer, mut client: Client) -> anyhow::Result<()> {
+    /// # async fn example(consumer: Consumer<PgPool>, pool: PgPool) -> anyhow::Result<()> {
     /// let mut events = consumer.events().await?;
-    /// while let Some(event) = events.next().await? {
-    ///     if let Err(error) = process(&mut client, event).await {
-    ///         eprintln!("tried again later: {error:#}");
+    /// while let Some(mut event) = events.next().await? {
+    ///     match process(&pool, &mut event).await {
+    ///         Ok(()) => event.done(), // only after the commit
+    ///         Err(error) => event.failed(error),
     ///     }
     /// }
     /// # Ok(())
@@ -348,7 +193,7 @@ impl Consumer {
             subjects.push(">".to_owned());
         }
         let broker = Broker::find(self.context, self.stream, subjects).await?;
-        let keeper = Keeper(self.database);
+        let keeper = Keeper::new(self.pool);
         keeper.prepare().await?;
         let (deliveries, receiver) = mpsc::channel(self.limits.lanes);
         let (stop, stopped) = watch::channel(false);
@@ -360,10 +205,11 @@ impl Consumer {
                 }
             });
         }
-        let host = std::env::var("HOSTNAME").unwrap_or_default();
+        // Most shells do not export the variable.
+        let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
         let service = Service {
             name: self.name,
-            owner: format!("{host}:{}", std::process::id()),
+            owner: format!("{}:{}", host.trim(), std::process::id()),
             limits: self.limits,
             only_new: self.only_new,
             replays: self.replays,
@@ -384,6 +230,8 @@ impl Consumer {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
         } else if !(1..=MOST_LANES).contains(&self.limits.lanes) {
             format!("`lanes` is {}, expected 1 to {MOST_LANES}", self.limits.lanes)
+        } else if self.timeout.is_zero() || self.timeout > LONGEST_TIMEOUT {
+            format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
         } else if self.limits.retries.attempts == 0 {
             "`attempts` is 0, expected at least 1".to_owned()
         } else {

@@ -4,11 +4,11 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tokio_postgres::Transaction;
 use waljet_fault::Fault;
 
 use crate::database::{Begun, Owned, begin};
@@ -16,6 +16,7 @@ use crate::error::{DATABASE, Error, TAKEN_OVER};
 use crate::event::Event;
 use crate::failure;
 use crate::rules::{Failure, Lease, Ticket};
+use crate::sql::Transaction;
 
 /// What became of an event.
 #[derive(Debug)]
@@ -70,8 +71,13 @@ impl Delivery {
     /// # Errors
     ///
     /// Another process has taken over, or the database refused the statement. Roll back.
-    pub async fn begin(&mut self, tx: &Transaction<'_>) -> Result<bool, Error> {
-        match begin(tx, self.ownership.owned, self.ticket).await {
+    pub async fn begin(&mut self, tx: &mut dyn Transaction) -> Result<bool, Error> {
+        self.claim(tx, None).await
+    }
+
+    /// With a limit, the server ends a statement or a pause of the transaction that takes longer.
+    pub(crate) async fn claim(&mut self, tx: &mut dyn Transaction, limit: Option<Duration>) -> Result<bool, Error> {
+        match begin(tx, self.ownership.owned, self.ticket, limit).await {
             Ok(Begun::New) => Ok(true),
             Ok(Begun::Done) => Ok(false),
             Ok(Begun::TakenOver) => {
@@ -86,6 +92,9 @@ impl Delivery {
     }
 
     /// Reports that the transaction is committed. The next event of the aggregate can follow.
+    ///
+    /// Do not call it if a statement of the transaction has failed. PostgreSQL then answers `COMMIT` with a rollback, and the drivers report
+    /// success.
     pub fn done(mut self) {
         self.outcome = Some(Outcome::Succeeded);
     }
@@ -151,7 +160,7 @@ impl Events {
     ///
     /// # Errors
     ///
-    /// The consumer cannot continue; see [`error`](crate::error). What can heal by itself is no error.
+    /// The consumer cannot continue; see [`error`](crate::error). A temporary failure is no error.
     pub async fn next(&mut self) -> Result<Option<Delivery>, Error> {
         if let Some(delivery) = self.deliveries.recv().await {
             return Ok(Some(delivery));

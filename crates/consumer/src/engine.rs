@@ -41,7 +41,7 @@ impl Service {
             );
             let end = self.own(since, taken).await;
             if let Ok(End::TakenOver) = end {
-                tracing::warn!(consumer = self.name, "another process has taken over");
+                tracing::warn!(consumer = self.name, "not the owner any more: taken over, rewound or removed");
                 continue;
             }
             // If it fails, the next owner only waits a little longer.
@@ -62,7 +62,8 @@ impl Service {
             let since = Instant::now();
             match self.perform(Job::Look(self.name.clone())).await? {
                 Reply::Looked(Some(looked)) if looked.free => {
-                    let job = Job::TakeOver { consumer: looked.consumer, owner: self.owner.clone() };
+                    let (owner, subjects) = (self.owner.clone(), self.broker.subjects.clone());
+                    let job = Job::TakeOver { consumer: looked.consumer, owner, subjects };
                     if let Reply::Taken(Some(taken)) = self.perform(job).await? {
                         return Ok((since, taken));
                     }
@@ -73,8 +74,10 @@ impl Service {
                     continue;
                 }
                 Reply::Looked(None) => {
-                    let what = format!("consumer {:?} was removed from table waljet.consumer", self.name);
-                    return Err(Fault::new(REMOVED, what).hint("started again, it begins as a new one"));
+                    let what = format!("consumer {:?} was removed from the database", self.name);
+                    return Err(Fault::new(REMOVED, what).hint(
+                        "if you start it again, it is a new consumer and processes the events of the stream again",
+                    ));
                 }
                 _ if !is_logged => {
                     is_logged = true;
@@ -82,6 +85,8 @@ impl Service {
                 }
                 _ => {}
             }
+            // It exists. If it is removed now, adding it again would repeat all effects.
+            may_add = false;
             sleep(STAND_BY).await;
         }
     }
@@ -108,14 +113,14 @@ impl Service {
         }
         let seen = self.look(taken.position).await?;
         if let Err(gap) = can_begin(taken.created, taken.position, &seen) {
-            let word = word(gap, taken.position, seen.created);
-            if !self.accepted.contains(&word) {
-                return Err(self.fault(gap, Some(&word)));
+            let id = gap_id(gap, taken.position, seen.created);
+            if !self.accepted.contains(&id) {
+                return Err(self.fault(gap, Some(&id)));
             }
             let position = until_answered(&self.broker.stream, || self.broker.position_at(taken.position)).await?;
             tracing::warn!(
                 consumer = self.name,
-                gap = word,
+                gap = id,
                 after = position.sequence,
                 "the gap was accepted, continuing after it"
             );
@@ -133,8 +138,8 @@ impl Service {
         }
     }
 
-    /// Reports a gap. It has a word only if the consumer's position is known to be affected.
-    fn fault(&self, gap: Gap, word: Option<&str>) -> Fault {
+    /// Reports a gap. It has an id only if the consumer's position is known to be affected.
+    fn fault(&self, gap: Gap, id: Option<&str>) -> Fault {
         let stream = &self.broker.stream;
         let (code, what) = match gap {
             Gap::Recreated => (STREAM_RECREATED, format!("stream {stream:?} was deleted and created again")),
@@ -147,8 +152,10 @@ impl Service {
                 ),
             ),
         };
-        let hint = match word {
-            Some(word) => format!("publish them again with `waljet replay`, and continue with `.accept_gap({word:?})`"),
+        let hint = match id {
+            Some(id) => format!(
+                "publish them again with `waljet replay`, and continue with `.accept_gap({id:?}).replay(\"RUN\")`"
+            ),
             None => "publish them again with `waljet replay`, and start the consumer again".to_owned(),
         };
         Fault::new(code, format!("events may be missing: {what}")).hint(hint)
@@ -156,7 +163,7 @@ impl Service {
 }
 
 /// Names a gap, so that accepting it accepts no other one.
-fn word(gap: Gap, position: Position, created: i64) -> String {
+fn gap_id(gap: Gap, position: Position, created: i64) -> String {
     match gap {
         Gap::Recreated => format!("recreated-{created}"),
         Gap::WentBack => format!("went-back-{}", position.sequence),
@@ -172,7 +179,7 @@ async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(
         match ask().await {
             Ok(answer) => return Ok(answer),
             Err(Refused::NotFound) => {
-                let hint = "the consumer continues when it is there again, after a word about the gap";
+                let hint = "create it with `waljet init`, and start the consumer again: it then reports the gap";
                 return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
             }
             Err(refused) => {

@@ -40,26 +40,26 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         REMOVED,
-        "Somebody removed the consumer from table `waljet.consumer` while it was running. Started again, it begins as a new one.",
+        "Somebody removed the consumer with `waljet consumers remove` while it was running. Started again, it begins as a new one.",
     ),
     (TAKEN_OVER, "Another process has become the owner of the consumer. Roll back; that process does the work."),
     (
         STREAM_RECREATED,
-        "The stream was deleted and created again, so events may be missing. Publish them again with `waljet replay`, or accept the gap: the message names the word for `accept_gap`.",
+        "The stream was deleted and created again, so events may be missing. Publish them again with `waljet replay`, or accept the gap: the message has its id for `accept_gap`.",
     ),
     (
         STREAM_WENT_BACK,
-        "The stream has lost its newest messages, as after a restored backup or a power cut. Events may be missing, and others have their sequences. Publish them again with `waljet replay`, or accept the gap: the message names the word for `accept_gap`.",
+        "The stream has lost its newest messages, as after a restored backup or a power cut. Events may be missing, and others have their sequences. Publish them again with `waljet replay`, or accept the gap: the message has its id for `accept_gap`.",
     ),
     (
         EVENTS_EXPIRED,
-        "The stream has lost messages that the consumer had not read: they expired or were purged. Publish them again with `waljet replay`, or accept the gap: the message names the word for `accept_gap`. To avoid it, let the stream keep messages for longer than any outage.",
+        "The stream has lost messages that the consumer had not read: they expired or were purged. Publish them again with `waljet replay`, or accept the gap: the message has its id for `accept_gap`. To avoid it, let the stream keep messages for longer than any outage.",
     ),
 ];
 
 /// Why a consumer ended.
 ///
-/// Its text has the code and what fixes it. The causes are behind [`std::error::Error::source`].
+/// Its text has the code and what fixes it. The causes are in [`std::error::Error::source`].
 #[derive(Debug)]
 pub struct Error(Box<Fault>);
 

@@ -80,6 +80,12 @@ impl Event {
         self.header(headers::EVENT_TYPE)
     }
 
+    /// Returns the tenant, if the event has one.
+    #[must_use]
+    pub fn tenant_id(&self) -> Option<Cow<'_, str>> {
+        self.header(headers::TENANT_ID)
+    }
+
     /// Returns a header's value, decoded if waljet had to encode it.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<Cow<'_, str>> {
@@ -138,11 +144,6 @@ impl Event {
         serde_json::to_vec(&head).unwrap_or_default()
     }
 
-    /// Returns the payload, to be stored.
-    pub(crate) fn body(&self) -> Vec<u8> {
-        self.payload.to_vec()
-    }
-
     /// Reads what was stored.
     pub(crate) fn from_parts(head: &[u8], payload: Vec<u8>) -> Result<Self, serde_json::Error> {
         let head: Head<'_> = serde_json::from_slice(head)?;
@@ -181,7 +182,7 @@ mod tests {
     #[test]
     fn an_event_survives_being_stored() {
         let sent = event(&[("Nats-Msg-Id", "=?UTF-8?Q?Zo=C3=AB?="), ("Aggregate-Id", "42"), ("x", "1"), ("x", "2")]);
-        let stored = Event::from_parts(&sent.head(), sent.body()).unwrap();
+        let stored = Event::from_parts(&sent.head(), sent.payload().to_vec()).unwrap();
         assert_eq!((stored.id(), stored.subject()), ("Zo\u{eb}", "outbox.order.created"));
         assert_eq!(stored.headers, sent.headers);
         assert_eq!(stored.json::<serde_json::Value>().unwrap()["total"], 1.5);

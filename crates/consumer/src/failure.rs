@@ -1,15 +1,10 @@
 //! Whose fault an error is: the event's, or the database's.
 
 use std::error::Error;
-use std::{fmt, io};
-
-use tokio_postgres::error::DbError;
+use std::fmt;
 
 use crate::rules::Failure;
-
-/// SQLSTATEs that say nothing about the event, by their beginning: the connection, the server's resources, a shutdown, a server that only reads
-/// after a failover, and transactions that are in each other's way.
-const SERVERS: &[&str] = &["08", "25006", "40", "53", "55P03", "57P", "58"];
+use crate::sql::{causes, is_temporary};
 
 /// Says that an event can never be processed: it becomes a dead letter at once.
 ///
@@ -59,37 +54,18 @@ impl Error for Reason {}
 
 /// Returns whose fault a handler's error is.
 pub(crate) fn of(error: &(dyn Error + 'static)) -> Failure {
-    for cause in causes(error) {
-        if cause.is::<Reason>() {
-            return Failure::Rejected;
-        }
-        if cause.downcast_ref().is_some_and(is_servers) || cause.downcast_ref().is_some_and(is_state_of_server) {
-            return Failure::Server;
-        }
+    if causes(error).any(|cause| cause.is::<Reason>()) {
+        Failure::Rejected
+    } else if is_temporary(error) {
+        Failure::Server
+    } else {
+        Failure::Event
     }
-    Failure::Event
-}
-
-/// Returns whether the same request may succeed later.
-pub(crate) fn is_servers(error: &tokio_postgres::Error) -> bool {
-    let is_connection = || error.is_closed() || error.source().is_some_and(|cause| cause.is::<io::Error>());
-    error.as_db_error().map_or_else(is_connection, is_state_of_server)
-}
-
-fn is_state_of_server(error: &DbError) -> bool {
-    SERVERS.iter().any(|begin| error.code().code().starts_with(begin))
 }
 
 /// Returns the error and its causes in one line.
 pub(crate) fn text(error: &(dyn Error + 'static)) -> String {
     causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
-}
-
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |error| {
-        let error: &'a (dyn Error + 'static) = *error;
-        error.source()
-    })
 }
 
 #[cfg(test)]
@@ -106,6 +82,6 @@ mod tests {
             assert_eq!(of(&*error), Failure::Rejected);
             assert!(text(&*error).ends_with("the event can never be processed: no currency"), "{}", text(&*error));
         }
-        assert_eq!(of(&io::Error::other("the provider is unavailable")), Failure::Event);
+        assert_eq!(of(&std::io::Error::other("the provider is unavailable")), Failure::Event);
     }
 }

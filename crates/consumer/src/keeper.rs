@@ -1,26 +1,35 @@
 //! Does what the owner needs from the database, one thing after the other, however long the database is unavailable.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::Client;
 use waljet_fault::Fault;
 
-use crate::database::{Database, Looked, Owned, Taken, add, look, open, prepare, take_over};
+use crate::database::{Looked, Owned, Taken, add, look, prepare, take_over};
 use crate::error::DATABASE;
 use crate::event::Event;
 use crate::failure;
 use crate::rules::{Command, Loaded, Opened, Position};
+use crate::sql::{Connection, Pool, SqlError};
 
 /// How long one thing may take. A server that needs longer does not answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between two tries.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 
+/// Each statement has to see what was committed before it, whatever the database's default is. If the connection is lost and the server does
+/// not notice, the locks of the transaction must not stay.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'";
+/// The SQLSTATE of a statement that an administrator or a time limit has cancelled.
+const CANCELLED: &str = "57014";
+
 /// What the database has to do. Each can be done twice without harm.
 #[derive(Debug)]
 pub(crate) enum Job {
+    Prepare,
     Look(String),
     Add {
         name: String,
@@ -31,6 +40,7 @@ pub(crate) enum Job {
     TakeOver {
         consumer: i32,
         owner: String,
+        subjects: Vec<String>,
     },
     Open(Owned, Position),
     MoveTo(Owned, i64, Position),
@@ -59,30 +69,22 @@ pub(crate) enum Reply {
     NotOwner,
 }
 
-enum Failed {
-    Silence,
-    Error(tokio_postgres::Error),
+/// Does jobs on a connection of its own. So busy handlers cannot hold back the heartbeat, and the end of this connection shows other processes
+/// that the owner is gone.
+#[derive(Clone)]
+pub(crate) struct Keeper {
+    pool: Arc<dyn Pool>,
+    connection: Arc<Mutex<Option<Box<dyn Connection>>>>,
 }
-
-impl From<tokio_postgres::Error> for Failed {
-    fn from(error: tokio_postgres::Error) -> Self {
-        Self::Error(error)
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Keeper(pub(crate) Database);
 
 impl Keeper {
+    pub(crate) fn new(pool: impl Pool) -> Self {
+        Self { pool: Arc::new(pool), connection: Arc::default() }
+    }
+
     /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
     pub(crate) async fn prepare(&self) -> Result<(), Fault> {
-        let prepared = async {
-            let mut client = self.0.client().await?;
-            prepare(&mut client).await?;
-            self.0.give_back(client);
-            Ok(())
-        };
-        prepared.await.map_err(|cause: tokio_postgres::Error| {
+        self.perform_once(&Job::Prepare).await.map(drop).map_err(|cause| {
             let hint =
                 "check its URL; a role that may not create schema waljet needs the grants in waljet_consumer::SCHEMA";
             Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause)
@@ -93,57 +95,85 @@ impl Keeper {
     pub(crate) async fn perform(self, job: Job) -> Result<Reply, Fault> {
         let mut pause = PAUSES.0;
         loop {
-            let error = match self.perform_once(&job).await {
+            match self.perform_once(&job).await {
                 Ok(reply) => return Ok(reply),
-                Err(Failed::Error(cause)) if !failure::is_servers(&cause) => {
+                Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
+                    tracing::warn!(error = failure::text(&error), "the consumer's database is unavailable; retrying");
+                }
+                Err(cause) => {
                     return Err(Fault::new(DATABASE, "the database refused a statement of the consumer").cause(cause));
                 }
-                Err(Failed::Error(error)) => failure::text(&error),
-                Err(Failed::Silence) => format!("no answer within {TIMEOUT:?}"),
-            };
-            tracing::warn!(error, "the consumer's database does not answer as it should, trying again");
+            }
             sleep(pause).await;
             pause = (pause * 2).min(PAUSES.1);
         }
     }
 
-    async fn perform_once(&self, job: &Job) -> Result<Reply, Failed> {
-        // A connection that gave no answer is not used again.
-        let mut client = self.0.client().await?;
-        let reply = timeout(TIMEOUT, perform(&mut client, job)).await.map_err(|_| Failed::Silence)?;
-        self.0.give_back(client);
-        Ok(reply?)
+    async fn perform_once(&self, job: &Job) -> Result<Reply, SqlError> {
+        let performed = async {
+            // After a failure, or if this future is dropped, the connection is closed. That ends its transaction.
+            let kept = self.connection.lock().await.take();
+            let mut connection = match kept {
+                Some(connection) => connection,
+                None => self.pool.dedicated().await?,
+            };
+            connection.rows(BEGIN, &[]).await?;
+            let reply = perform(&mut *connection, job).await?;
+            connection.rows("COMMIT", &[]).await?;
+            *self.connection.lock().await = Some(connection);
+            Ok(reply)
+        };
+        timeout(TIMEOUT, performed).await.map_err(|_| SqlError::no_answer())?
     }
 }
 
-async fn perform(client: &mut Client, job: &Job) -> Result<Reply, tokio_postgres::Error> {
-    let if_owner = |is_owner, reply| if is_owner { reply } else { Reply::NotOwner };
-    Ok(match job {
-        Job::Look(name) => Reply::Looked(look(client, name).await?),
-        Job::Add { name, stream, created, position } => {
-            add(client, name, stream, *created, *position).await?;
-            Reply::Done
+impl fmt::Debug for Keeper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keeper").finish_non_exhaustive()
+    }
+}
+
+impl Job {
+    /// Returns the owner, if only the owner may do this.
+    fn owned(&self) -> Option<Owned> {
+        match self {
+            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
+            Self::Open(owned, _)
+            | Self::MoveTo(owned, ..)
+            | Self::Settle { owned, .. }
+            | Self::Command(owned, _)
+            | Self::Due(owned, _)
+            | Self::Release(owned) => Some(*owned),
         }
-        Job::TakeOver { consumer, owner } => Reply::Taken(take_over(client, *consumer, owner).await?),
-        Job::Open(owned, position) => Reply::Opened(open(client, *owned, *position).await?),
-        Job::MoveTo(owned, created, position) => {
-            if_owner(owned.move_to(client, *created, *position).await?, Reply::Done)
+    }
+}
+
+async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
+    if let Some(owned) = job.owned()
+        && !owned.lock(tx).await?
+    {
+        return Ok(Reply::NotOwner);
+    }
+    let done = |()| Reply::Done;
+    match job {
+        Job::Prepare => prepare(tx).await.map(done),
+        Job::Look(name) => look(tx, name).await.map(Reply::Looked),
+        Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
+        Job::TakeOver { consumer, owner, subjects } => {
+            take_over(tx, *consumer, owner, subjects).await.map(Reply::Taken)
         }
-        Job::Settle { owned, from, to } => if_owner(owned.settle(client, *from, *to).await?, Reply::Settled(*to)),
-        Job::Command(owned, Command::Store(events)) => if_owner(owned.store(client, events).await?, Reply::Stored),
-        Job::Command(owned, Command::Postpone(number, tried)) => {
-            if_owner(owned.postpone(client, *number, tried).await?, Reply::Done)
-        }
-        Job::Command(owned, Command::Load(key)) => Reply::Loaded(key.clone(), owned.load(client, key).await?),
+        Job::Open(owned, position) => owned.open(tx, *position).await.map(Reply::Opened),
+        Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
+        Job::Settle { owned, from, to } => owned.settle(tx, *from, *to).await.map(|()| Reply::Settled(*to)),
+        Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
+        Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
+        Job::Command(owned, Command::Load(key)) => Ok(Reply::Loaded(key.clone(), owned.load(tx, key).await?)),
         Job::Due(owned, wake) => {
             if *wake {
-                owned.wake(client).await?;
+                owned.wake(tx).await?;
             }
-            Reply::Due(owned.due(client).await?)
+            owned.due(tx).await.map(Reply::Due)
         }
-        Job::Release(owned) => {
-            owned.release(client).await?;
-            Reply::Done
-        }
-    })
+        Job::Release(owned) => owned.release(tx).await.map(done),
+    }
 }

@@ -6,36 +6,37 @@
 //!
 //! # Your first consumer
 //!
-//! You need the URL of the NATS server, the URL of your service's database, and a name for the consumer:
+//! Choose the feature of your database driver, `sqlx` (0.8) or `tokio-postgres` (0.7). Both are on by default.
+//!
+//! You need the URL of the NATS server, a pool for your service's database, and a name for the consumer:
 //!
 //! ```no_run
-//! use tokio_postgres::{NoTls, Transaction};
-//! use waljet_consumer::{Database, Event};
+//! use sqlx::{PgConnection, PgPool};
 //!
 //! #[derive(serde::Deserialize)]
 //! struct Order {
+//!     id: i64,
 //!     total: f64,
 //! }
 //!
-//! async fn bill(tx: &Transaction<'_>, event: &Event) -> anyhow::Result<()> {
-//!     let order: Order = event.json()?;
-//!     let id = event.aggregate_id().unwrap_or_default();
-//!     tx.execute("INSERT INTO invoice (order_id, total) VALUES ($1, $2)", &[&&*id, &order.total]).await?;
+//! async fn bill(tx: &mut PgConnection, order: Order) -> anyhow::Result<()> {
+//!     sqlx::query("INSERT INTO invoice (order_id, total) VALUES ($1, $2)").bind(order.id).bind(order.total).execute(tx).await?;
 //!     Ok(())
 //! }
 //!
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
-//!     let database = Database::new("postgres://billing@localhost/shop", NoTls)?;
-//!     waljet_consumer::connect("nats://localhost", database)
-//!         .await?
-//!         .named("billing")
-//!         .subject("outbox.order.>")
-//!         .run(async |tx, event| bill(tx, event).await)
-//!         .await?;
+//!     let pool = PgPool::connect("postgres://billing@localhost/shop").await?;
+//!     waljet_consumer::connect("nats://localhost", pool).await?
+//!         .named("billing").subject("outbox.order.>")
+//!         .run(async |tx, event| {
+//!             bill(tx, event.json()?).await
+//!         }).await?;
 //!     Ok(())
 //! }
 //! ```
+//!
+//! With tokio-postgres, the pool is `Database::new("postgres://…", NoTls)?`, and `tx` is that driver's transaction.
 //!
 //! Start it. It creates its tables in schema `waljet`, begins with the oldest event of the stream, and waits for new ones. Stop it in any way, even
 //! with `kill -9`, and start it again: it continues where it was, and no invoice is written twice.
@@ -49,67 +50,70 @@
 //! - **One owner.** You can start the service on several machines. One process works, and the others stand by. If its machine disappears, another
 //!   one takes over within 15 seconds. A process that was frozen and wakes up cannot commit anything.
 //!
-//! This holds for what the handler writes with `tx`. It does not hold for an e-mail that the handler sends: see [below](#effects-outside-of-the-database).
+//! This holds for what the handler writes with `tx`. It does not hold for an e-mail that the handler sends: see [below](#effects-outside-the-database).
 //!
 //! # When a handler fails
 //!
 //! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on. Later events of the same
 //! aggregate wait. All others continue.
 //!
-//! After [30 seconds](Consumer::waits_after) the event is stored in table `waljet.consumer_event`, and tried again from there with longer pauses.
+//! After [30 seconds](Consumer::waits_after) the event is stored in the database, and tried again from there with longer pauses.
 //! After [15 attempts](Consumer::attempts), about half an hour, it is a dead letter: it is not tried any more, and later events of its aggregate wait for your
-//! decision. Look at the dead letters:
+//! decision. Look at the dead letters. When the cause is fixed, try one again, or discard it if its effect is not needed:
 //!
-//! ```sql
-//! SELECT number, key, event_id, reason FROM waljet.consumer_event WHERE dead;
+//! ```sh
+//! waljet dead-letters list --consumer billing --database "$DATABASE_URL"
+//! waljet dead-letters retry 17 --consumer billing --database "$DATABASE_URL"
+//! waljet dead-letters discard 18 --reason 'a test order' --consumer billing --database "$DATABASE_URL"
 //! ```
 //!
-//! When the cause is fixed, try one again, or remove it if its effect is not needed:
-//!
-//! ```sql
-//! UPDATE waljet.consumer_event SET dead = false, attempts = 0, due = now() WHERE number = 17;
-//! DELETE FROM waljet.consumer_event WHERE number = 17;
-//! ```
+//! A handler also fails if it panics, [takes too long](Consumer::timeout), or ignores a statement that has failed.
 //!
 //! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once.
 //!
 //! **A database that is unavailable is no attempt.** Neither is a serialization failure or a deadlock. The consumer tries again until the database is back, however
 //! long that takes.
 //!
-//! # Effects outside of the database
+//! # Effects outside the database
 //!
 //! No transaction can undo an e-mail or a payment. Use [`Consumer::call`]: it calls the provider while no transaction is open, and then stores the
 //! answer. A crash between the two repeats the call, so give the provider the event's [id](Event::id) as idempotency key.
+//!
+//! Providers forget their keys after a time, often a day. Before you retry an older dead letter, check with the provider whether the call was made.
 //!
 //! If the provider knows no such keys, write another outbox row in the handler, and let the effect be the only thing that its consumer does.
 //!
 //! # Your own transactions
 //!
-//! With [`Consumer::events`] you open and commit the transactions: because of another isolation level, a pool of your own, or several events in one program.
+//! With [`Consumer::events`] and [`next`](Events::next), you open and commit the transactions, for instance with another isolation level.
 //!
 //! Do not roll back the effect to a savepoint and commit the rest. The event would count as processed, without its effect.
 //!
 //! # Events once more
 //!
 //! `waljet replay` publishes copies of events. A consumer ignores them, so that a replay for one service changes nothing in the others. To process the
-//! copies of one run, name it: [`.replay("emujjsxq")`](Consumer::replay).
+//! copies of one run, name it: [`.replay("emujjsxq")`](Consumer::replay). Each copy of that run has an effect, even if its original had one.
+//!
+//! If the stream still has the events, `waljet consumers rewind billing --since 10m --yes` lets their effects happen again. The service can keep running.
 //!
 //! # When the stream has lost events
 //!
 //! A stream keeps its messages for a limited time. If the consumer stood still for longer, or the stream was deleted or restored from a backup, events
 //! may be missing. Then the consumer ends with one of three codes: `consumer-events-expired`, `consumer-stream-recreated`, `consumer-stream-went-back`.
-//! Publish the missing events again with `waljet replay`, and then start the consumer with the word from the error:
+//! Publish the missing events again with `waljet replay`, and then start the consumer with the id from the error:
 //!
 //! ```no_run
-//! # fn example(consumer: waljet_consumer::Consumer) {
+//! # fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
 //! let consumer = consumer.accept_gap("expired-4711").replay("emujjsxq");
 //! # }
 //! ```
 //!
-//! The word stands for this one gap, so it does no harm if it stays in the code.
+//! The id stands for this one gap, so it does no harm if it stays in the code.
 //!
 //! # Operating it
 //!
+//! - `waljet consumers --database URL` shows the lag, the owner and the waiting events. `waljet consumers remove billing` removes the consumer.
+//! - `waljet test-consumer` kills and stops your service, and checks its effects.
 //! - The database has to be PostgreSQL 14 or later. It need not be the one with the outbox.
 //! - The role creates schema `waljet` at the first start. If it may not do that, run [`SCHEMA`] with another role.
 //! - The stream must have `retention: limits`, as `waljet init` sets it, on nats-server 2.9 or later.
@@ -118,23 +122,33 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(not(any(feature = "sqlx", feature = "tokio-postgres")))]
+compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` or `tokio-postgres`");
+
 mod broker;
 mod consumer;
 mod database;
 mod delivery;
+mod driver;
 mod engine;
 pub mod error;
 mod event;
 mod failure;
 mod keeper;
+mod nats;
 mod process;
 mod rules;
 mod service;
 mod session;
+mod sql;
 
-pub use consumer::{Consumer, Nats, connect};
-pub use database::{Database, SCHEMA};
+pub use consumer::{Consumer, connect};
+pub use database::SCHEMA;
 pub use delivery::{Delivery, Events};
+#[cfg(feature = "tokio-postgres")]
+pub use driver::tokio_postgres::pool::Database;
 pub use error::Error;
 pub use event::Event;
 pub use failure::Rejected;
+pub use nats::Nats;
+pub use sql::{Pool, Transaction};

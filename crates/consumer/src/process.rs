@@ -1,37 +1,24 @@
-//! Handlers: `run` for effects in the database, `call` for others.
-//!
-//! Each function has its own future, without closures that return some: so the whole can be given to [`tokio::spawn`].
+//! What `run` and `call` do with every driver: time limits, panics, and whose fault a failure is.
 
-use std::any::Any;
 use std::error::Error as StdError;
 use std::panic::AssertUnwindSafe;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio_postgres::{Client, Transaction};
+use tokio::time::timeout;
 
-use crate::database::Database;
 use crate::delivery::{Delivery, Events};
 use crate::error::Error;
 use crate::event::Event;
 use crate::failure;
 use crate::rules::Failure;
+use crate::sql::{SqlError, Transaction};
 
-/// Why there is no effect.
-struct Failed(Failure, String);
-
-impl From<tokio_postgres::Error> for Failed {
-    fn from(error: tokio_postgres::Error) -> Self {
-        Self(failure::of(&error), failure::text(&error))
-    }
-}
-
-impl Failed {
-    fn of<E: Into<Box<dyn StdError + Send + Sync>>>(error: E) -> Self {
-        let error = error.into();
-        Self(failure::of(&*error), failure::text(&*error))
-    }
-}
+/// The server's limit is this much longer than the handler's, so that the handler's is the one that is reported.
+const SERVER_MARGIN: Duration = Duration::from_secs(1);
+/// How long an answer of the database may take beyond the handler's limit. A rollback waits for the handler's last statement.
+const ANSWER_MARGIN: Duration = Duration::from_secs(15);
 
 /// Gives each event to `process`, many at once, until the consumer ends.
 pub(crate) async fn each<F: Future<Output = ()>>(
@@ -52,109 +39,93 @@ pub(crate) async fn each<F: Future<Output = ()>>(
     Ok(())
 }
 
-/// Has the effect of an event in a transaction, unless it had it before.
-pub(crate) async fn apply<F, E>(database: &Database, handler: &F, mut delivery: Delivery)
-where
-    F: AsyncFn(&mut Transaction<'_>, &Event) -> Result<(), E>,
-    E: Into<Box<dyn StdError + Send + Sync>>,
-{
-    let applied = match connection(database).await {
-        Ok(mut client) => {
-            let applied = apply_with(&mut client, handler, &mut delivery).await;
-            database.give_back(client);
-            applied
-        }
-        Err(failed) => Err(failed),
-    };
-    report(delivery, applied);
+/// What the handlers of a consumer share.
+pub(crate) struct Handlers<P> {
+    pub(crate) pool: P,
+    /// How long one of them may take.
+    pub(crate) limit: Duration,
 }
 
-async fn apply_with<F, E>(client: &mut Client, handler: &F, delivery: &mut Delivery) -> Result<(), Failed>
-where
-    F: AsyncFn(&mut Transaction<'_>, &Event) -> Result<(), E>,
-    E: Into<Box<dyn StdError + Send + Sync>>,
-{
-    let Some(mut tx) = begin(client, delivery).await? else { return Ok(()) };
-    let ended = ended(AssertUnwindSafe(handler(&mut tx, delivery)).catch_unwind().await);
-    end(tx, ended).await
-}
+impl<P> Handlers<P> {
+    /// Waits for a connection or a new transaction. No failure of this is the event's fault.
+    pub(crate) async fn connect<T, E>(&self, connecting: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
+    where
+        E: StdError + Send + Sync + 'static,
+    {
+        self.request(connecting).await.map_err(|failed| Failed(Failure::Server, failed.1))
+    }
 
-/// Has an effect outside of the database, and stores its answer.
-pub(crate) async fn call<T, F, E, G, H>(database: &Database, effect: &F, store: &G, mut delivery: Delivery)
-where
-    F: AsyncFn(&Event) -> Result<T, E>,
-    E: Into<Box<dyn StdError + Send + Sync>>,
-    G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
-    H: Into<Box<dyn StdError + Send + Sync>>,
-{
-    // A process that was frozen must not repeat what its successor has done.
-    let called = if delivery.is_owned() {
-        ended(AssertUnwindSafe(effect(&delivery)).catch_unwind().await)
-    } else {
-        Err(Failed(Failure::Server, "this process may not be the owner any more".to_owned()))
-    };
-    let applied = match called {
-        Ok(answer) => match connection(database).await {
-            Ok(mut client) => {
-                let applied = store_with(&mut client, store, answer, &mut delivery).await;
-                database.give_back(client);
-                applied
+    /// Waits for an answer of the database. If the answer to a commit is lost, the next attempt finds the event processed.
+    pub(crate) async fn request<T, E>(&self, answer: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
+    where
+        E: StdError + Send + Sync + 'static,
+    {
+        let answer = timeout(self.limit + ANSWER_MARGIN, answer).await;
+        answer.map_err(|_| Failed::of(SqlError::no_answer()))?.map_err(Failed::of)
+    }
+
+    /// Claims the event; false if it was processed before. No failure of this is the event's fault.
+    pub(crate) async fn claim(&self, tx: &mut dyn Transaction, delivery: &mut Delivery) -> Result<bool, Failed> {
+        self.connect(delivery.claim(tx, Some(self.limit + SERVER_MARGIN))).await
+    }
+
+    /// Runs a handler until it returns, panics, or has used up its time.
+    pub(crate) async fn handle<T, E>(
+        &self,
+        handler: impl Future<Output = Result<T, E>>,
+        delivery: &Delivery,
+    ) -> Result<T, Failed>
+    where
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        match timeout(self.limit, AssertUnwindSafe(handler).catch_unwind()).await {
+            Ok(Ok(returned)) => returned.map_err(Failed::of),
+            Ok(Err(_)) => Err(Failed(Failure::Event, "the handler panicked".to_owned())),
+            // The heartbeats have stopped, too: the database or this whole process stood still.
+            Err(_) if !delivery.is_owned() => Err(Failed::of(SqlError::no_answer())),
+            Err(_) => {
+                let reason = format!("the handler did not finish within {:?}; `.timeout(…)` allows more", self.limit);
+                Err(Failed(Failure::TimedOut, reason))
             }
-            Err(failed) => Err(failed),
-        },
-        Err(failed) => Err(failed),
-    };
-    report(delivery, applied);
-}
-
-async fn store_with<T, G, H>(client: &mut Client, store: &G, answer: T, delivery: &mut Delivery) -> Result<(), Failed>
-where
-    G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
-    H: Into<Box<dyn StdError + Send + Sync>>,
-{
-    let Some(mut tx) = begin(client, delivery).await? else { return Ok(()) };
-    let ended = ended(AssertUnwindSafe(store(&mut tx, delivery, answer)).catch_unwind().await);
-    end(tx, ended).await
-}
-
-async fn connection(database: &Database) -> Result<Client, Failed> {
-    database.client().await.map_err(|error| Failed(Failure::Server, failure::text(&error)))
-}
-
-/// Begins the transaction of an event; `None` if it was processed before.
-async fn begin<'a>(client: &'a mut Client, delivery: &mut Delivery) -> Result<Option<Transaction<'a>>, Failed> {
-    let tx = client.transaction().await?;
-    if delivery.begin(&tx).await.map_err(Failed::of)? {
-        return Ok(Some(tx));
+        }
     }
-    tx.rollback().await?;
-    Ok(None)
-}
 
-/// Takes what a handler returned, or that it panicked.
-fn ended<T, E>(ended: Result<Result<T, E>, Box<dyn Any + Send>>) -> Result<T, Failed>
-where
-    E: Into<Box<dyn StdError + Send + Sync>>,
-{
-    match ended {
-        Ok(ended) => ended.map_err(Failed::of),
-        Err(_) => Err(Failed(Failure::Event, "the handler panicked".to_owned())),
+    /// Has an effect outside the database.
+    pub(crate) async fn call<T, F, E>(&self, effect: &F, delivery: &Delivery) -> Result<T, Failed>
+    where
+        F: AsyncFn(&Event) -> Result<T, E>,
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        // A process that was frozen must not repeat what its successor has done.
+        if !delivery.is_owned() {
+            return Err(Failed(Failure::Server, "this process may not be the owner any more".to_owned()));
+        }
+        self.handle(effect(delivery), delivery).await
     }
 }
 
-async fn end(tx: Transaction<'_>, ended: Result<(), Failed>) -> Result<(), Failed> {
-    let Err(failed) = ended else {
-        // If the answer gets lost, the next try finds the event processed.
-        return Ok(tx.commit().await?);
-    };
-    // The handler's error may hide that the connection is gone.
-    match tx.rollback().await {
-        Err(_) if failed.0 != Failure::Rejected => Err(Failed(Failure::Server, failed.1)),
-        _ => Err(failed),
+/// Why there is no effect.
+pub(crate) struct Failed(Failure, String);
+
+impl Failed {
+    fn of(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        let error = error.into();
+        Self(failure::of(&*error), failure::text(&*error))
+    }
+
+    pub(crate) fn is_of_server(&self) -> bool {
+        self.0 == Failure::Server
+    }
+
+    /// The handler's error may hide that the connection is lost. The rollback shows it.
+    pub(crate) fn after_rollback(self, rollback: &Result<(), Self>) -> Self {
+        let is_lost = rollback.as_ref().is_err_and(Self::is_of_server);
+        if is_lost && self.0 != Failure::Rejected { Self(Failure::Server, self.1) } else { self }
     }
 }
 
-fn report(delivery: Delivery, applied: Result<(), Failed>) {
+/// Reports the result of an attempt.
+pub(crate) fn report(delivery: Delivery, applied: Result<(), Failed>) {
     match applied {
         Ok(()) => delivery.done(),
         Err(Failed(failure, reason)) => {

@@ -1,35 +1,35 @@
-//! A stream that has lost events: the consumer says so, and goes on only when it is told to.
+//! A stream that has lost events: the consumer says so, and continues only if the gap is accepted.
 
 use std::future::pending;
 
 use anyhow::{Context, Result, bail, ensure};
-use waljet_consumer::Consumer;
 use waljet_consumer::error::{Code, EVENTS_EXPIRED, STREAM_RECREATED, STREAM_WENT_BACK};
+use waljet_consumer::{Consumer, Database};
 use waljet_integration::copy;
 use waljet_testbed::Pair;
 
 use super::world::{STREAM, World, record};
 
-/// Runs a consumer that has to end with this code, and returns the word for the gap, if there is one.
-async fn ended(consumer: Consumer, code: Code) -> Result<Option<String>> {
+/// Runs a consumer that has to end with this code, and returns the id for the gap, if there is one.
+async fn ended(consumer: Consumer<Database>, code: Code) -> Result<Option<String>> {
     let Err(error) = consumer.run(async |tx, event| record(tx, event).await).await else {
         bail!("it ended without error")
     };
     println!("{error}");
     ensure!(error.code() == code, "expected {code}, found {error}");
     let hint = error.fault().hint.as_deref().unwrap_or_default();
-    let word = hint.split_once("accept_gap(\"").and_then(|(_, rest)| rest.split_once('"'));
-    Ok(word.map(|(word, _)| word.to_owned()))
+    let id = hint.split_once("accept_gap(\"").and_then(|(_, rest)| rest.split_once('"'));
+    Ok(id.map(|(id, _)| id.to_owned()))
 }
 
-async fn gap(consumer: Consumer, code: Code) -> Result<String> {
-    ended(consumer, code).await?.context("no word for the gap")
+async fn gap(consumer: Consumer<Database>, code: Code) -> Result<String> {
+    ended(consumer, code).await?.context("no id for the gap")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_events_are_reported_and_never_skipped_in_silence() -> Result<()> {
     let mut world = World::new(&Pair::newest()?, 1).await?;
-    let effects = async |world: &World, consumer: Consumer, count: i64| {
+    let effects = async |world: &World, consumer: Consumer<Database>, count: i64| {
         world.run_until(consumer, async |tx, event| record(tx, event).await, world.effects(count)).await
     };
     world.publish(20).await?;
@@ -38,10 +38,10 @@ async fn lost_events_are_reported_and_never_skipped_in_silence() -> Result<()> {
     // Messages 21 to 25 expire before they are read.
     world.publish(10).await?;
     world.jetstream.get_stream(STREAM).await?.purge().sequence(26).await?;
-    let word = gap(world.consumer().await?, EVENTS_EXPIRED).await?;
+    let id = gap(world.consumer().await?, EVENTS_EXPIRED).await?;
     ensure!(world.number("SELECT count(*) FROM effect").await? == 20);
-    ensure!(gap(world.consumer().await?.accept_gap("expired-1"), EVENTS_EXPIRED).await? == word);
-    effects(&world, world.consumer().await?.accept_gap(&word), 25).await?;
+    ensure!(gap(world.consumer().await?.accept_gap("expired-1"), EVENTS_EXPIRED).await? == id);
+    effects(&world, world.consumer().await?.accept_gap(&id), 25).await?;
 
     // The broker comes back from a backup, and gives the sequences of lost messages to others.
     let kept = world.nats.store_dir().with_extension("kept");
@@ -54,8 +54,8 @@ async fn lost_events_are_reported_and_never_skipped_in_silence() -> Result<()> {
     copy(&kept, world.nats.store_dir())?;
     world.nats.start_again().await?;
     world.publish(7).await?;
-    let word = gap(world.consumer().await?, STREAM_WENT_BACK).await?;
-    effects(&world, world.consumer().await?.accept_gap(&word), 37).await?;
+    let id = gap(world.consumer().await?, STREAM_WENT_BACK).await?;
+    effects(&world, world.consumer().await?.accept_gap(&id), 37).await?;
 
     // The stream is created again while the consumer reads.
     let consumer = world.consumer().await?;
@@ -71,8 +71,8 @@ async fn lost_events_are_reported_and_never_skipped_in_silence() -> Result<()> {
         ended = ended(consumer, STREAM_RECREATED) => drop(ended?),
         failed = recreate => failed?,
     }
-    let word = gap(world.consumer().await?, STREAM_RECREATED).await?;
-    effects(&world, world.consumer().await?.accept_gap(word), 44).await?;
+    let id = gap(world.consumer().await?, STREAM_RECREATED).await?;
+    effects(&world, world.consumer().await?.accept_gap(id), 44).await?;
 
     let numbers: String = {
         let row = world.client.query_one("SELECT string_agg(number::text, ' ' ORDER BY n) FROM effect", &[]).await?;

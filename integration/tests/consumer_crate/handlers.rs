@@ -35,8 +35,8 @@ async fn copies_of_a_replay_have_an_effect_only_if_their_run_is_named() -> Resul
 /// Has the effect of an event in a serializable transaction. One event fails at first, after its effect.
 async fn in_own_transaction(url: &str, event: &mut Delivery, has_failed: &AtomicBool) -> Result<()> {
     let mut client = connect(url).await?;
-    let tx = client.build_transaction().isolation_level(IsolationLevel::Serializable).start().await?;
-    if event.begin(&tx).await? {
+    let mut tx = client.build_transaction().isolation_level(IsolationLevel::Serializable).start().await?;
+    if event.begin(&mut tx).await? {
         record(&tx, event).await?;
     }
     if event.id() == "2-9" && !has_failed.swap(true, Ordering::Relaxed) {

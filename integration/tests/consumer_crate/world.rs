@@ -96,14 +96,14 @@ impl World {
         Ok(())
     }
 
-    pub(super) async fn consumer(&self) -> Result<Consumer> {
+    pub(super) async fn consumer(&self) -> Result<Consumer<Database>> {
         consumer(&self.nats.url(), &self.postgres.url()).await
     }
 
     /// Runs a consumer until something holds, and stops it.
     pub(super) async fn run_until(
         &self,
-        consumer: Consumer,
+        consumer: Consumer<Database>,
         handler: impl AsyncFn(&mut Transaction<'_>, &Event) -> Result<()>,
         until: impl Future<Output = Result<()>>,
     ) -> Result<()> {
@@ -160,7 +160,7 @@ impl World {
     }
 }
 
-pub(super) async fn consumer(nats: &str, postgres: &str) -> Result<Consumer> {
+pub(super) async fn consumer(nats: &str, postgres: &str) -> Result<Consumer<Database>> {
     let database = Database::new(postgres, NoTls)?;
     Ok(waljet_consumer::connect(nats, database).await?.named("billing").subject("outbox.order.>"))
 }

@@ -4,29 +4,28 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_postgres::error::SqlState;
-use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Error, IsolationLevel, Transaction};
-
 use super::SCHEMA;
 use crate::rules::{LEASE, Opened, Position, Ticket};
+use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// The number of the locks, WALJ in ASCII. The second half is the consumer's id.
 const LOCK: i32 = 1_463_897_418;
 
-/// How long a new owner waits for open transactions of the last one, before it ends those that do nothing.
+/// How long a new owner waits for open transactions of the last one, before it ends the old ones.
 const PATIENCE: &str = "SET LOCAL lock_timeout = '1s'";
+/// The SQLSTATE after this time.
+const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 /// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease ($2).
-const FREE: &str = "(p.seen_at < now() - $2 * interval '1 s'
+const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
     OR NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend))";
 
-/// Transactions of a process that is frozen, or has lost its network.
+/// Transactions of a process that is frozen, or has lost its network. They need not be idle: it may have sent half of a statement.
 const END_ABANDONED: &str = "
-    SELECT count(pg_terminate_backend(l.pid)) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
-    WHERE l.locktype = 'advisory' AND l.classid = $1 AND l.objid = $2 AND l.objsubid = 2 AND l.granted
+    SELECT count(pg_terminate_backend(l.pid))::text FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+    WHERE l.locktype = 'advisory' AND l.classid = $1::oid AND l.objid = $2::oid AND l.objsubid = 2 AND l.granted
       AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
-      AND a.state LIKE 'idle in transaction%' AND a.state_change < clock_timestamp() - interval '5 s'";
+      AND a.xact_start < clock_timestamp() - interval '5 s'";
 
 /// What there is of a consumer.
 #[derive(Clone, Copy, Debug)]
@@ -52,23 +51,20 @@ pub(crate) enum Begun {
 }
 
 /// Claims an event, as the first statement of the transaction that has its effect.
-pub(crate) async fn begin(tx: &Transaction<'_>, owned: Owned, ticket: Ticket) -> Result<Begun, Error> {
-    let (sequence, stored_at) = match ticket {
-        Ticket::Stream(position) => (position.sequence.cast_signed(), Some(position.stored_at)),
-        Ticket::Stored(number) => (number, None),
+pub(crate) async fn begin(
+    tx: &mut dyn Transaction,
+    owned: Owned,
+    ticket: Ticket,
+    limit: Option<Duration>,
+) -> Result<Begun, SqlError> {
+    let event = match ticket {
+        Ticket::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
+        Ticket::Stored(number) => format!("{number}, NULL"),
     };
-    let begun = tx
-        .query_typed_one(
-            "SELECT waljet.begin_event($1, $2, $3, $4)",
-            &[
-                (&owned.consumer, Type::INT4),
-                (&owned.epoch, Type::INT8),
-                (&sequence, Type::INT8),
-                (&stored_at, Type::INT8),
-            ],
-        )
-        .await?;
-    Ok(match begun.try_get::<_, i32>(0)? {
+    let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
+    // All values are numbers. Without parameters, every driver needs one round trip only.
+    let statement = format!("SELECT waljet.begin_event({}, {}, {event}, {limit})", owned.consumer, owned.epoch);
+    Ok(match first(tx.rows(&statement, &[]).await?)?.get::<i32>(0)? {
         1 => Begun::New,
         0 => Begun::Done,
         _ => Begun::TakenOver,
@@ -76,91 +72,77 @@ pub(crate) async fn begin(tx: &Transaction<'_>, owned: Owned, ticket: Ticket) ->
 }
 
 /// Whether the function is there. Read from the tables, since `to_regprocedure` may remember that it was not.
-const EXISTS: &str = "SELECT EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
-    WHERE n.nspname = 'waljet' AND p.proname = 'begin_event')";
+const EXISTS: &str = "SELECT 1 FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
+    WHERE n.nspname = 'waljet' AND p.proname = 'begin_event'";
 
 /// Creates what is missing in the database.
-pub(crate) async fn prepare(client: &mut Client) -> Result<(), Error> {
-    if client.query_typed_one(EXISTS, &[]).await?.try_get(0)? {
-        return Ok(());
-    }
-    let tx = read_committed(client).await?;
+pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<(), SqlError> {
     // Two processes may start at once.
-    tx.query_typed("SELECT pg_advisory_xact_lock($1, 0)", &[(&LOCK, Type::INT4)]).await?;
-    if !tx.query_typed_one(EXISTS, &[]).await?.try_get::<_, bool>(0)? {
-        tx.batch_execute(SCHEMA).await?;
+    tx.rows(&format!("SELECT pg_advisory_xact_lock({LOCK}, 0)"), &[]).await?;
+    if tx.rows(EXISTS, &[]).await?.is_empty() {
+        tx.rows(SCHEMA, &[]).await?;
     }
-    tx.commit().await
+    Ok(())
 }
 
 /// Looks for a consumer.
-pub(crate) async fn look(client: &Client, name: &str) -> Result<Option<Looked>, Error> {
+pub(crate) async fn look(tx: &mut dyn Connection, name: &str) -> Result<Option<Looked>, SqlError> {
     let statement = format!(
-        "SELECT c.id, {FREE} FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
+        "SELECT c.id::text, {FREE}::text FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
     );
-    let row = client.query_typed_opt(&statement, &[(&name, Type::TEXT), (&LEASE.as_secs_f64(), Type::FLOAT8)]).await?;
-    row.map(|row| Ok(Looked { consumer: row.try_get(0)?, free: row.try_get(1)? })).transpose()
+    let row = tx.rows(&statement, &[name.to_owned(), LEASE.as_secs().to_string()]).await?.pop();
+    row.map(|row| Ok(Looked { consumer: row.get(0)?, free: row.get(1)? })).transpose()
 }
 
-/// Adds a consumer that begins after this position, unless it is there.
+/// Adds a consumer that begins after this position, unless it exists.
 pub(crate) async fn add(
-    client: &Client,
+    tx: &mut dyn Connection,
     name: &str,
     stream: &str,
     created: i64,
     position: Position,
-) -> Result<(), Error> {
-    let statement = "
-        WITH added AS (
-            INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, $3)
+) -> Result<(), SqlError> {
+    let Position { sequence, stored_at } = position;
+    let statement = format!(
+        "WITH added AS (
+            INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, {created})
             ON CONFLICT DO NOTHING RETURNING id)
-        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, $4, $5, now() FROM added";
-    client
-        .execute_typed(
-            statement,
-            &[
-                (&name, Type::TEXT),
-                (&stream, Type::TEXT),
-                (&created, Type::INT8),
-                (&position.sequence.cast_signed(), Type::INT8),
-                (&position.stored_at, Type::INT8),
-            ],
-        )
-        .await
-        .map(drop)
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, {sequence}, {stored_at}, now() FROM added"
+    );
+    tx.rows(&statement, &[name.to_owned(), stream.to_owned()]).await.map(drop)
 }
 
 /// Becomes the owner, unless another process was faster. Waits until no transaction of the last owner is open.
-pub(crate) async fn take_over(client: &mut Client, consumer: i32, owner: &str) -> Result<Option<Taken>, Error> {
-    let tx = read_committed(client).await?;
-    tx.batch_execute(PATIENCE).await?;
-    let lock = "SELECT pg_advisory_xact_lock($1, $2)";
-    if let Err(error) = tx.query_typed(lock, &[(&LOCK, Type::INT4), (&consumer, Type::INT4)]).await {
-        tx.rollback().await?;
-        if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) {
+pub(crate) async fn take_over(
+    tx: &mut dyn Connection,
+    consumer: i32,
+    owner: &str,
+    subjects: &[String],
+) -> Result<Option<Taken>, SqlError> {
+    let lock = format!("{PATIENCE}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
+    if let Err(error) = tx.rows(&lock, &[]).await {
+        if error.state.as_deref() != Some(LOCK_NOT_AVAILABLE) {
             return Err(error);
         }
-        let ended = client
-            .query_typed_one(END_ABANDONED, &[(&i64::from(LOCK), Type::INT8), (&i64::from(consumer), Type::INT8)])
-            .await?;
-        let ended: i64 = ended.try_get(0)?;
-        tracing::info!(ended, "the last owner has open transactions; those that did nothing for 5 s were ended");
+        tx.rows("ROLLBACK TO unlocked", &[]).await?;
+        let ended: u64 = first(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
+        tracing::info!(ended, "the last owner has open transactions; those that are older than 5 s were ended");
         return Ok(None);
     }
     let statement = format!(
-        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $3 FROM waljet.consumer_position p
-        WHERE c.id = $1 AND p.consumer = c.id AND {FREE}
-        RETURNING c.epoch, c.stream, c.stream_created, p.done_to, p.stored_at"
+        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64') FROM waljet.consumer_position p
+        WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
+        RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text"
     );
-    let lease = LEASE.as_secs_f64();
-    let params = [(&consumer as _, Type::INT4), (&lease as _, Type::FLOAT8), (&owner as _, Type::TEXT)];
-    let Some(row) = tx.query_typed_opt(&statement, &params).await? else { return Ok(None) };
-    let seen = "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = $1";
-    tx.execute_typed(seen, &[(&consumer, Type::INT4)]).await?;
-    tx.commit().await?;
-    let position = Position { sequence: row.try_get::<_, i64>(3)?.cast_unsigned(), stored_at: row.try_get(4)? };
-    let owned = Owned { consumer, epoch: row.try_get(0)? };
-    Ok(Some(Taken { owned, stream: row.try_get(1)?, created: row.try_get(2)?, position }))
+    let parameters = [owner.to_owned(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
+    let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
+    let seen = format!(
+        "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer}"
+    );
+    tx.rows(&seen, &[]).await?;
+    let position = Position { sequence: row.get(3)?, stored_at: row.get(4)? };
+    let owned = Owned { consumer, epoch: row.get(0)? };
+    Ok(Some(Taken { owned, stream: row.get(1)?, created: row.get(2)?, position }))
 }
 
 /// What a new owner finds.
@@ -172,78 +154,64 @@ pub(crate) struct Taken {
     pub(crate) position: Position,
 }
 
-/// Reads what is finished after a position, and which keys have stored events.
-pub(crate) async fn open(client: &Client, owned: Owned, position: Position) -> Result<Opened, Error> {
-    let consumer = [(&owned.consumer as _, Type::INT4)];
-    let statement = "SELECT sequence, stored_at FROM waljet.consumer_done WHERE consumer = $1";
-    let mut done = HashSet::new();
-    for row in client.query_typed(statement, &consumer).await? {
-        done.insert(Position { sequence: row.try_get::<_, i64>(0)?.cast_unsigned(), stored_at: row.try_get(1)? });
-    }
-    let statement = "SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = $1";
-    let mut held = Vec::new();
-    for row in client.query_typed(statement, &consumer).await? {
-        held.push(Arc::from(row.try_get::<_, &str>(0)?));
-    }
-    Ok(Opened { done_to: position, done, held })
-}
-
 impl Owned {
-    /// Begins a transaction that only the owner can commit. `None` if there is another one.
-    pub(super) async fn begin(self, client: &mut Client) -> Result<Option<Transaction<'_>>, Error> {
-        let tx = read_committed(client).await?;
-        let lock = "SELECT pg_advisory_xact_lock_shared($1, $2)";
-        tx.query_typed(lock, &[(&LOCK, Type::INT4), (&self.consumer, Type::INT4)]).await?;
+    /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely on this.
+    pub(crate) async fn lock(self, tx: &mut dyn Connection) -> Result<bool, SqlError> {
+        let Self { consumer, epoch } = self;
+        tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer})"), &[]).await?;
         // A statement of its own, so that it sees what the last holder of the lock has written.
-        let statement = "SELECT 1 FROM waljet.consumer WHERE id = $1 AND epoch = $2";
-        let own = tx.query_typed_opt(statement, &[(&self.consumer, Type::INT4), (&self.epoch, Type::INT8)]).await?;
-        Ok(own.map(|_| tx))
+        let statement = format!("SELECT 1 FROM waljet.consumer WHERE id = {consumer} AND epoch = {epoch}");
+        Ok(!tx.rows(&statement, &[]).await?.is_empty())
     }
 
-    /// Tells the database that the owner is alive, and moves its position on. False if there is another owner.
-    pub(crate) async fn settle(self, client: &mut Client, from: Position, to: Position) -> Result<bool, Error> {
-        let Some(tx) = self.begin(client).await? else { return Ok(false) };
-        let position = "
-            UPDATE waljet.consumer_position
-            SET done_to = $2, stored_at = $3, seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = $1";
-        let (first, last) = (from.sequence.cast_signed(), to.sequence.cast_signed());
-        tx.execute_typed(position, &[(&self.consumer, Type::INT4), (&last, Type::INT8), (&to.stored_at, Type::INT8)])
-            .await?;
-        if last > first {
-            // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
-            let done = "DELETE FROM waljet.consumer_done WHERE consumer = $1 AND sequence > $2 AND sequence <= $3";
-            tx.execute_typed(done, &[(&self.consumer, Type::INT4), (&first, Type::INT8), (&last, Type::INT8)]).await?;
+    /// Reads what is finished after a position, and which keys have stored events.
+    pub(crate) async fn open(self, tx: &mut dyn Connection, position: Position) -> Result<Opened, SqlError> {
+        let consumer = self.consumer;
+        let statement = format!("SELECT sequence, stored_at FROM waljet.consumer_done WHERE consumer = {consumer}");
+        let mut done = HashSet::new();
+        for row in tx.rows(&statement, &[]).await? {
+            done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)? });
         }
-        tx.commit().await?;
-        Ok(true)
+        let statement = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
+        let held = tx.rows(&statement, &[]).await?.into_iter().flat_map(|row| row.0).map(Arc::from).collect();
+        Ok(Opened { done_to: position, done, held })
     }
 
-    /// Continues in another position, or in another stream of the same name.
-    pub(crate) async fn move_to(self, client: &mut Client, created: i64, position: Position) -> Result<bool, Error> {
-        let Some(tx) = self.begin(client).await? else { return Ok(false) };
-        let stream = "UPDATE waljet.consumer SET stream_created = $2 WHERE id = $1";
-        tx.execute_typed(stream, &[(&self.consumer, Type::INT4), (&created, Type::INT8)]).await?;
-        let statement = "UPDATE waljet.consumer_position SET done_to = $2, stored_at = $3 WHERE consumer = $1";
-        let sequence = position.sequence.cast_signed();
-        let params =
-            [(&self.consumer as _, Type::INT4), (&sequence as _, Type::INT8), (&position.stored_at as _, Type::INT8)];
-        tx.execute_typed(statement, &params).await?;
-        tx.commit().await?;
-        Ok(true)
+    /// Reports that the owner is alive, and advances its position.
+    pub(crate) async fn settle(self, tx: &mut dyn Connection, from: Position, to: Position) -> Result<(), SqlError> {
+        let (consumer, from, Position { sequence, stored_at }) = (self.consumer, from.sequence, to);
+        // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
+        let statements = format!(
+            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, seen_at = clock_timestamp(),
+                backend = pg_backend_pid() WHERE consumer = {consumer};
+            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} AND sequence <= {sequence}"
+        );
+        tx.rows(&statements, &[]).await.map(drop)
+    }
+
+    /// Continues at another position, or in another stream of the same name.
+    pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
+        let (consumer, sequence) = (self.consumer, to.sequence);
+        // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events again.
+        let statements = format!(
+            "UPDATE waljet.consumer_event e SET sequence = NULL FROM waljet.consumer c
+            WHERE c.id = {consumer} AND e.consumer = c.id AND (c.stream_created <> {created} OR e.sequence > {sequence});
+            UPDATE waljet.consumer SET stream_created = {created} WHERE id = {consumer}"
+        );
+        tx.rows(&statements, &[]).await?;
+        self.settle(tx, Position::default(), to).await
     }
 
     /// Lets another process become the owner at once.
-    pub(crate) async fn release(self, client: &mut Client) -> Result<(), Error> {
-        let Some(tx) = self.begin(client).await? else { return Ok(()) };
-        let statement = "UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = $1";
-        tx.execute_typed(statement, &[(&self.consumer, Type::INT4)]).await?;
-        tx.commit().await
+    pub(crate) async fn release(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
+        let statement =
+            format!("UPDATE waljet.consumer_position SET backend = NULL WHERE consumer = {}", self.consumer);
+        tx.rows(&statement, &[]).await.map(drop)
     }
 }
 
-/// Whatever the database's default is: each statement has to see what was committed before it.
-async fn read_committed(client: &mut Client) -> Result<Transaction<'_>, Error> {
-    client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start().await
+fn first(rows: Vec<Row>) -> Result<Row, SqlError> {
+    rows.into_iter().next().ok_or_else(SqlError::unexpected)
 }
 
 /// The pause between two looks of a process that stands by.

@@ -30,7 +30,7 @@ pub(crate) struct Limits {
 impl Limits {
     /// The limits of memory and tables are the same for all services.
     pub(crate) fn new(lanes: usize, retries: Retries) -> Self {
-        Self { lanes, retries, queued: 2_000, window: 30_000 }
+        Self { lanes, retries, queued: 2_000, window: 20_000 }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Whether the stream still has what was not read.
 //!
-//! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A reader is told of none of
-//! this and would continue after the gap.
+//! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A reader gets no notice of
+//! this, and would continue after the gap.
 
 use super::Position;
 

@@ -29,6 +29,8 @@ pub(crate) enum Failure {
     Event,
     /// The database was unavailable, or refused the transaction because of others. This says nothing about the event.
     Server,
+    /// The handler has used up its time. Another attempt in memory would hold back the position for as long again.
+    TimedOut,
     /// The handler says that the event can never be processed.
     Rejected,
 }
@@ -93,7 +95,7 @@ impl Tries {
             return Next::Dead;
         }
         let since = *self.since.get_or_insert(now);
-        if self.stored || now.saturating_sub(since) >= retries.in_memory {
+        if self.stored || failure == Failure::TimedOut || now.saturating_sub(since) >= retries.in_memory {
             return Next::Store(self.wait(retries));
         }
         Next::Again(pause(FIRST_PAUSE, self.attempts, LONGEST_PAUSE.min(retries.in_memory)))

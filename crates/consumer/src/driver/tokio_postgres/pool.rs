@@ -1,7 +1,4 @@
-//! The consumer's database: connections, and what the crate keeps there.
-
-mod ownership;
-mod waiting;
+//! A pool for tokio-postgres, which has none of its own.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,15 +10,7 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Client, Config, Socket};
 use waljet_fault::Fault;
 
-pub(crate) use self::ownership::{Begun, Looked, Owned, STAND_BY, Taken, add, begin, look, open, prepare, take_over};
-pub(crate) use self::waiting::WAKE;
 use crate::error::{self, Error};
-
-/// What the crate creates in the database, as SQL.
-///
-/// It does so by itself at the first start. If its role may not create a schema, run this with another role, and then the grants that stand
-/// at the beginning.
-pub const SCHEMA: &str = include_str!("schema.sql");
 
 /// How long a new connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +19,7 @@ const SILENCE: Duration = Duration::from_secs(15);
 
 type Connecting = BoxFuture<'static, Result<Client, tokio_postgres::Error>>;
 
-/// The PostgreSQL database in which events have their effects.
+/// The PostgreSQL database in which events have their effects, for tokio-postgres.
 ///
 /// Connections are opened when they are needed, and used again.
 ///

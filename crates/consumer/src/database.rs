@@ -1,0 +1,15 @@
+//! What the crate keeps in the consumer's database. Each function runs in a transaction that its caller opens and commits.
+//!
+//! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
+
+mod ownership;
+mod waiting;
+
+pub(crate) use self::ownership::{Begun, Looked, Owned, STAND_BY, Taken, add, begin, look, prepare, take_over};
+pub(crate) use self::waiting::WAKE;
+
+/// What the crate creates in the database, as SQL.
+///
+/// It does so by itself at the first start. If its role may not create a schema, run this with another role, and then the grants that stand
+/// at the beginning.
+pub const SCHEMA: &str = include_str!("database/schema.sql");

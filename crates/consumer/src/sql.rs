@@ -1,0 +1,131 @@
+//! What the crate needs from a database driver.
+//!
+//! Parameters and results are texts, and the statements convert them. So each statement exists once, for all drivers. No statement is prepared
+//! under a name, which a pooler may not support.
+
+use std::error::Error;
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
+
+/// SQLSTATEs that say nothing about the event, by their beginning: the connection, a server that only reads after a failover, a transaction
+/// that the server has ended, transactions that are in each other's way, the server's resources, and a shutdown.
+const TEMPORARY: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
+
+/// The connections to your database: a `sqlx::PgPool`, or a `Database` for tokio-postgres.
+pub trait Pool: Send + Sync + 'static {
+    /// Returns a connection that the pool does not count or use any more.
+    #[doc(hidden)]
+    fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>>;
+}
+
+/// An open transaction of sqlx or tokio-postgres.
+pub trait Transaction: Connection {}
+
+/// Runs statements. Other crates cannot name it, so they cannot implement [`Pool`] or [`Transaction`].
+pub trait Connection: Send {
+    /// Runs one statement, or several if there are no parameters. With parameters, all columns must have the type `text`.
+    fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>>;
+}
+
+/// A row of a result.
+#[derive(Debug)]
+pub struct Row(pub(crate) Vec<String>);
+
+impl Row {
+    pub(crate) fn get<T: FromStr>(&self, column: usize) -> Result<T, SqlError> {
+        self.0.get(column).and_then(|text| text.parse().ok()).ok_or_else(SqlError::unexpected)
+    }
+
+    /// Reads the result of `encode(…, 'base64')`.
+    pub(crate) fn bytes(&self, column: usize) -> Result<Vec<u8>, SqlError> {
+        STANDARD.decode(self.get::<String>(column)?.replace('\n', "")).map_err(|_| SqlError::unexpected())
+    }
+}
+
+/// Writes a parameter for `decode(…, 'base64')`.
+pub(crate) fn base64(bytes: impl AsRef<[u8]>) -> String {
+    STANDARD.encode(bytes)
+}
+
+/// Why a statement failed.
+#[derive(Debug)]
+pub struct SqlError {
+    /// The SQLSTATE, if the server has answered.
+    pub(crate) state: Option<String>,
+    /// Whether the same statement may succeed later.
+    pub(crate) is_temporary: bool,
+    cause: Box<dyn Error + Send + Sync>,
+}
+
+impl SqlError {
+    pub(crate) fn unexpected() -> Self {
+        Self { state: None, is_temporary: false, cause: "the database returned an unexpected result".into() }
+    }
+
+    pub(crate) fn no_answer() -> Self {
+        Self { state: None, is_temporary: true, cause: "the database did not answer in time".into() }
+    }
+
+    /// Takes an error of a driver.
+    pub(crate) fn of(cause: impl Error + Send + Sync + 'static) -> Self {
+        let state = causes(&cause).find_map(state);
+        Self { state, is_temporary: is_temporary(&cause), cause: cause.into() }
+    }
+}
+
+impl fmt::Display for SqlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)
+    }
+}
+
+impl Error for SqlError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.cause.source()
+    }
+}
+
+/// Returns whether an error or one of its causes is a temporary failure of the database.
+pub(crate) fn is_temporary(error: &(dyn Error + 'static)) -> bool {
+    causes(error).any(|cause| {
+        cause.downcast_ref::<SqlError>().is_some_and(|error| error.is_temporary)
+            || state(cause).is_some_and(|state| TEMPORARY.iter().any(|begin| state.starts_with(begin)))
+            || is_disconnected(cause)
+    })
+}
+
+/// Returns an error and its causes.
+pub(crate) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+/// Looks at the server's error, not at the driver's around it: `anyhow` hides the type of the outermost error.
+fn state(error: &(dyn Error + 'static)) -> Option<String> {
+    #[cfg(feature = "sqlx")]
+    if let Some(error) = error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>() {
+        return error.code().map(String::from);
+    }
+    #[cfg(feature = "tokio-postgres")]
+    if let Some(error) = error.downcast_ref::<tokio_postgres::error::DbError>() {
+        return Some(error.code().code().to_owned());
+    }
+    None
+}
+
+fn is_disconnected(error: &(dyn Error + 'static)) -> bool {
+    #[cfg(feature = "sqlx")]
+    if let Some(error) = error.downcast_ref::<sqlx::Error>() {
+        use sqlx::Error::{Io, PoolTimedOut, Protocol, Tls};
+        // A connection that is closed during its start appears as one of the last two.
+        return matches!(error, Io(_) | PoolTimedOut | Protocol(_) | Tls(_));
+    }
+    #[cfg(feature = "tokio-postgres")]
+    if let Some(error) = error.downcast_ref::<tokio_postgres::Error>() {
+        return error.is_closed() || error.source().is_some_and(|cause| cause.is::<std::io::Error>());
+    }
+    false
+}
