@@ -23,6 +23,8 @@ fn other_build() -> Option<PathBuf> {
 pub(crate) enum Contestant {
     /// The relay in one of its modes.
     Waljet(&'static str),
+    /// The relay in mode `fast`, without the headers that state the type of an event.
+    WithoutTypeHeaders,
     /// Another build of the relay, such as one from before a change.
     OtherWaljet(&'static str),
     /// A WAL client crate as it comes, and a publish with a future per event.
@@ -66,6 +68,7 @@ impl Contestant {
             Self::OtherWaljet("lanes") => "other build (lanes)",
             Self::OtherWaljet("atomic") => "other build (atomic)",
             Self::OtherWaljet(_) => "other build (serial)",
+            Self::WithoutTypeHeaders => "waljet (fast) without type headers",
             Self::Straightforward => "WAL client + publish",
             Self::Polling => "SQL polling",
             Self::Debezium => "Debezium engine",
@@ -93,6 +96,12 @@ impl Contestant {
         if let Self::Waljet(mode) | Self::OtherWaljet(mode) = self {
             rig.set("publisher.mode", mode)?;
         }
+        if self == Self::WithoutTypeHeaders {
+            rig.set("publisher.mode", "fast")?;
+            for key in ["headers.aggregate_type", "headers.event_type", "headers.tenant_id"] {
+                rig.set_raw(key, "false")?;
+            }
+        }
         rig.init().await?;
         if self == Self::Polling {
             let client = connect(&rig.postgres.url()).await?;
@@ -113,7 +122,7 @@ impl Contestant {
             Ok(ProgramOptions { program: std::env::current_exe()?, args, ..rig.program_options(&[]) })
         };
         Program::start(match self {
-            Self::Waljet(_) | Self::OtherWaljet(_) => rig.program_options(&["run"]),
+            Self::Waljet(_) | Self::OtherWaljet(_) | Self::WithoutTypeHeaders => rig.program_options(&["run"]),
             Self::Straightforward => own("straightforward", &[&postgres, &nats])?,
             Self::Polling => own("polling", &[&postgres, &nats])?,
             Self::Debezium => debezium::options(rig)?,

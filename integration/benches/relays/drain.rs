@@ -10,12 +10,12 @@ use crate::contestant::Contestant;
 use crate::meter::{Cpu, peak_memory};
 use crate::workload::Backlog;
 
-/// Sessions tell of what they changed about once a second.
-const TOLD: Duration = Duration::from_millis(1500);
+/// Sessions report their statistics about once a second.
+const STATISTICS: Duration = Duration::from_millis(1500);
 
 /// How often the broker is asked how much it has. Each answer costs it time that belongs to what it stores; when the last event came, it
 /// tells itself.
-const ASKED: Duration = Duration::from_millis(250);
+const POLL: Duration = Duration::from_millis(250);
 
 /// How long a backlog may take.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -33,6 +33,8 @@ pub(crate) struct Drained {
     pub(crate) memory: f64,
     /// Bytes of WAL that were written meanwhile.
     pub(crate) wal: i64,
+    /// Bytes that the stream has at the end.
+    pub(crate) stored: u64,
     /// Rows that were changed or deleted, each of which leaves a dead one behind.
     pub(crate) dead: i64,
 }
@@ -52,7 +54,7 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
 
     let began = SystemTime::now();
     let mut program = contestant.start(&rig, Some(backlog)).await?;
-    let (mut relay, mut memory) = (Cpu::default(), 0.0);
+    let (mut relay, mut memory, mut stored) = (Cpu::default(), 0.0, 0);
     let took = if contestant == Contestant::Walsender {
         // It ends by itself, and takes with it what it has used.
         while program.ended()?.is_none() {
@@ -64,18 +66,19 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
     } else {
         let mut stream = jetstream::new(async_nats::connect(rig.nats.url()).await?).get_stream(STREAM).await?;
         let all = wait_for("the backlog to be stored", LIMIT, async || {
-            tokio::time::sleep(ASKED).await;
+            tokio::time::sleep(POLL).await;
             let state = &stream.info().await?.state;
             ensure!(state.messages >= u64::from(backlog.events), "{} of {} are", state.messages, backlog.events);
             Ok::<_, anyhow::Error>(Some(SystemTime::from(state.last_timestamp)))
         });
         let last = all.await.with_context(|| program.log())?;
         (relay, memory) = (Cpu::of(program.pid())?, peak_memory(program.pid())?);
+        stored = stream.cached_info().state.bytes;
         last.duration_since(began)?
     };
     let after = (Cpu::of(postgres)?, Cpu::of(nats)?);
     let end: i64 = client.query_one(position, &[]).await?.get(0);
-    tokio::time::sleep(TOLD).await;
+    tokio::time::sleep(STATISTICS).await;
     let changed = "SELECT n_tup_upd + n_tup_del FROM pg_stat_user_tables WHERE relname = 'outbox'";
     Ok(Drained {
         events: backlog.events,
@@ -84,6 +87,7 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
         postgres: after.0.since(before.0),
         nats: after.1.since(before.1),
         memory,
+        stored,
         wal: end - wal,
         dead: client.query_one(changed, &[]).await?.get(0),
     })

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! ./bench [--quick] [--rounds N] [--workload PART]... [--contestant PART]... [--json FILE] [--plot FILE]
+//! ./bench --consumers [--long] [--rounds N] [--events N] [--only PART]...
 //! ```
 //!
 //! Each run has private servers with durable settings, a backlog or a steady load, and one contestant between them, which is a
@@ -13,6 +14,7 @@
     reason = "the figures go to standard output, progress to standard error"
 )]
 
+mod consumers;
 mod contestant;
 mod debezium;
 mod drain;
@@ -34,6 +36,7 @@ use crate::report::Report;
 
 const USAGE: &str = "\
 usage: ./bench [OPTION]...
+       ./bench --consumers [OPTION]...   the crate waljet-consumer; see --consumers --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -90,6 +93,9 @@ async fn main() -> Result<()> {
     let mut args = std::env::args().skip(1).peekable();
     if args.next_if_eq("contestant").is_some() {
         return contestant::run(&args.collect::<Vec<_>>()).await;
+    }
+    if args.next_if_eq("--consumers").is_some() {
+        return Box::pin(consumers::run(args)).await;
     }
     if args.peek().is_some_and(|arg| matches!(arg.as_str(), "--help" | "-h")) {
         println!("{USAGE}");
