@@ -1,4 +1,4 @@
-//! `waljet test-consumer` on the recipes of `examples/consumers`.
+//! `waljet test-consumer` on the recipes of `examples/consumers`, and on the examples of the crate.
 //!
 //! With `WALJET_RECIPES=long`, as `./test --recipes` sets it, each gets 10,000 events of 200 aggregates and 20 kills of each kind.
 
@@ -96,7 +96,7 @@ async fn passes(rig: &Rig, recipe: &str, effects: &str, env: &[(&str, &str)], co
     ensure!(at_least("delivered", size.events * 2 - size.kills * 2), "{command:?}: {report:#}");
     println!(
         "{}: {} events, {} deliveries, {} kills, one stop of {} s: 0 lost, 0 duplicated, 0 reordered, in {} s",
-        command.iter().rev().take(2).rev().copied().collect::<Vec<_>>().join(" "),
+        command.iter().rev().take(2).rev().filter_map(|word| word.rsplit('/').next()).collect::<Vec<_>>().join(" "),
         size.events,
         report["delivered"],
         report["killed"],
@@ -130,6 +130,18 @@ pub(super) fn script(language: &str) -> Result<String> {
 async fn recipes_pass(language: &str) -> Result<()> {
     let run = &*script(language)?;
     both_pass(&[run, language, "billing"], &[run, language, "payment"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn crate_recipes_pass() -> Result<()> {
+    let rig = newest().await?;
+    let (sqlx, tokio_postgres) =
+        ([env!("CARGO_BIN_EXE_crate-with-sqlx")], [env!("CARGO_BIN_EXE_crate-with-tokio-postgres")]);
+    try_join!(
+        passes(&rig, "sqlx", INVOICES, &[], &sqlx),
+        passes(&rig, "tokio_postgres", INVOICES, &[], &tokio_postgres)
+    )?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,11 +25,11 @@ pub(crate) struct Differences {
 impl Differences {
     /// Compares them. Effects of other events, such as those of an earlier test, are ignored.
     pub(crate) fn between(given: &[Given], effects: &[String]) -> Self {
-        let places: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
+        let indexes: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
         let mut times = vec![0_usize; given.len()];
         let mut latest: HashMap<&str, usize> = HashMap::new();
         let mut found = Self::default();
-        for (id, &at) in effects.iter().filter_map(|id| places.get_key_value(&**id)) {
+        for (id, &at) in effects.iter().filter_map(|id| indexes.get_key_value(&**id)) {
             times[at] += 1;
             match times[at] {
                 1 => {

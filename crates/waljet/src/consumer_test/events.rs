@@ -60,8 +60,8 @@ impl Events {
         };
         let rows: Vec<RawEvent> = given.iter().map(row).collect();
         let history = History { system_id: 1, timeline: 1 };
-        let place = |at: usize| Position { history, commit_lsn: Lsn(at as u64 + 1), ordinal: 0 };
-        let rows = rows.iter().enumerate().map(|(at, row)| (row, place(at), time));
+        let position = |at: usize| Position { history, commit_lsn: Lsn(at as u64 + 1), ordinal: 0 };
+        let rows = rows.iter().enumerate().map(|(at, row)| (row, position(at), time));
         let messages = samples(making, rows).map_err(|error| {
             let what = "the configuration does not let the events of the test be published";
             halt(CONSUMER_TEST, what)
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_published_is_told_before_anything_starts() {
+    fn what_cannot_be_published_is_reported_before_anything_starts() {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\npayload_format = \"json\"\n");
         let kind = Kind { payload: "{".into(), ..kind() };
         let fault = Events::new(&config.making(), &kind, 1, 1, &mut fastrand::Rng::with_seed(1)).unwrap_err();

@@ -1,5 +1,7 @@
 //! Runs the consumer, and injects the faults of the schedule.
 
+mod without_acks;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,8 +22,6 @@ use crate::progress::Progress;
 const LOOK: Duration = Duration::from_millis(250);
 /// How long the effects have to stay the same at the end.
 const SETTLED: Duration = Duration::from_secs(1);
-/// The same for a consumer that never acknowledges. Only its effects show whether it is still working.
-const SETTLED_WITHOUT_ACKS: Duration = Duration::from_secs(20);
 /// How long the consumer may do nothing, besides what the broker waits before it delivers again.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a process is stopped after the broker has given its message to another one.
@@ -44,7 +44,7 @@ struct Run<'a> {
     environment: Vec<(String, String)>,
     injector: Arc<Injector>,
     processes: Processes,
-    /// The process that is stopped, and when it goes on.
+    /// The process that is stopped, and when it continues.
     sleeper: Option<(Group, Instant)>,
     stopped: Option<Duration>,
     /// Notified when the second part of the events may come.
@@ -86,10 +86,14 @@ impl Test<'_> {
         };
         run.start()?;
         run.await_reader().await?;
-        let left = run.until_idle().await?;
-        let differences = Differences::between(self.given, &run.effects);
+        let (given, left) = if self.stream.progress().await?.acknowledges {
+            (self.given, run.until_idle().await?)
+        } else {
+            (&self.given[..run.in_parts().await?], 0)
+        };
+        let differences = Differences::between(given, &run.effects);
         let state = run.injector.state();
-        let findings = findings(&differences, self.given, &state.injected, left);
+        let findings = findings(&differences, given, &state.injected, left);
         let (delivered, killed) = (state.delivered, state.killed);
         Ok(Report { differences, findings, delivered, killed, stopped: run.stopped, left })
     }
@@ -109,7 +113,7 @@ impl Run<'_> {
     async fn await_reader(&mut self) -> Result<(), Fault> {
         let end = Instant::now() + PATIENCE;
         while self.test.stream.progress().await?.consumers == 0 {
-            self.look_at_refusal()?;
+            self.check_refusal()?;
             if Instant::now() > end {
                 let name = self.test.stream.name();
                 let what = format!("the consumer has not begun to read stream {name:?} within {PATIENCE:?}");
@@ -147,7 +151,7 @@ impl Run<'_> {
                 ended = self.processes.ended() => self.ended(ended).await?,
                 () = sleep_until(wakes.unwrap_or_else(Instant::now).into()), if wakes.is_some() => self.wake(),
                 _ = look.tick() => {
-                    self.look_at_refusal()?;
+                    self.check_refusal()?;
                     if let Some(left) = self.look(published).await? {
                         return Ok(left);
                     }
@@ -240,34 +244,21 @@ impl Run<'_> {
             self.go_on.notify_one();
         }
         let is_idle = is_done && published || self.sleeper.is_none() && last.elapsed() > patience;
-        if progress.acknowledges {
-            self.progress.show(acknowledged.min(all), all);
-            if !is_idle {
-                self.since = Instant::now();
-                return Ok(None);
-            }
+        self.progress.show(acknowledged.min(all), all);
+        if !is_idle {
+            self.since = Instant::now();
+            return Ok(None);
         }
         let effects = self.test.database.first_column("read the effects", self.test.effects).await?;
-        if effects != self.effects || !is_idle {
+        if effects != self.effects {
             self.effects = effects;
             self.since = Instant::now();
         }
-        if !progress.acknowledges {
-            // Only the effects show its progress.
-            let count = self.effects.len() as u64;
-            self.progress.show(count.min(all), all);
-            let fault = self.injector.state().schedule.progressed(count);
-            if let Some(fault) = fault {
-                self.inject(fault).await?;
-                return Ok(None);
-            }
-        }
-        let settled = if progress.acknowledges { SETTLED } else { SETTLED_WITHOUT_ACKS };
-        Ok((is_idle && self.since.elapsed() >= settled).then_some(progress.open))
+        Ok((self.since.elapsed() >= SETTLED).then_some(progress.open))
     }
 
-    /// Fails where the consumer wanted to read another stream.
-    fn look_at_refusal(&self) -> Result<(), Fault> {
+    /// Fails if the consumer wanted to read another stream.
+    fn check_refusal(&self) -> Result<(), Fault> {
         let Some(stream) = self.injector.state().refused.clone() else { return Ok(()) };
         let name = self.test.stream.name();
         let what = format!("the consumer wants to read stream {stream:?}, and the one of this test is {name:?}");

@@ -51,8 +51,8 @@ impl Schedule {
         // In the middle, so that there is something left to do for the process that wakes up.
         faults.insert(faults.len() / 2, Injection::Stop);
         let share = events as f64 / faults.len() as f64;
-        let place = |at: usize| 1 + ((at as f64 + random.f64()) * share) as u64;
-        let due = (0..faults.len()).map(place).zip(faults.iter().copied()).collect();
+        let sequence = |at: usize| 1 + ((at as f64 + random.f64()) * share) as u64;
+        let due = (0..faults.len()).map(sequence).zip(faults.iter().copied()).collect();
         Self { due, acknowledged: HashSet::new(), paused: false }
     }
 
@@ -73,12 +73,16 @@ impl Schedule {
         fault.map_or(Ack::Again, Ack::Inject)
     }
 
-    /// Returns what to do to a consumer that never acknowledges, after so many effects.
-    pub(crate) fn progressed(&mut self, effects: u64) -> Option<Injection> {
-        self.take(effects, |_| true).map(|fault| if fault == Injection::Stop { fault } else { Injection::KillAtWork })
+    /// Takes all faults for a consumer that never acknowledges: one for each part of the events. The part after the stop has none, nor has the last.
+    pub(crate) fn take_for_parts(&mut self) -> Vec<Option<Injection>> {
+        let parts = |(_, fault)| match fault {
+            Injection::Stop => vec![Some(fault), None],
+            _ => vec![Some(Injection::KillAtWork)],
+        };
+        self.due.drain(..).flat_map(parts).chain([None]).collect()
     }
 
-    /// How many events the consumer is given until the stopped process goes on. The faults behind the stop need the others.
+    /// How many events the consumer is given until the stopped process continues. The faults after the stop need the others.
     pub(crate) fn first_part(&self) -> usize {
         let stop = self.due.iter().find(|(_, fault)| *fault == Injection::Stop);
         stop.map_or(0, |(from, _)| *from as usize + FOR_SUCCESSOR)
