@@ -162,3 +162,61 @@ groups:
             The stream no longer showed which events it had received, because messages were removed from it, and the relay sent these again.
             Consumers that record Nats-Msg-Id notice copies; for the others, keep messages for longer than an outage lasts.
           runbook: docs/monitoring.md#waljetmayhavedoubled
+
+  # For the databases of consumers.databases. Several relays may report the same consumer.
+  - name: waljet consumers
+    rules:
+      - alert: WaljetConsumerStopped
+        expr: max without (instance, pod) (waljet_consumer_running) == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} is not running
+          description: >-
+            No process works for it. Start its service. If it is not needed any more: waljet consumers remove NAME.
+          runbook: docs/monitoring.md#waljetconsumerstopped
+
+      - alert: WaljetConsumerLate
+        expr: min without (instance, pod) (waljet_consumer_lag_seconds) > 300
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} is {{ $value | humanizeDuration }} late
+          description: >-
+            It does not keep up with the stream. waljet consumers shows whether its position moves.
+          runbook: docs/monitoring.md#waljetconsumerlate
+
+      - alert: WaljetConsumerDeadLetters
+        expr: max without (instance, pod) (waljet_consumer_dead_letters) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has {{ $value }} dead letters
+          description: >-
+            Later events of their aggregates are waiting. See waljet dead-letters list --consumer NAME.
+          runbook: docs/monitoring.md#waljetconsumerdeadletters
+
+      - alert: WaljetConsumerGap
+        expr: max without (instance, pod) (waljet_consumer_gap) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} may have missed events
+          description: >-
+            Its events have expired, or the stream was recreated or restored. The error of its service says how to continue.
+          runbook: docs/monitoring.md#waljetconsumergap
+
+      - alert: WaljetConsumersUnreadable
+        expr: max without (instance, pod) (waljet_consumers_readable) == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: No relay can read the consumers of {{ $labels.database }}
+          description: >-
+            Their other alerts may not fire. waljet consumers prints the reason.
+          runbook: docs/monitoring.md#waljetconsumersunreadable

@@ -196,3 +196,33 @@ tests:
         eval_time: 5m
         exp_samples:
           - { labels: '{alertname="WaljetGone"}', value: 1 }
+
+  - name: a consumer that two relays watch has short faults, and then lasting ones
+    interval: 30s
+    input_series:
+      - series: 'waljet_consumer_running{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing"}'
+        values: 1x4 0 1x24 0x30
+      - series: 'waljet_consumer_running{job="waljet", instance="b:9464", database="db:5432/shop", consumer="billing"}'
+        values: 1x4 0 1x24 0x30
+      - series: 'waljet_consumer_lag_seconds{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing"}'
+        values: 2x4 400 2x24 400x30
+      - series: 'waljet_consumer_dead_letters{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing"}'
+        values: 0x30 2x30
+      - series: 'waljet_consumer_gap{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing"}'
+        values: 0x4 1 0x24 1x30
+      - series: 'waljet_consumers_readable{job="waljet", instance="a:9464", database="db:5432/shop"}'
+        values: 1x30 0x30
+      - series: 'waljet_consumers_readable{job="waljet", instance="b:9464", database="db:5432/shop"}'
+        values: 0x61
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname=~"WaljetConsumer.*"}[15m])
+        eval_time: 15m
+        exp_samples: []
+      - expr: sum by (alertname) (ALERTS{alertstate="firing", alertname=~"WaljetConsumer.*"})
+        eval_time: 28m
+        exp_samples:
+          - { labels: '{alertname="WaljetConsumerStopped"}', value: 1 }
+          - { labels: '{alertname="WaljetConsumerLate"}', value: 1 }
+          - { labels: '{alertname="WaljetConsumerDeadLetters"}', value: 1 }
+          - { labels: '{alertname="WaljetConsumerGap"}', value: 1 }
+          - { labels: '{alertname="WaljetConsumersUnreadable"}', value: 1 }

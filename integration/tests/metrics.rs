@@ -116,7 +116,8 @@ async fn a_stalled_slot_reports_how_old_the_catalogue_grows() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn page_alerts_and_dashboard_name_what_a_relay_reports() -> Result<()> {
-    let families = all_metrics(newest().await?).await?;
+    let mut families = all_metrics(newest().await?).await?;
+    add_scrape(&mut families, &crate::consumer_crate::watched("billing").await?.get("/metrics").await?.body);
     assert_eq!(families, documented()?, "docs/metrics.md, on the right, says something else than the relay");
     let mut wrong = Vec::new();
     for expression in expressions()? {

@@ -277,9 +277,23 @@ async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_
         }
     }
     browser.run("document.getElementById('ask').close()").await?;
-    browser.run("document.querySelector('[aria-label=\"Discard letter 1\"]').click()").await?;
+    browser.run("document.querySelector('[aria-label=\"Discard dead letter 1\"]').click()").await?;
     browser.run("document.getElementById('ask-reason').value = 'a test'").await?;
     press(&mut browser, None).await?;
     shows(&mut browser, "letters-count", "none").await?;
     dead(&rig, 0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn the_page_shows_consumers_and_their_names_as_plain_text() -> Result<()> {
+    let rig = crate::consumer_crate::watched("<i>billing</i>").await?;
+    let mut browser = page(&rig).await?;
+    for text in ["<i>billing</i>", "not running", "3 messages"] {
+        shows(&mut browser, "consumers", text).await?;
+    }
+    ensure!(browser.run("document.getElementById('consumer-table').checkVisibility()").await? == true);
+    let complaints = browser.complaints().await?;
+    ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
+    Ok(())
 }

@@ -32,6 +32,7 @@ pub use read::seek::{
     Consumer, Found, SeekTarget, StoredEvent, commits, consumer, find, ids_since, place_consumer, seek,
 };
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
+pub use read::times::StreamTimes;
 pub use setup::check::check;
 pub use setup::provision::{Done, Outcome, StreamSettings, check_init, init, plan};
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};

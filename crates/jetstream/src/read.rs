@@ -7,3 +7,4 @@ pub(crate) mod removed;
 pub(crate) mod scan;
 pub(crate) mod seek;
 pub(crate) mod tail;
+pub(crate) mod times;

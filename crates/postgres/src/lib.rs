@@ -11,6 +11,7 @@
 //! and cleans them up. [`error`] lists all faults.
 
 mod connect;
+pub mod consumers;
 pub mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;

@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use waljet_fault::Fault;
 
+use crate::consumers::monitor::ConsumerMonitor;
 use crate::error::{ADMIN_LISTEN, halt};
 use crate::relay::process_state::ProcessState;
 use crate::render::json_text;
@@ -29,11 +30,11 @@ use crate::render::json_text;
 /// What the endpoint reports, taken for each request; taking it sets the gauges.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshot {
-    /// Why the process should be restarted, where it should.
+    /// Why the process should be restarted, if it should.
     pub(crate) dead: Option<String>,
-    /// Why nothing moves, where nothing does.
+    /// Why the relay is not ready, if it is not.
     pub(crate) not_ready: Option<String>,
-    /// Whether that is for another relay, which has the slot and which this one stands by for.
+    /// Whether the reason is that another relay has the slot.
     pub(crate) standby: bool,
     /// The whole state.
     pub(crate) status: Value,
@@ -46,7 +47,7 @@ pub(crate) type SnapshotSource = Arc<dyn Fn() -> Snapshot + Send + Sync>;
 pub(crate) struct Admin {
     listener: TcpListener,
     address: SocketAddr,
-    /// The name or address that was asked for.
+    /// The name or address that is configured.
     name: String,
 }
 
@@ -98,12 +99,13 @@ pub(crate) struct Answers {
     pub(crate) registry: Registry,
     /// What is remembered, and the pause.
     pub(crate) process: ProcessState,
-    /// Lets people act; `None` where they may not.
+    /// The consumers of `consumers.databases`.
+    pub(crate) consumers: ConsumerMonitor,
+    /// `None` if actions are off.
     pub(crate) actions: Option<Actions>,
 }
 
-/// Routes all paths. Where there is a name, only those who know this machine by it, or as every machine is known to itself, are answered; a probe of
-/// the process always is.
+/// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
 fn router(answers: Answers, only: Option<Arc<str>>) -> Router {
     Router::new()
         .route("/readyz", get(readyz))
@@ -113,13 +115,13 @@ fn router(answers: Answers, only: Option<Arc<str>>) -> Router {
         .merge(actions::routes())
         .layer(middleware::from_fn_with_state(only, guard::known_by_name))
         .route("/livez", get(livez))
-        .layer(middleware::map_response(seal))
+        .layer(middleware::map_response(secure))
         .with_state(answers)
 }
 
-/// Says to browsers what they may make of a response: nothing but what it is meant for. It is the last of its connection: the next request gets
+/// Adds the security headers. The response is the last of its connection: the next request gets
 /// a new one, so that none stays open for longer than the listener allows.
-async fn seal(mut response: Response) -> Response {
+async fn secure(mut response: Response) -> Response {
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, page::POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -140,7 +142,7 @@ async fn livez(State(answers): State<Answers>, headers: HeaderMap) -> Response {
     health(&headers, "live", dead.as_deref(), &Value::Null)
 }
 
-/// What is asked where a standby counts as ready: whatever starts and stops relays has to get on with those that can only wait.
+/// The query with which a standby counts as ready. Without it, a rolling update would wait for ever for the new relay.
 pub(crate) const STANDBY_TOO: &str = "standby=ok";
 
 /// Says whether events flow, or why not.
@@ -162,20 +164,22 @@ fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: &V
     answer(code, "text/plain; charset=utf-8", format!("{}\n", reason.unwrap_or(word)))
 }
 
-/// Tells the whole state, and what is remembered.
+/// Returns the whole state, and what is remembered.
 async fn status(State(answers): State<Answers>) -> Response {
     let mut status = (answers.source)().status;
     answers.process.add_to(&mut status);
+    answers.consumers.add_to(&mut status);
     status["actions"] = json!(answers.actions.is_some());
     answer(StatusCode::OK, "application/json", json_text(&status))
 }
 
-/// Tells the metrics in Prometheus' text format.
+/// Returns the metrics in Prometheus' text format.
 async fn metrics(State(answers): State<Answers>) -> Response {
     // Gauges are set as the snapshot is taken, so that they cannot disagree with it.
     (answers.source)();
     let mut body = Vec::new();
-    match TextEncoder::new().encode(&answers.registry.gather(), &mut body) {
+    let families = answers.consumers.metrics().map(|consumers| [answers.registry.gather(), consumers].concat());
+    match families.and_then(|families| TextEncoder::new().encode(&families, &mut body)) {
         Ok(()) => answer(StatusCode::OK, prometheus::TEXT_FORMAT, body),
         Err(error) => {
             tracing::warn!(%error, "metrics could not be written");
@@ -212,7 +216,13 @@ mod tests {
         let (sender, receiver) = oneshot::channel::<()>();
         let end = async move { drop(receiver.await) };
         let (source, config) = (Arc::new(move || snapshot.clone()), crate::config::parsed(CONFIG));
-        let answers = Answers { source, registry, process: ProcessState::default(), actions: Actions::new(&config) };
+        let answers = Answers {
+            source,
+            registry,
+            process: ProcessState::default(),
+            consumers: ConsumerMonitor::default(),
+            actions: Actions::new(&config),
+        };
         tokio::spawn(admin.serve(answers, end));
         (address, sender)
     }
@@ -317,7 +327,7 @@ mod tests {
         }
     }
 
-    /// Asks for an action and returns the status with the body.
+    /// Requests an action and returns the status with the body.
     async fn act(address: SocketAddr, action: &str, headers: &str, body: &str) -> (String, Value) {
         let length = body.len();
         let text = format!(
@@ -346,9 +356,9 @@ mod tests {
             (good.clone(), "{\"by\": \"a\\nb\"}", "400"),
         ];
         for (headers, body, expected) in cases {
-            let (status, told) = act(address, "pause", &headers, body).await;
+            let (status, result) = act(address, "pause", &headers, body).await;
             assert_eq!(status, expected, "{headers}{body}");
-            assert!(told["error"]["code"].as_str().is_some_and(|code| code.starts_with("admin-")), "{told}");
+            assert!(result["error"]["code"].as_str().is_some_and(|code| code.starts_with("admin-")), "{result}");
         }
         let large = format!("{{\"reason\": \"{}\"}}", "x".repeat(20_000));
         assert_eq!(act(address, "pause", &good, &large).await.0, "413");

@@ -2,6 +2,7 @@
 
 mod check;
 mod config;
+mod consumers;
 mod dead_letters;
 mod demo;
 mod docs;
@@ -133,8 +134,7 @@ pub(crate) enum Command {
     /// Publish events again, as marked copies, while the relay runs
     Replay(replay::Replay),
     /// List, show, retry, edit or discard events that cannot be published
-    #[command(subcommand)]
-    DeadLetters(dead_letters::Command),
+    DeadLetters(dead_letters::DeadLetters),
     /// Show which subjects the last events would get, and which stream would store each
     Route(route::RouteSample),
     /// Show which rows the clean-up of the outbox tables would remove, or remove them once
@@ -143,6 +143,8 @@ pub(crate) enum Command {
     Trace(trace::Trace),
     /// Find the first event after an LSN or a time in the stream, and let a consumer start there
     Seek(seek::Seek),
+    /// Show lag, owner and waiting events of the consumers that use the crate waljet-consumer; rewind or remove one
+    Consumers(consumers::Consumers),
     /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if not
     TestConsumer(test_consumer::TestConsumer),
     /// Show, check or explain the configuration
@@ -172,6 +174,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Retention(args) => retention::run(&cli.global, args),
         Command::Trace(args) => trace::run(&cli.global, args),
         Command::Seek(args) => seek::run(&cli.global, args),
+        Command::Consumers(args) => consumers::run(&cli.global, args),
         Command::TestConsumer(args) => test_consumer::run(&cli.global, args),
         Command::Config(command) => config::run(&cli.global, command),
         Command::Demo(args) => demo::run(args),

@@ -42,7 +42,7 @@ use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,
 };
-use waljet_postgres::{SourceOptions, TableName, read_text};
+use waljet_postgres::{ConnectOptions, SourceOptions, TableName, read_text};
 
 use crate::error::{CONFIG_FILE, halt};
 use crate::secret::Secret;
@@ -96,6 +96,8 @@ pub(crate) struct Config {
     pub(crate) dead_letter_store: DeadLetterStore,
     /// `[dead_letter]`: the names whose values are never shown.
     pub(crate) redact: Vec<String>,
+    /// `consumers.databases`.
+    pub(crate) consumer_databases: Vec<ConnectOptions>,
     /// `[metrics]`.
     pub(crate) labels: LabelOptions,
     /// `admin.listen`; `None` if it is off.

@@ -41,6 +41,10 @@ pub(crate) const RETENTION: Code = Code::halt("retention");
 /// A command about dead letters that cannot be done.
 pub(crate) const DEAD_LETTER: Code = Code::halt("dead-letter");
 
+/// A command about a consumer of the crate cannot be done.
+pub(crate) const CONSUMER: Code = Code::halt("consumer");
+/// The reason of the dead letters of a consumer.
+pub(crate) const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
 /// A consumer cannot be tested.
 pub(crate) const CONSUMER_TEST: Code = Code::halt("consumer-test");
 
@@ -121,6 +125,14 @@ pub(crate) const CODES: &[(Code, &str)] = &[
     (
         REPLAY,
         "A replay cannot be done as you asked, and nothing was published. The message says why. The table has no LSN, so ranges of positions need the WAL. The name of a run has at most 64 letters, digits, `-`, `_` and `.`. A template of subjects begins with fixed text. A relay in mode `chain` or `atomic` needs its stream for itself, so stop it first, or replay to another stream.",
+    ),
+    (
+        CONSUMER,
+        "A command about a consumer of the crate `waljet-consumer` cannot be done, and nothing was changed. No database has a consumer of that name, several have one, or the stream is not the one that it has read. `waljet consumers --database URL` lists the consumers of a database.",
+    ),
+    (
+        CONSUMER_HANDLER,
+        "The handler of a consumer has failed for this event, or for an earlier one of its aggregate. `waljet dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, then retry it; or discard it.",
     ),
     (
         CONSUMER_TEST,

@@ -9,6 +9,7 @@ mod cli;
 mod clock;
 mod config;
 mod consumer_test;
+mod consumers;
 mod error;
 mod progress;
 mod relay;

@@ -1,7 +1,12 @@
 //! The crate `waljet-consumer` on real servers. What can be tested without them is in its simulation.
 
+mod commands;
+mod drivers;
 mod failures;
 mod gaps;
 mod handlers;
+mod monitoring;
 mod processes;
 mod world;
+
+pub(crate) use monitoring::watched;

@@ -51,16 +51,18 @@ async fn owner(world: &World, services: &[Program]) -> Result<usize> {
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_and_frozen_processes_neither_lose_nor_repeat_an_effect() -> Result<()> {
     let mut world = World::new(&Pair::newest()?, 40).await?;
-    world.publish(4_000).await?;
+    world.publish(2_500).await?;
     let mut services = vec![start(&world, 0)?, start(&world, 1)?];
-    let ended = kill_and_freeze(&world, &mut services).await;
+    let ended = kill_and_freeze(&mut world, &mut services).await;
     ended.with_context(|| services.iter().map(Program::log).collect::<String>())
 }
 
-async fn kill_and_freeze(world: &World, services: &mut [Program]) -> Result<()> {
+async fn kill_and_freeze(world: &mut World, services: &mut [Program]) -> Result<()> {
     world.effects(200).await?;
     let first = owner(world, services).await?;
     services[first].signal(libc::SIGSTOP)?;
+    // In the short form, it is frozen until its successor has worked for a while.
+    let frozen = sleep(Duration::from_secs(if env::var_os("WALJET_RECIPES").is_some() { 60 } else { 0 }));
     let successor = wait_for("another owner", LIMIT, async || {
         let owner = owner(world, services).await?;
         ensure!(owner != first, "the frozen process is the owner");
@@ -69,11 +71,14 @@ async fn kill_and_freeze(world: &World, services: &mut [Program]) -> Result<()> 
     .await?;
     let taken_over = world.number("SELECT count(*) FROM effect").await?;
     world.effects(taken_over + 100).await?;
+    frozen.await;
+    world.publish(500).await?;
     services[first].signal(libc::SIGCONT)?;
     world.effects(taken_over + 300).await?;
 
     for killed in [successor, first] {
         let before = world.number("SELECT count(*) FROM effect").await?;
+        world.publish(500).await?;
         services[killed].kill()?;
         world.effects(before + 100).await?;
         services[killed].start_again()?;

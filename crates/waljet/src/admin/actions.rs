@@ -1,6 +1,6 @@
 //! What people can do over HTTP with the token: pause and resume the relay, retry and discard dead letters.
 //!
-//! Dead letters go the way of `waljet dead-letters`: what is asked is noted in their store, with who and why, and the relay acts on it.
+//! As with `waljet dead-letters`, a decision is recorded in the store of dead letters, with who and why, and the relay acts on it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ use crate::error::{ADMIN_TOKEN, halt};
 use crate::relay::dead_letters::{Letters, history_entry, summary};
 use crate::secret::Secret;
 
-/// The largest body: numbers of a thousand letters and a reason.
+/// The largest body: numbers of a thousand dead letters and a reason.
 const MAX_BODY: usize = 16 * 1024;
 
 /// The longest name or reason, in characters.
 const MAX_TEXT: usize = 500;
 
-/// How many letters are listed.
+/// How many dead letters are listed.
 const LISTED: usize = 100;
 
 /// How long the store of dead letters may take: the connection is closed soon after.
@@ -44,7 +44,7 @@ const STORE: Duration = Duration::from_secs(8);
 /// What can be done.
 const ACTIONS: [&str; 4] = ["pause", "resume", "retry", "discard"];
 
-/// Lets people act.
+/// What actions need: the token, and the configuration of the store.
 #[derive(Clone)]
 pub(crate) struct Actions {
     token: Secret,
@@ -52,30 +52,30 @@ pub(crate) struct Actions {
 }
 
 impl Actions {
-    /// Returns nothing where no token is configured.
+    /// Returns nothing if no token is configured.
     pub(crate) fn new(config: &Config) -> Option<Self> {
         Some(Self { token: config.admin_token.clone()?, config: Arc::new(config.clone()) })
     }
 }
 
-/// What is asked for.
+/// The body of a request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Asked {
+struct ActionRequest {
     /// The name that the person gives.
     by: String,
     /// Why.
     reason: String,
-    /// The letters that it is about.
+    /// The dead letters that it is about.
     letters: Vec<u64>,
 }
 
-/// Routes what takes the token.
+/// Routes the paths that need the token.
 pub(super) fn routes() -> Router<Answers> {
     Router::new().route("/dead-letters", get(list)).route("/actions/{action}", post(act))
 }
 
-/// Lists what waits for an operator. Rows' ids and keys are in it, so that it takes the token, too.
+/// Lists what waits for an operator. Rows' ids and keys are in it, so it needs the token, too.
 async fn list(State(answers): State<Answers>, headers: HeaderMap) -> Response {
     let listed = async {
         let actions = allowed(&answers, &headers)?;
@@ -91,7 +91,7 @@ async fn list(State(answers): State<Answers>, headers: HeaderMap) -> Response {
     respond(listed.await)
 }
 
-/// Does what is asked for, and says so in the log.
+/// Performs an action, and logs it.
 async fn act(
     State(answers): State<Answers>,
     ConnectInfo(Remote(remote)): ConnectInfo<Remote>,
@@ -105,19 +105,19 @@ async fn act(
     let done = async {
         let actions = allowed(&answers, request.headers())?;
         guard::is_json(request.headers())?;
-        let asked = read(request).await?;
-        let by = who(&asked.by, remote);
-        let reason = Some(asked.reason.trim()).filter(|reason| !reason.is_empty());
-        info!(action, by, reason, letters = ?asked.letters, "asked for over HTTP");
+        let wanted = read(request).await?;
+        let by = who(&wanted.by, remote);
+        let reason = Some(wanted.reason.trim()).filter(|reason| !reason.is_empty());
+        info!(action, by, reason, letters = ?wanted.letters, "action requested over HTTP");
         match action {
             "pause" => Ok(pause(&answers, &by, reason)),
             "resume" => Ok(resume(&answers, &by)),
-            "retry" => decide(actions, Decision::Retry, &asked.letters, by, reason).await,
+            "retry" => decide(actions, Decision::Retry, &wanted.letters, by, reason).await,
             "discard" if reason.is_none() => {
                 let what = "a reason is needed to discard a dead letter: its history keeps it";
                 Err(Refused::request(StatusCode::BAD_REQUEST, what))
             }
-            _ => decide(actions, Decision::Discard, &asked.letters, by, reason).await,
+            _ => decide(actions, Decision::Discard, &wanted.letters, by, reason).await,
         }
     };
     let done = done.await;
@@ -131,7 +131,7 @@ async fn act(
     respond(done)
 }
 
-/// Returns what lets people act, to those who may.
+/// Checks that the caller may perform actions.
 fn allowed<'a>(answers: &'a Answers, headers: &HeaderMap) -> Result<&'a Actions, Refused> {
     let Some(actions) = &answers.actions else {
         let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
@@ -144,23 +144,24 @@ fn allowed<'a>(answers: &'a Answers, headers: &HeaderMap) -> Result<&'a Actions,
 }
 
 /// Reads the body.
-async fn read(request: Request) -> Result<Asked, Refused> {
+async fn read(request: Request) -> Result<ActionRequest, Refused> {
     let too_large =
         |_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, format!("expected a body of {MAX_BODY} bytes at most"));
     let body = to_bytes(request.into_body(), MAX_BODY).await.map_err(too_large)?;
     let refused = |what: String| Refused::request(StatusCode::BAD_REQUEST, what);
-    // An action may need nothing said.
-    let asked: Asked = if body.is_empty() { Ok(Asked::default()) } else { serde_json::from_slice(&body) }
-        .map_err(|error| refused(format!("the body is not what it has to be: {error}")))?;
-    for text in [&asked.by, &asked.reason] {
+    // Some actions need no body.
+    let wanted: ActionRequest =
+        if body.is_empty() { Ok(ActionRequest::default()) } else { serde_json::from_slice(&body) }
+            .map_err(|error| refused(format!("the body is not valid: {error}")))?;
+    for text in [&wanted.by, &wanted.reason] {
         if text.chars().count() > MAX_TEXT || text.chars().any(char::is_control) {
             return Err(refused(format!("expected a name and a reason of one line and {MAX_TEXT} characters at most")));
         }
     }
-    Ok(asked)
+    Ok(wanted)
 }
 
-/// Names whoever asked: where they are, and who they say that they are.
+/// Names the caller by the address and by the name that the request gives.
 fn who(name: &str, remote: IpAddr) -> String {
     let name = name.trim();
     if name.is_empty() { remote.to_string() } else { format!("{name} at {remote}") }
@@ -181,10 +182,10 @@ fn resume(answers: &Answers, by: &str) -> Value {
         return json!({ "done": false, "what": "the relay is not paused" });
     }
     answers.process.note(format!("resumed by {by}"));
-    json!({ "done": true, "what": "the relay goes on" })
+    json!({ "done": true, "what": "the relay continues" })
 }
 
-/// Notes what is to become of letters.
+/// Records a decision about dead letters.
 async fn decide(
     actions: &Actions,
     decision: Decision,
@@ -193,29 +194,29 @@ async fn decide(
     reason: Option<&str>,
 ) -> Result<Value, Refused> {
     if numbers.is_empty() {
-        return Err(Refused::request(StatusCode::BAD_REQUEST, "expected the numbers of letters"));
+        return Err(Refused::request(StatusCode::BAD_REQUEST, "expected the numbers of dead letters"));
     }
     let store = Letters::new(&actions.config);
     let entry = history_entry(by, decision.name(), reason);
     let decided = Box::pin(async {
         let mut found = Vec::new();
         store.list(&Scope::These(numbers.to_vec()), |record| found.push(record)).await?;
-        let mut told = Vec::new();
+        let mut results = Vec::new();
         for number in numbers {
             let (done, what) = match found.iter().find(|record| record.number == *number) {
-                Some(record) => store.ask(record, decision, &entry).await?,
+                Some(record) => store.decide(record, decision, &entry).await?,
                 None => (false, "is not there".to_owned()),
             };
-            told.push(json!({ "letter": number, "done": done, "what": what }));
+            results.push(json!({ "letter": number, "done": done, "what": what }));
         }
-        Ok(told)
+        Ok(results)
     });
-    let told = in_time(decided).await?;
-    let done = told.iter().all(|letter| letter["done"] == true);
-    Ok(json!({ "done": done, "letters": told }))
+    let results = in_time(decided).await?;
+    let done = results.iter().all(|letter| letter["done"] == true);
+    Ok(json!({ "done": done, "letters": results }))
 }
 
-/// Waits for the store of dead letters as long as there is somebody to answer to.
+/// Waits for the store of dead letters while the connection of the request is still open.
 async fn in_time<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, Refused> {
     let status = StatusCode::SERVICE_UNAVAILABLE;
     match timeout(STORE, work).await {

@@ -1,7 +1,7 @@
-//! Who may ask for what: rules for single requests, each of which says what is wrong.
+//! Who may request what: rules for single requests, each of which says what is wrong.
 //!
-//! Whoever reaches the endpoint may read. To act takes the token, in a header that no other site can make a browser send: not without
-//! asking first, and nobody answers that question here.
+//! Whoever reaches the endpoint may read. Actions need the token, in a header that no other site can make a browser send: that needs a
+//! CORS preflight, which this endpoint does not answer.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use super::answer;
 use crate::error::{ADMIN_REQUEST, ADMIN_TOKEN, halt};
 use crate::secret::Secret;
 
-/// Why a request is not answered as it was meant.
+/// Why a request is refused.
 #[derive(Debug)]
 pub(super) struct Refused {
-    /// What HTTP calls it.
+    /// The HTTP status.
     pub(super) status: StatusCode,
     /// What is wrong, and what fixes it.
     pub(super) fault: Fault,
 }
 
 impl Refused {
-    /// Refuses a request that is not what it has to be.
+    /// Refuses an invalid request.
     pub(super) fn request(status: StatusCode, what: impl Into<String>) -> Self {
         Self { status, fault: halt(ADMIN_REQUEST, what) }
     }
@@ -47,7 +47,7 @@ impl IntoResponse for Refused {
     }
 }
 
-/// Answers only those who know this machine by a name of its own, where the listener is for this machine alone and so has a `name`: another
+/// Checks the header `Host` if the listener is for this machine alone and so has a `name`: another
 /// site may give its name this machine's address, and then a browser takes what is here for that site's (DNS rebinding).
 pub(super) async fn known_by_name(State(name): State<Option<Arc<str>>>, request: Request, next: Next) -> Response {
     if let Some(own) = name

@@ -23,7 +23,7 @@ pub(super) const LIFETIME: Duration = Duration::from_secs(10);
 /// The largest request with its headers. Each connection is for one.
 const MAX_REQUEST: usize = 64 * 1024;
 
-/// The pause after a failed accept, usually for want of file descriptors.
+/// The pause after a failed accept, usually because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
 
 /// Accepts connections within the limits.

@@ -7,12 +7,13 @@ use axum::routing::get;
 use super::{Answers, answer};
 
 /// What the page is made of: path, content type and text.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
     ("/page.js", SCRIPT, include_str!("page/page.js")),
     ("/plot.js", SCRIPT, include_str!("page/plot.js")),
-    ("/letters.js", SCRIPT, include_str!("page/letters.js")),
+    ("/dead-letters.js", SCRIPT, include_str!("page/dead-letters.js")),
+    ("/consumers.js", SCRIPT, include_str!("page/consumers.js")),
     ("/ask.js", SCRIPT, include_str!("page/ask.js")),
     ("/values.js", SCRIPT, include_str!("page/values.js")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -20,7 +21,7 @@ const FILES: [(&str, &str, &str); 8] = [
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// What the page may do: load its own files and ask this endpoint, nothing else. Nobody may show it within another page.
+/// What the page may do: load its own files and call this endpoint, nothing else. Nobody may show it within another page.
 pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                                  base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -1,33 +1,48 @@
-//! `waljet dead-letters`: what cannot be published, and what is to become of it.
+//! `waljet dead-letters`: events that the relay cannot publish, or that a consumer cannot process.
 //!
-//! Everything here can be done while the relay runs: it is what publishes and lets go, within a second or so.
+//! The commands only record decisions. The running relay or consumer acts on them within about a second.
 
 mod edit;
 mod select;
 mod show;
+mod store;
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use select::{Selection, Which};
 use serde_json::json;
+use store::Store;
 use tokio::time::{Instant, sleep};
-use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, HistoryEntry, Scope};
 
-use super::{Global, confirmed, runtime};
+use super::{Global, confirmed, consumers, runtime};
 use crate::config::units::parse_duration;
+use crate::consumers::find;
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{Letters, history_entry, summary, why_not};
-use crate::render::{Exit, Failure, data, note};
+use crate::relay::dead_letters::{Letters, history_entry, summary};
+use crate::render::{Exit, Failure, data, note, plain_text};
 
-/// How often it is looked what became of a letter.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// How often `--wait` reads the state of the dead letters.
+const POLL: Duration = Duration::from_millis(200);
 
 /// List, show, retry, edit or discard events that cannot be published.
+#[derive(Debug, Args)]
+pub(crate) struct DeadLetters {
+    /// The dead letters of this consumer of the crate waljet-consumer, instead of the relay's
+    #[arg(long, global = true, value_name = "NAME")]
+    consumer: Option<String>,
+    /// The database of that consumer, as a URL [default: consumers.databases, or else postgres.url]
+    #[arg(long, global = true, value_name = "URL")]
+    database: Option<String>,
+    #[command(subcommand)]
+    command: Command,
+}
+
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+enum Command {
     /// List dead letters and the events that wait for them, without payloads
     List(List),
     /// Show one dead letter, its error and its history
@@ -35,17 +50,17 @@ pub(crate) enum Command {
     /// Let the relay publish dead letters, and the later events that wait for them
     Retry(Retry),
     /// Correct a dead letter; what was there before is kept
-    Edit(edit::EditLetter),
+    Edit(edit::EditDeadLetter),
     /// Discard dead letters: their events are never published, and the later ones are
     Discard(Discard),
 }
 
-/// Lists letters.
+/// Lists dead letters.
 #[derive(Debug, Args)]
 pub(crate) struct List {
     #[command(flatten)]
     which: Selection,
-    /// Only those with this error code, and the events that wait behind them
+    /// Only those with this error code, and the events that wait for them
     #[arg(long, alias = "reason", value_name = "CODE")]
     code: Option<String>,
     /// Only those in this state: dead, parked, retry, stored or discarded
@@ -55,14 +70,14 @@ pub(crate) struct List {
     #[arg(long)]
     all: bool,
     /// Print at most this many
-    #[arg(long, value_name = "LETTERS", default_value_t = 100)]
+    #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Retries letters.
+/// Retries dead letters.
 #[derive(Debug, Args)]
 pub(crate) struct Retry {
     #[command(flatten)]
@@ -77,7 +92,7 @@ pub(crate) struct Retry {
     wait: Option<Duration>,
 }
 
-/// Discards letters.
+/// Discards dead letters.
 #[derive(Debug, Args)]
 pub(crate) struct Discard {
     #[command(flatten)]
@@ -113,32 +128,40 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| "expected a duration such as 30s".to_owned())
 }
 
-/// Does what was typed.
-pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
-    let config = global.load_quietly()?;
-    let letters = Letters::new(&config);
+/// Runs the command.
+pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> {
+    // clap does not check this for flags that can stand before or after the subcommand.
+    if args.database.is_some() && args.consumer.is_none() {
+        let fault = halt(DEAD_LETTER, "--database names the database of a consumer").hint("add --consumer NAME");
+        return Err(Failure::usage([fault]));
+    }
+    let (config, databases) = consumers::load(global, args.database.as_deref())?;
     runtime()?.block_on(async {
-        match command {
-            Command::List(args) => list(&letters, args).await,
-            Command::Show(args) => show::run(&config, &letters, args).await,
+        let store = match &args.consumer {
+            Some(name) => find(&databases, name).await.map(|(tables, consumer)| Store::Consumer(tables, consumer))?,
+            None => Store::Relay(Letters::new(&config)),
+        };
+        match &args.command {
+            Command::List(args) => list(&store, args).await,
+            Command::Show(args) => show::run(&config, &store, args).await,
             Command::Retry(args) => {
                 let entry = args.who.history_entry(Decision::Retry.name(), args.reason.as_deref());
-                let asked = decide(&letters, &args.which, Decision::Retry, &entry).await?;
+                let pending = decide(&store, &args.which, Decision::Retry, &entry).await?;
                 match args.wait {
-                    Some(limit) => wait(&letters, asked, limit).await,
+                    Some(limit) => wait(&store, pending, limit).await,
                     None => Ok(Exit::Done),
                 }
             }
-            Command::Edit(args) => edit::run(&config, &letters, args).await,
+            Command::Edit(args) => edit::run(&config, &store, args).await,
             Command::Discard(args) => {
                 let entry = args.who.history_entry(Decision::Discard.name(), Some(&args.reason));
-                decide(&letters, &args.which, Decision::Discard, &entry).await.map(|_| Exit::Done)
+                decide(&store, &args.which, Decision::Discard, &entry).await.map(|_| Exit::Done)
             }
         }
     })
 }
 
-async fn list(letters: &Letters, args: &List) -> Result<Exit, Failure> {
+async fn list(store: &Store, args: &List) -> Result<Exit, Failure> {
     let settled = args.all || matches!(args.state, Some(DeadLetterState::Stored | DeadLetterState::Discarded));
     let scope = if settled { Scope::All } else { Scope::Open };
     let (mut found, mut more) = (Vec::new(), 0_usize);
@@ -147,7 +170,7 @@ async fn list(letters: &Letters, args: &List) -> Result<Exit, Failure> {
             && args.code.as_ref().is_none_or(|code| record.letter.reason == *code)
             && args.state.is_none_or(|state| record.letter.state == state)
     };
-    letters
+    store
         .list(&scope, |record| match wanted(&record) {
             true if found.len() < args.limit => found.push(record),
             wanted => more += usize::from(wanted),
@@ -167,73 +190,64 @@ async fn list(letters: &Letters, args: &List) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Asks the relay to retry or to forget letters, and says of each what came of that. Returns those that it is about.
-async fn decide(
-    letters: &Letters,
-    which: &Which,
-    decision: Decision,
-    entry: &HistoryEntry,
-) -> Result<Vec<u64>, Failure> {
-    let found = which.find(letters, |state| decision.from(state).is_some()).await?;
+/// Records a decision about dead letters, and prints the result for each. Returns those that `--wait` waits for.
+async fn decide(store: &Store, which: &Which, decision: Decision, entry: &HistoryEntry) -> Result<Vec<u64>, Failure> {
+    let found = which.find(store, |state| decision.from(state).is_some()).await?;
     let count = found.iter().filter(|record| decision.from(record.letter.state).is_some()).count();
     if which.is_open() && count > 0 {
         let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
-        confirmed(which.yes, &format!("{count} letters would be {verb}"))?;
+        confirmed(which.yes, &format!("{count} dead letters would be {verb}"))?;
     }
-    let mut asked = Vec::new();
+    let mut pending = Vec::new();
     for record in &found {
-        let (number, (done, what)) = (record.number, letters.ask(record, decision, entry).await?);
+        let (number, (done, what)) = (record.number, store.decide(record, decision, entry).await?);
         if done || record.letter.state == DeadLetterState::Retry {
-            asked.push(number);
+            pending.push(number);
         }
         data(&format!("{number}  {what}\n"))?;
     }
     if found.is_empty() {
         note("there are none");
     }
-    Ok(asked)
+    Ok(pending)
 }
 
-/// Waits until letters are published, or refused again.
-async fn wait(letters: &Letters, mut asked: Vec<u64>, limit: Duration) -> Result<Exit, Failure> {
+/// Waits until dead letters have succeeded, or failed again.
+async fn wait(store: &Store, mut pending: Vec<u64>, limit: Duration) -> Result<Exit, Failure> {
     let deadline = Instant::now() + limit;
-    let mut refused = false;
-    loop {
-        let mut left = Vec::new();
-        let mut said = Vec::new();
-        letters
-            .list(&Scope::These(asked), |record| match record.letter.state {
-                DeadLetterState::Retry | DeadLetterState::Parked => left.push(record.number),
-                DeadLetterState::Dead => {
-                    refused = true;
-                    said.push(format!("{}  was refused again: {}", record.number, record.letter.error));
-                }
-                DeadLetterState::Stored | DeadLetterState::Discarded => {
-                    said.push(format!("{}  {}", record.number, why_not(&record)));
-                }
-            })
-            .await?;
-        for line in said {
-            data(&format!("{line}\n"))?;
+    let (succeeded, failed, hint) = match store {
+        Store::Relay(_) => {
+            ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
         }
-        if left.is_empty() {
-            return Ok(if refused { Exit::Failed } else { Exit::Done });
+        Store::Consumer(..) => ("processed", "failed", "waljet consumers says whether the consumer runs"),
+    };
+    let mut exit = Exit::Done;
+    loop {
+        let mut records = HashMap::new();
+        store.list(&Scope::These(pending.clone()), |record| drop(records.insert(record.number, record))).await?;
+        for number in std::mem::take(&mut pending) {
+            let result = match records.get(&number).map(|record| (record.letter.state, record)) {
+                Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => {
+                    pending.push(number);
+                    continue;
+                }
+                Some((DeadLetterState::Dead, record)) => {
+                    exit = Exit::Failed;
+                    format!("{failed} again: {}", plain_text(&record.letter.error))
+                }
+                Some((DeadLetterState::Stored | DeadLetterState::Discarded, record)) => store.why_not(record),
+                // A consumer removes the row in the transaction of the effect.
+                None => format!("was {succeeded}"),
+            };
+            data(&format!("{number}  {result}\n"))?;
+        }
+        if pending.is_empty() {
+            return Ok(exit);
         }
         if Instant::now() >= deadline {
-            let what = format!("{} letters were not published within {} s", left.len(), limit.as_secs());
-            return Err(halt(DEAD_LETTER, what)
-                .hint("waljet status says whether the relay runs, and what it waits for")
-                .into());
+            let what = format!("{} dead letters were not {succeeded} within {} s", pending.len(), limit.as_secs());
+            return Err(halt(DEAD_LETTER, what).hint(hint).into());
         }
-        asked = left;
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL).await;
     }
-}
-
-/// Finds one letter by its number.
-async fn one(letters: &Letters, number: u64) -> Result<DeadLetterRecord, Fault> {
-    let mut found = None;
-    letters.list(&Scope::These(vec![number]), |record| found = Some(record)).await?;
-    found
-        .ok_or_else(|| halt(DEAD_LETTER, format!("there is no letter {number}")).hint("waljet dead-letters list --all"))
 }

@@ -151,7 +151,10 @@ fn section(text: &mut String, command: &clap::Command, parent: &str, level: usiz
     if !command.has_subcommands() {
         text.push_str(&format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage: ")));
     }
-    let own = arguments(command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help"));
+    let root = Cli::command();
+    let is_own =
+        |arg: &&Arg| arg.get_id() != "help" && root.get_arguments().all(|of_all| of_all.get_id() != arg.get_id());
+    let own = arguments(command.get_arguments().filter(is_own));
     if !own.is_empty() {
         text.push_str(&format!("\n{own}"));
     }

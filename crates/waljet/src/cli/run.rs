@@ -19,6 +19,7 @@ use waljet_postgres::{Failover, ReplicationSource};
 use super::{Global, runtime};
 use crate::admin::{Actions, Admin, Answers, Snapshot};
 use crate::config::Config;
+use crate::consumers::monitor::ConsumerMonitor;
 use crate::error::{ABORTED, halt};
 use crate::progress::Progress;
 use crate::relay::assemble::{CatchingUp, Gap, Views, assemble};
@@ -288,6 +289,7 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
         source: Arc::new(move || source.snapshot()),
         registry: views.registry.clone(),
         process: views.process.clone(),
+        consumers: ConsumerMonitor::start(config),
         actions: Actions::new(config),
     };
     let samples = async move {

@@ -10,8 +10,8 @@ use waljet_fault::Fault;
 use waljet_jetstream::trial::TrialStream;
 use waljet_postgres::{ConnectOptions, ReadSession};
 
-use super::{Global, load_quietly, runtime};
-use crate::config::{Config, typed_database};
+use super::{Global, consumers, runtime};
+use crate::config::Config;
 use crate::consumer_test::{Events, Kind, Report, Test};
 use crate::error::{ABORTED, CONSUMER_TEST, halt};
 use crate::render::{Exit, Failure, data, json_text, note, table};
@@ -63,13 +63,11 @@ DATABASE_URL, PGHOST, PGPORT, PGUSER, PGPASSWORD and PGDATABASE. Exit codes: 0 t
 /// How many ids are shown of each kind.
 const SHOWN: usize = 3;
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure> {
-    let config = config(global, args)?;
-    let connect = match &args.database {
-        Some(url) => typed_database(url).map_err(|fault| Failure::usage([fault]))?,
-        None => config.source.connect.clone(),
-    };
+    let (config, mut databases) = consumers::load(global, args.database.as_deref())?;
+    // Never a database of `consumers.databases`: those have the effects of real events.
+    let connect = databases.pop().filter(|_| args.database.is_some()).unwrap_or_else(|| config.source.connect.clone());
     if args.keys > args.events {
         let what = format!("--keys {}: expected at most as many as --events, which is {}", args.keys, args.events);
         return Err(Failure::usage([halt(CONSUMER_TEST, what)]));
@@ -80,15 +78,6 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
     let value = value(&report, args, seed);
     data(&if args.json { json_text(&value) } else { text(&report, args, seed) })?;
     Ok(if passed { Exit::Done } else { Exit::CheckFault })
-}
-
-/// Reads the configuration. It needs no database if the command line names one.
-fn config(global: &Global, args: &TestConsumer) -> Result<Config, Failure> {
-    let mut inputs = global.inputs();
-    let loaded = load_quietly(&inputs);
-    let Some(url) = args.database.as_ref().filter(|_| loaded.is_err()) else { return loaded };
-    inputs.flags.push(("postgres.url", "--database", url.clone()));
-    load_quietly(&inputs)
 }
 
 /// Runs the test, and removes its stream in any case.
@@ -213,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_behind_two_dashes_is_the_command_with_its_own_flags() {
+    fn what_follows_two_dashes_is_the_command_with_its_own_flags() {
         let args = typed("waljet test-consumer --effects q -- python billing.py --json 0");
         assert_eq!((args.command.len(), args.json), (4, false));
         assert!(Cli::try_parse_from("waljet test-consumer --effects q".split(' ')).is_err());

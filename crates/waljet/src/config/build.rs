@@ -110,6 +110,7 @@ pub(super) fn build(effective: &Effective) -> Config {
         assumed,
         tracing,
         ignored,
+        consumer_databases: values.urls("consumers.databases").iter().flat_map(|url| libpq::typed(url)).collect(),
         labels: LabelOptions {
             event_type: values.bool("metrics.event_type"),
             tenant: values.bool("metrics.tenant"),

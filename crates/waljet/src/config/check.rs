@@ -37,6 +37,7 @@ pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
     if rules.duration("nats.max_age").is_some_and(|age| !age.is_zero()) {
         faults.extend(rules.order("nats.duplicate_window", "nats.max_age"));
     }
+    faults.extend(rules.consumer_databases());
     faults.extend(rules.admin_token());
     faults.extend(rules.log_level());
 }
@@ -368,6 +369,19 @@ impl Rules<'_> {
         let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
         let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
         (!fits).then(|| self.wrong("admin.token", &what).hint("create a token with: openssl rand -hex 16"))
+    }
+
+    /// Each database of consumers has a valid URL.
+    fn consumer_databases(&self) -> Option<Fault> {
+        let path = "consumers.databases";
+        let Some(Value::Urls(urls)) = self.value(path) else { return None };
+        // Not shown: what follows a comma may be the rest of a password.
+        if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {
+            let fault = self.wrong(path, "expected URLs that begin with postgres://");
+            return Some(fault.hint("if a URL contains a comma, write the list as an array"));
+        }
+        let fault = urls.iter().find_map(|url| libpq::typed(url).err())?;
+        Some(self.wrong(path, &fault.summary()))
     }
 
     /// The filter of the log can be read.

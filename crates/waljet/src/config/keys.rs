@@ -440,6 +440,11 @@ pub(crate) const KEYS: &[Key] = &[
         "100",
         "How many different event types, tenants, or pairs of both have a series of their own. Later ones count as `other`.",
     ),
+    unset(
+        "consumers.databases",
+        Kind::Urls,
+        "The databases of services that use the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their consumers in its metrics and on the status page.",
+    ),
     key(
         "tracing.endpoint",
         Kind::Endpoint,

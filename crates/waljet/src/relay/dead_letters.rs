@@ -41,7 +41,7 @@ impl Letters {
         }
     }
 
-    /// Looks whether it can be used.
+    /// Checks whether it can be used.
     pub(crate) async fn check(&self) -> Option<Check> {
         match self {
             Self::Postgres(table) => Some(table.check().await),
@@ -50,7 +50,7 @@ impl Letters {
         }
     }
 
-    /// Reads letters in the order of their numbers, without their payloads.
+    /// Reads dead letters in the order of their numbers, without their payloads.
     pub(crate) async fn list(&self, scope: &Scope, each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         match self {
             Self::Postgres(table) => table.list(scope, each).await,
@@ -59,7 +59,7 @@ impl Letters {
         }
     }
 
-    /// Reads the payload of a letter as it is now; `None` where it is NULL, or was removed.
+    /// Reads the payload of a dead letter as it is now; `None` if it is NULL, or was removed.
     pub(crate) async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         match self {
             Self::Postgres(table) => table.payload(number).await,
@@ -68,8 +68,8 @@ impl Letters {
         }
     }
 
-    /// Notes what was decided about a letter. `false` where it is in another state by now.
-    pub(crate) async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
+    /// Records what was decided about a dead letter. `false` if it is in another state by now.
+    async fn record_decision(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         match self {
             Self::Postgres(table) => table.decide(number, decision, entry).await,
             Self::Nats(bucket) => bucket.decide(number, decision, entry).await,
@@ -77,15 +77,15 @@ impl Letters {
         }
     }
 
-    /// Asks the relay to retry or to forget a letter. Returns whether that was noted, and what came of it for a person.
-    pub(crate) async fn ask(
+    /// Records that the relay has to retry or discard a dead letter. Returns whether that was possible, and the result for a person.
+    pub(crate) async fn decide(
         &self,
         record: &DeadLetterRecord,
         decision: Decision,
         entry: &HistoryEntry,
     ) -> Result<(bool, String), Fault> {
         let may = decision.from(record.letter.state).is_some();
-        let done = may && self.decide(record.number, decision, entry).await?;
+        let done = may && self.record_decision(record.number, decision, entry).await?;
         let what = match (done, decision) {
             (true, Decision::Retry) => "is retried as soon as the relay runs".to_owned(),
             (true, Decision::Discard) => "is discarded".to_owned(),
@@ -94,7 +94,7 @@ impl Letters {
         Ok((done, what))
     }
 
-    /// Edits a dead letter. `false` where it is not dead any more.
+    /// Edits a dead letter. `false` if it is not dead any more.
     pub(crate) async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
         match self {
             Self::Postgres(table) => table.edit(number, edit, entry).await,
@@ -104,12 +104,12 @@ impl Letters {
     }
 }
 
-/// Makes the note of something that somebody does to letters now.
+/// Creates the history entry for an action that happens now.
 pub(crate) fn history_entry(by: String, did: &str, reason: Option<&str>) -> HistoryEntry {
     HistoryEntry { at: text_of(now()), by, did: did.to_owned(), reason: reason.map(str::to_owned), changes: Vec::new() }
 }
 
-/// Says why nothing is to be decided about a letter.
+/// Says why nothing can be decided about a dead letter.
 pub(crate) fn why_not(record: &DeadLetterRecord) -> String {
     match record.letter.state {
         DeadLetterState::Dead => "was changed by somebody else in the meantime: look at it again".to_owned(),
@@ -123,7 +123,7 @@ pub(crate) fn why_not(record: &DeadLetterRecord) -> String {
     }
 }
 
-/// Returns what a list says of a letter; the keys are a contract.
+/// Returns a dead letter as lists show it. Other programs rely on the keys.
 pub(crate) fn summary(record: &DeadLetterRecord) -> Value {
     let DeadLetterRecord { number, letter, payload_bytes, last_at, sequence, .. } = record;
     let RawEvent { id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, .. } = &letter.event;

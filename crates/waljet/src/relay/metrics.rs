@@ -33,7 +33,7 @@ impl RelayMetrics {
         let database = format!("{}/{}", config.source.connect.addresses(), config.source.connect.dbname());
         info(
             "waljet_relay_info",
-            "What the relay reads and writes, always 1; the same for relays that stand in for each other.",
+            "What the relay reads and writes, always 1; the same for relays that can replace each other.",
             &[("database", &database), ("slot", &config.source.slot), ("stream", &config.stream.stream)],
         )?;
         let deleted =
@@ -65,7 +65,7 @@ impl RelayMetrics {
 /// Returns how much WAL may be written before a slot loses what it needs.
 fn safe_bytes(slot: &SlotState) -> f64 {
     match slot.safe_wal_size {
-        // It goes below nothing until the next checkpoint removes the WAL.
+        // It goes below 0 until the next checkpoint removes the WAL.
         Some(safe) => safe.max(0) as f64,
         None if slot.invalidated().is_some() => 0.0,
         None => f64::INFINITY,

@@ -1,7 +1,8 @@
-// The status page: asks /status again and again and shows the answer, as text and never as markup.
+// The status page: reads /status again and again and shows the answer, as text and never as markup.
 
 import { ask } from './ask.js';
-import { letters, list } from './letters.js';
+import { consumers } from './consumers.js';
+import { deadLetters, list } from './dead-letters.js';
 import { Plot } from './plot.js';
 import { at, between, bytes, clockTime, dated, duration, element, number, rate, set, timed } from './values.js';
 
@@ -30,15 +31,15 @@ function verdict(status) {
   const { paused, source, reason, hint, dead_letter_store: { dead = 0, parked = 0 } = {} } = status;
   if (paused) {
     const why = paused.reason ? `: ${paused.reason.replace(/\.$/, '')}` : '';
-    const told = `By ${paused.by} since ${timed(paused.at)}${why}.`;
-    return { state: 'paused', title: 'Paused', reason: told, more: `${bytes(status.lag_bytes)} of WAL wait until it is resumed.` };
+    const text = `By ${paused.by} since ${timed(paused.at)}${why}.`;
+    return { state: 'paused', title: 'Paused', reason: text, more: `${bytes(status.lag_bytes)} of WAL wait until it is resumed.` };
   }
   if (status.ready && dead) {
     const title = `Ready, ${number(dead)} open dead ${dead === 1 ? 'letter' : 'letters'}`;
     const which = dead === 1 ? 'One event cannot be published' : `${number(dead)} events cannot be published`;
-    const behind = parked ? `, and ${number(parked)} later ${parked === 1 ? 'event waits' : 'events wait'} for that` : '';
-    const told = `${which}${behind}. All other events are published.`;
-    return { state: 'attention', title, reason: told, hint: 'retry, correct or discard them: waljet dead-letters list' };
+    const waiting = parked ? `, and ${number(parked)} later ${parked === 1 ? 'event waits' : 'events wait'} for that` : '';
+    const text = `${which}${waiting}. All other events are published.`;
+    return { state: 'attention', title, reason: text, hint: 'retry, correct or discard them: waljet dead-letters list' };
   }
   if (status.ready) {
     return { state: 'ready', title: 'Ready', reason: 'Each event is published as soon as it is committed.' };
@@ -79,14 +80,14 @@ function facts(list, rows) {
     );
   }
   shown.forEach(([name, value, more], index) => {
-    const [term, told, further] = list.children[index].children;
+    const [term, text, further] = list.children[index].children;
     set(term, name);
-    set(told, String(value));
+    set(text, String(value));
     set(further, more ?? '');
   });
 }
 
-/** What an end is doing, in a word or two. */
+/** What the source or the sink is doing, in a word or two. */
 function doing(end) {
   if (end.fault) return `failing for ${duration(end.fault.seconds)}`;
   return end.state === 'open' ? 'connected' : end.state ?? '';
@@ -213,7 +214,7 @@ const PAUSE = {
 };
 const RESUME = {
   title: 'Resume the relay?',
-  what: 'It goes on from where it stopped.',
+  what: 'It continues where it stopped.',
   verb: 'Resume',
   path: 'actions/resume',
   body: {},
@@ -248,7 +249,8 @@ function show(status) {
   judge(verdict(status));
   ends(status);
   acts(status);
-  letters(status.dead_letter_store, status.actions);
+  deadLetters(status.dead_letter_store, status.actions);
+  consumers(status);
   changes(status.changes);
   set(at('version'), status.version ? `waljet ${status.version}` : '');
   set(at('beat'), `live, ${clockTime(new Date())}`);

@@ -8,18 +8,18 @@ use clap::Args;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Edit, TEXT_FIELDS};
 
-use super::{Who, one, show, why_not};
+use super::store::Store;
+use super::{Who, show};
 use crate::config::Config;
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::Letters;
 use crate::render::{Exit, Failure, data, note};
 
 /// Corrects a dead letter.
 #[derive(Debug, Args)]
-pub(crate) struct EditLetter {
-    /// The letter's number
-    #[arg(value_name = "LETTER")]
-    letter: u64,
+pub(crate) struct EditDeadLetter {
+    /// The dead letter's number
+    #[arg(value_name = "NUMBER")]
+    number: u64,
     /// Set a field of the event: id, aggregate_type, aggregate_id, event_type, headers (a JSON object), tenant_id or schema_version
     #[arg(long, value_name = "FIELD=VALUE", value_parser = field)]
     set: Vec<(String, Option<String>)>,
@@ -52,8 +52,8 @@ fn field(text: &str) -> Result<(String, Option<String>), String> {
     Ok((known(name)?, Some(value.to_owned())))
 }
 
-/// Does what was typed.
-pub(super) async fn run(config: &Config, letters: &Letters, args: &EditLetter) -> Result<Exit, Failure> {
+/// Runs the command.
+pub(super) async fn run(config: &Config, store: &Store, args: &EditDeadLetter) -> Result<Exit, Failure> {
     let payload = match &args.payload {
         Some(file) => Some(Some(read(file)?)),
         None => args.no_payload.then_some(None),
@@ -61,24 +61,29 @@ pub(super) async fn run(config: &Config, letters: &Letters, args: &EditLetter) -
     let nulls = args.null.iter().map(|name| (name.clone(), None));
     let edit = Edit { fields: args.set.iter().cloned().chain(nulls).collect(), subject: args.subject.clone(), payload };
     if edit == Edit::default() {
-        let fault = halt(DEAD_LETTER, "it is not said what to change")
-            .hint("--set, --null, --payload, --no-payload or --subject");
+        let fault = halt(DEAD_LETTER, "no change is given").hint("--set, --null, --payload, --no-payload or --subject");
         return Err(Failure::usage([fault]));
     }
-    let record = one(letters, args.letter).await?;
+    let record = store.one(args.number).await?;
     if record.letter.state != DeadLetterState::Dead
-        || !letters.edit(args.letter, &edit, args.who.history_entry("edit", Some(&args.reason))).await?
+        || !store.edit(args.number, &edit, args.who.history_entry("edit", Some(&args.reason))).await?
     {
-        let what = format!("letter {} cannot be edited: it {}", args.letter, why_not(&record));
+        let what = format!("dead letter {} cannot be edited: it {}", args.number, store.why_not(&record));
         return Err(halt(DEAD_LETTER, what).into());
     }
-    let record = one(letters, args.letter).await?;
-    match show::preview(config, letters, &record).await? {
+    let retry = store.hint(&format!("waljet dead-letters retry {}", args.number));
+    if let Store::Consumer(..) = store {
+        data(&format!("{}  is changed\n", args.number))?;
+        note(&retry);
+        return Ok(Exit::Done);
+    }
+    let record = store.one(args.number).await?;
+    match show::preview(config, store, &record).await? {
         Ok(subject) => {
-            data(&format!("{}  can be published now, to {subject}\n", args.letter))?;
-            note(&format!("waljet dead-letters retry {}", args.letter));
+            data(&format!("{}  can be published now, to {subject}\n", args.number))?;
+            note(&retry);
         }
-        Err(error) => data(&format!("{}  is changed, and still cannot be published: {error}\n", args.letter))?,
+        Err(error) => data(&format!("{}  is changed, and still cannot be published: {error}\n", args.number))?,
     }
     Ok(Exit::Done)
 }

@@ -1,16 +1,16 @@
-//! Which letters a command is about.
+//! Which dead letters a command is about.
 
 use clap::Args;
 use waljet_event::Timestamp;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 
+use super::store::Store;
 use crate::cli::time;
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::Letters;
 use crate::render::Failure;
 
-/// What letters have to be like.
+/// Conditions that select dead letters.
 #[derive(Debug, Default, Args)]
 pub(super) struct Selection {
     /// Only the event of this id
@@ -59,19 +59,19 @@ impl Selection {
     }
 }
 
-/// Letters by their numbers, or all that are like something.
+/// Dead letters by their numbers, or by conditions.
 #[derive(Debug, Args)]
 pub(super) struct Which {
-    /// The letters' numbers, as `waljet dead-letters list` shows them
-    #[arg(value_name = "LETTER")]
-    letters: Vec<u64>,
+    /// The numbers of the dead letters, as `waljet dead-letters list` shows them
+    #[arg(value_name = "NUMBER")]
+    numbers: Vec<u64>,
     #[command(flatten)]
     like: Selection,
     /// Only those with this error code
     #[arg(long, value_name = "CODE")]
     code: Option<String>,
     /// All dead letters
-    #[arg(long, conflicts_with = "letters")]
+    #[arg(long, conflicts_with = "numbers")]
     all: bool,
     /// Confirm, if the dead letters are not named by their numbers
     #[arg(long)]
@@ -79,23 +79,23 @@ pub(super) struct Which {
 }
 
 impl Which {
-    /// Whether nobody has said how many letters it is about.
+    /// Whether they are selected by conditions, so that the user does not know how many there are.
     pub(super) fn is_open(&self) -> bool {
-        self.letters.is_empty()
+        self.numbers.is_empty()
     }
 
-    /// Finds the letters. Of those that were not named, only the dead ones that something can be decided about.
+    /// Finds the dead letters. Of those that were not named, only the dead ones that something can be decided about.
     pub(super) async fn find(
         &self,
-        letters: &Letters,
+        store: &Store,
         decides: impl Fn(DeadLetterState) -> bool,
     ) -> Result<Vec<DeadLetterRecord>, Failure> {
         if self.is_open() && !self.all && self.code.is_none() && self.like.is_empty() {
-            let fault = halt(DEAD_LETTER, "it is not said which dead letters")
+            let fault = halt(DEAD_LETTER, "no dead letters are selected")
                 .hint("name their numbers, or select them by --code, --type or others, or add --all");
             return Err(Failure::usage([fault]));
         }
-        let scope = if self.is_open() { Scope::Open } else { Scope::These(self.letters.clone()) };
+        let scope = if self.is_open() { Scope::Open } else { Scope::These(self.numbers.clone()) };
         let mut found = Vec::new();
         let takes = |record: &DeadLetterRecord| {
             let state = record.letter.state;
@@ -103,17 +103,15 @@ impl Which {
                 && self.code.as_ref().is_none_or(|code| record.letter.reason == *code)
                 && (!self.is_open() || decides(state) && state != DeadLetterState::Parked)
         };
-        letters
+        store
             .list(&scope, |record| {
                 if takes(&record) {
                     found.push(record);
                 }
             })
             .await?;
-        if let Some(number) = self.letters.iter().find(|number| !found.iter().any(|record| record.number == **number)) {
-            let fault =
-                halt(DEAD_LETTER, format!("there is no letter {number}")).hint("waljet dead-letters list --all");
-            return Err(Failure::usage([fault]));
+        if let Some(number) = self.numbers.iter().find(|number| !found.iter().any(|record| record.number == **number)) {
+            return Err(Failure::usage([store.missing(*number)]));
         }
         Ok(found)
     }

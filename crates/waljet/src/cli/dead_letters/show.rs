@@ -1,4 +1,4 @@
-//! Letters as a person or a script sees them.
+//! Dead letters as a person or a script sees them.
 
 use std::path::PathBuf;
 
@@ -9,23 +9,23 @@ use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::DeadLetterRecord;
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview as compose};
 
-use super::one;
+use super::store::Store;
 use crate::config::Config;
 use crate::config::units::human_bytes;
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{Letters, summary, text_of};
+use crate::relay::dead_letters::{summary, text_of};
 use crate::render::{Exit, Failure, data, note, table};
 
-/// What is printed in the place of a value.
+/// What is printed instead of a value.
 const HIDDEN: &str = "[hidden]";
 
-/// Shows a letter.
+/// Shows a dead letter.
 #[derive(Debug, Args)]
 pub(crate) struct Show {
-    /// The letter's number
-    #[arg(value_name = "LETTER")]
-    letter: u64,
-    /// Print payload and header values, too, but for those that `dead_letter.redact` names
+    /// The dead letter's number
+    #[arg(value_name = "NUMBER")]
+    number: u64,
+    /// Print payload and header values, too, except those that `dead_letter.redact` names
     #[arg(long)]
     payload: bool,
     /// Write the payload to this file, byte for byte and with nothing hidden
@@ -36,19 +36,19 @@ pub(crate) struct Show {
     json: bool,
 }
 
-/// Does what was typed.
-pub(super) async fn run(config: &Config, letters: &Letters, args: &Show) -> Result<Exit, Failure> {
-    let record = one(letters, args.letter).await?;
-    let payload = if args.payload || args.save.is_some() { letters.payload(record.number).await? } else { None };
+/// Runs the command.
+pub(super) async fn run(config: &Config, store: &Store, args: &Show) -> Result<Exit, Failure> {
+    let record = store.one(args.number).await?;
+    let payload = if args.payload || args.save.is_some() { store.payload(record.number).await? } else { None };
     if let Some(file) = &args.save {
         let Some(payload) = &payload else {
-            return Err(halt(DEAD_LETTER, format!("letter {} has no payload", record.number)).into());
+            return Err(halt(DEAD_LETTER, format!("dead letter {} has no payload", record.number)).into());
         };
         std::fs::write(file, payload).map_err(|error| halt(DEAD_LETTER, format!("write {file:?}")).cause(error))?;
         note(&format!("{} written to {}", human_bytes(payload.len() as u64), file.display()));
     }
-    let would = match record.letter.state {
-        DeadLetterState::Dead => Some(preview(config, letters, &record).await?),
+    let would = match (store, record.letter.state) {
+        (Store::Relay(_), DeadLetterState::Dead) => Some(preview(config, store, &record).await?),
         _ => None,
     };
     let report = report(config, args.payload, &record, payload.as_ref(), would.as_ref());
@@ -56,10 +56,10 @@ pub(super) async fn run(config: &Config, letters: &Letters, args: &Show) -> Resu
     Ok(Exit::Done)
 }
 
-/// Returns the subject that a letter would be published to now, or why it would not. The broker's limits are not known here.
+/// Returns the subject that a dead letter would be published to now, or why it would not. The broker's limits are not known here.
 pub(super) async fn preview(
     config: &Config,
-    letters: &Letters,
+    store: &Store,
     record: &DeadLetterRecord,
 ) -> Result<Result<String, EventError>, Fault> {
     let mut letter = record.letter.clone();
@@ -67,7 +67,7 @@ pub(super) async fn preview(
     let structured = |options: &CloudEventOptions| options.mode == CloudEventMode::Structured;
     let reads = config.outbox.tables.iter().any(|table| table.json_only);
     if reads || config.headers.cloud_events.as_ref().is_some_and(structured) {
-        letter.event.payload = letters.payload(record.number).await?;
+        letter.event.payload = store.payload(record.number).await?;
     }
     Ok(compose(&config.making(), &letter).map(|subject| subject.to_string()))
 }
@@ -111,7 +111,7 @@ fn report(
             (Err(_), Ok(text)) => report["payload"] = json!(text),
             (Err(_), Err(_)) => {
                 report["payload"] =
-                    json!(format!("{} that are no text: --save writes them", human_bytes(payload.len() as u64)));
+                    json!(format!("{} that are not text: --save writes them", human_bytes(payload.len() as u64)));
             }
         }
     }
@@ -158,12 +158,12 @@ fn redact(value: &mut Value, hides: &impl Fn(&str) -> bool) {
     }
 }
 
-/// Writes letters as a table, one line each.
+/// Writes dead letters as a table, one line each.
 pub(super) fn table_of(records: &[DeadLetterRecord]) -> String {
     if records.is_empty() {
         return String::new();
     }
-    let head = ["letter", "state", "reason", "set aside", "aggregate", "event", "id", "payload"].map(str::to_owned);
+    let head = ["number", "state", "reason", "since", "aggregate", "event", "id", "payload"].map(str::to_owned);
     let row = |record: &DeadLetterRecord| {
         let of = summary(record);
         let word = |name: &str| short(of[name].as_str().unwrap_or("-"));
@@ -200,7 +200,7 @@ fn text(report: &Value) -> String {
         other => other.to_string().chars().map(plain).collect(),
     };
     let mut rows = vec![
-        line("letter", format!("{}, {}", word("letter"), word("state"))),
+        line("dead letter", format!("{}, {}", word("letter"), word("state"))),
         line("reason", format!("{} [{}]", word("error"), word("reason"))),
         line(
             "event",
@@ -208,7 +208,7 @@ fn text(report: &Value) -> String {
         ),
         line("tenant", word("tenant_id")),
         line("committed", format!("{}, at {}", word("commit_time"), word("position"))),
-        line("set aside", format!("{}, attempts {}", word("set_aside_at"), word("attempts"))),
+        line("since", format!("{}, attempts {}", word("set_aside_at"), word("attempts"))),
         line("headers", word("headers")),
         line("payload", report["payload_bytes"].as_u64().map_or_else(|| "-".to_owned(), human_bytes)),
     ];

@@ -1,15 +1,15 @@
 // Open dead letters: how many there are of each error code, and for those who have the token which ones, and what to do about them.
 
 import { ask } from './ask.js';
-import { at, element, number, set, timed } from './values.js';
+import { at, element, heading, number, set, timed } from './values.js';
 
 let shown;
 let listed = false;
 let known = 0;
 
 /** Shows what the status says of them. */
-export function letters({ dead = 0, parked = 0, reasons = {}, fault } = {}, actions) {
-  const behind = (events) => {
+export function deadLetters({ dead = 0, parked = 0, reasons = {}, fault } = {}, actions) {
+  const waiting = (events) => {
     if (!events) return '';
     return `, and ${number(events)} later ${events === 1 ? 'event waits' : 'events wait'}`;
   };
@@ -21,20 +21,20 @@ export function letters({ dead = 0, parked = 0, reasons = {}, fault } = {}, acti
   const key = JSON.stringify([reasons, fault?.message, listed]);
   if (listed || shown === key) return;
   shown = key;
-  const told = Object.entries(reasons).map(([reason, of]) => {
+  const lines = Object.entries(reasons).map(([reason, of]) => {
     const line = element('p', `${number(of.dead)} `);
-    line.append(element('code', reason), behind(of.parked));
+    line.append(element('code', reason), waiting(of.parked));
     return line;
   });
-  if (fault) told.push(element('p', `They cannot be read: ${fault.message}`, 'wrong'));
-  at('letters').replaceChildren(...told);
+  if (fault) lines.push(element('p', `They cannot be read: ${fault.message}`, 'wrong'));
+  at('letters').replaceChildren(...lines);
 }
 
 /** Lists them. */
 export async function list() {
   const found = await ask({
     title: 'Show open dead letters',
-    what: 'The list has ids and types of events, so it takes the token.',
+    what: 'The list has ids and types of events, so it needs the token.',
     verb: 'Show',
     path: 'dead-letters',
   });
@@ -49,12 +49,6 @@ export async function list() {
   table.append(top, body);
   const more = found.more ? [element('p', `${number(found.more)} more: waljet dead-letters list`)] : [];
   at('letters').replaceChildren(table, ...more);
-}
-
-function heading(text, scope) {
-  const made = element('th', text);
-  made.scope = scope;
-  return made;
 }
 
 function row(letter) {
@@ -83,15 +77,15 @@ const DECISIONS = {
   },
 };
 
-/** Makes the button that decides about a letter. */
+/** Makes the button that decides about a dead letter. */
 function decide(action, { letter }) {
   const { verb, what, reason } = DECISIONS[action];
   const button = element('button', `${verb}…`);
   button.type = 'button';
-  button.setAttribute('aria-label', `${verb} letter ${letter}`);
+  button.setAttribute('aria-label', `${verb} dead letter ${letter}`);
   button.addEventListener('click', async () => {
     const request = { path: `actions/${action}`, body: { letters: [letter] } };
-    if (await ask({ title: `${verb} letter ${letter}?`, verb, what, reason, ...request })) await list();
+    if (await ask({ title: `${verb} dead letter ${letter}?`, verb, what, reason, ...request })) await list();
   });
   return button;
 }

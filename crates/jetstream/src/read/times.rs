@@ -1,0 +1,75 @@
+//! When a stream stored its messages, whoever published them.
+
+use async_nats::Client;
+use waljet_event::Timestamp;
+use waljet_event::headers::parse_commit_time;
+use waljet_fault::Fault;
+
+use crate::connect::api::Api;
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
+
+/// The range of a stream at one moment, and a way to read the times of its messages.
+#[derive(Debug)]
+pub struct StreamTimes {
+    api: Api,
+    stream: String,
+    /// When the stream was created.
+    pub created: Option<Timestamp>,
+    /// The first sequence that it still has, or will have.
+    pub first: u64,
+    /// The last sequence that it ever had.
+    pub last: u64,
+}
+
+impl StreamTimes {
+    /// Reads the state of a stream.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the request.
+    pub async fn read(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Self, Fault> {
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let info =
+            api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
+        let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
+        Ok(Self { api, stream: stream.to_owned(), created: parse_commit_time(&info.created), first, last })
+    }
+
+    /// Returns sequence and time of the first message with a subject of `filter`, at or after a sequence.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the request.
+    pub async fn next(&self, filter: &str, sequence: u64) -> Result<Option<(u64, Timestamp)>, Fault> {
+        let found = self.api.next_whole(&self.stream, filter, sequence).await;
+        let found = found.map_err(|error| error.fault("read a message", &self.stream))?;
+        Ok(found.and_then(|message| Some((message.seq, parse_commit_time(&message.time)?))))
+    }
+
+    /// Returns when a message was stored, if the stream still has it.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the request.
+    pub async fn stored_at(&self, sequence: u64) -> Result<Option<Timestamp>, Fault> {
+        let next = self.next(">", sequence.max(1)).await?;
+        Ok(next.filter(|(found, _)| *found == sequence).map(|(_, time)| time))
+    }
+
+    /// Returns the sequence after which all messages were stored at this time or later.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn last_before(&self, time: Timestamp) -> Result<u64, Fault> {
+        let (mut low, mut high) = (self.first - 1, self.last);
+        while low < high {
+            let middle = low + (high - low).div_ceil(2);
+            match self.next(">", middle).await? {
+                Some((sequence, stored)) if stored < time => low = sequence,
+                _ => high = middle - 1,
+            }
+        }
+        Ok(low)
+    }
+}

@@ -1,0 +1,93 @@
+//! Whose dead letters a command is about: the relay's, or those of a consumer.
+
+use bytes::Bytes;
+use waljet_fault::Fault;
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
+
+use crate::consumers::dead_letters::{edit, record};
+use crate::error::{DEAD_LETTER, halt};
+use crate::relay::dead_letters::{Letters, why_not};
+
+/// Where the dead letters are.
+#[allow(clippy::large_enum_variant, reason = "a command has one")]
+pub(super) enum Store {
+    /// Events that cannot be published.
+    Relay(Letters),
+    /// Events for which a consumer's handler fails.
+    Consumer(ConsumerTables, ConsumerRow),
+}
+
+impl Store {
+    /// Reads dead letters in the order of their numbers, without their payloads.
+    pub(super) async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
+        match self {
+            Self::Relay(store) => store.list(scope, each).await,
+            Self::Consumer(tables, consumer) => tables.waiting(consumer, scope, |event| each(record(event))).await,
+        }
+    }
+
+    /// Finds one dead letter by its number.
+    pub(super) async fn one(&self, number: u64) -> Result<DeadLetterRecord, Fault> {
+        let mut found = None;
+        self.list(&Scope::These(vec![number]), |record| found = Some(record)).await?;
+        found.ok_or_else(|| self.missing(number))
+    }
+
+    /// Reads the payload; `None` if it is NULL, or was removed.
+    pub(super) async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
+        match self {
+            Self::Relay(store) => store.payload(number).await,
+            Self::Consumer(tables, consumer) => Ok(tables.payload(consumer, number).await?.map(Bytes::from)),
+        }
+    }
+
+    /// Records a decision. Returns whether that was possible, and the result for a person.
+    pub(super) async fn decide(
+        &self,
+        record: &DeadLetterRecord,
+        decision: Decision,
+        entry: &HistoryEntry,
+    ) -> Result<(bool, String), Fault> {
+        let done = match self {
+            Self::Relay(store) => return store.decide(record, decision, entry).await,
+            Self::Consumer(tables, consumer) => tables.decide(consumer, record.number, decision, entry).await?,
+        };
+        let what = match (done, decision) {
+            (true, Decision::Retry) => "is retried as soon as the consumer runs".to_owned(),
+            (true, Decision::Discard) => "is discarded".to_owned(),
+            (false, _) => self.why_not(record),
+        };
+        Ok((done, what))
+    }
+
+    /// Edits a dead letter. `false` if it is in another state by now.
+    pub(super) async fn edit(&self, number: u64, wanted: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
+        match self {
+            Self::Relay(store) => store.edit(number, wanted, entry).await,
+            Self::Consumer(tables, consumer) => edit((tables, consumer), number, wanted, entry).await,
+        }
+    }
+
+    /// Says why nothing can be decided about a dead letter.
+    pub(super) fn why_not(&self, record: &DeadLetterRecord) -> String {
+        match (self, record.letter.state) {
+            (Self::Consumer(..), DeadLetterState::Parked) => "waits for an earlier event of its aggregate".to_owned(),
+            (Self::Consumer(..), DeadLetterState::Discarded) => "was discarded".to_owned(),
+            _ => why_not(record),
+        }
+    }
+
+    pub(super) fn missing(&self, number: u64) -> Fault {
+        halt(DEAD_LETTER, format!("there is no dead letter {number}")).hint(self.hint("waljet dead-letters list --all"))
+    }
+
+    /// Returns a command for this store. Without `--consumer`, the same number would be a dead letter of the relay.
+    pub(super) fn hint(&self, command: &str) -> String {
+        match self {
+            Self::Relay(_) => command.to_owned(),
+            Self::Consumer(_, consumer) => format!("{command} --consumer {:?}", consumer.name),
+        }
+    }
+}
