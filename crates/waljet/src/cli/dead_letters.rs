@@ -219,7 +219,7 @@ async fn wait(store: &Store, mut pending: Vec<u64>, limit: Duration) -> Result<E
         Store::Relay(_) => {
             ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
         }
-        Store::Consumer(..) => ("processed", "failed", "waljet consumers says whether the consumer runs"),
+        Store::Consumer(..) => ("processed", "failed", "check that the consumer runs: waljet consumers"),
     };
     let mut exit = Exit::Done;
     loop {

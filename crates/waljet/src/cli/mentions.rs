@@ -1,6 +1,7 @@
 //! Every command and key that a message names has to exist.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use clap::CommandFactory;
 
@@ -223,7 +224,13 @@ fn code(page: &str) -> Vec<String> {
 
 /// Returns what follows the program's name and is neither a sentence nor a command with its flags.
 fn unknown_commands(text: &str) -> Vec<String> {
-    let root = Cli::command();
+    // Building it gives each command the global flags of its parents. That is too slow to repeat for each text.
+    static ROOT: LazyLock<clap::Command> = LazyLock::new(|| {
+        let mut root = Cli::command();
+        root.build();
+        root
+    });
+    let root = &*ROOT;
     let mut wrong = Vec::new();
     // There, it is the name of a role.
     let text = text.replace("--grant-to waljet", "--grant-to ROLE");
@@ -235,7 +242,7 @@ fn unknown_commands(text: &str) -> Vec<String> {
         // A span of code ends at its back quote, and a command where the next one is named.
         let line = line.split('`').next().unwrap_or_default().split("waljet ").next().unwrap_or_default();
         let words = line.split_whitespace().map(|word| word.trim_matches(|c: char| ",;:.()'\"".contains(c)));
-        let mut command = &root;
+        let mut command = root;
         let mut flags = false;
         // Arguments after `--` belong to another program.
         for word in words.skip_while(|word| *word == "--").take_while(|word| *word != "--") {
@@ -245,7 +252,7 @@ fn unknown_commands(text: &str) -> Vec<String> {
                 flags = true;
                 let flag = flag.split('=').next().unwrap_or_default();
                 let known = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_long() == Some(flag));
-                if !known(command) && !known(&root) && flag != "help" && flag != "version" {
+                if !known(command) && !known(root) && flag != "help" && flag != "version" {
                     wrong.push(format!("waljet {} --{flag}", command.get_name()));
                 }
             } else if !flags && command.has_subcommands() && is_word(word) {
