@@ -238,7 +238,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         SAME_ID,
         "Two events have the same id, and the broker stores only the first one within its duplicate window. The second one is a \
-         dead letter: give it another id with `waljet dead-letters edit LETTER --set id=VALUE`, and retry it. A catch-up or a backfill \
+         dead letter: give it another id with `waljet dead-letters edit NUMBER --set id=VALUE`, and retry it. A catch-up or a backfill \
          publishes nothing and ends with exit code 4 until the rows that it names have other ids. Make the ids \
          unique: with a primary key on the id alone, and with `outbox.id_prefix` if other relays publish to the stream. As a \
          warning, the code means: the broker already had an event's id, but the stream no longer has the message. It is unknown \

@@ -25,7 +25,7 @@ const BATCH_SILENCE: Duration = Duration::from_secs(8);
 pub(in crate::delivery::queue) fn same_id() -> Fault {
     let what = "the stream has another event of the same id, and the broker regards this one as its duplicate";
     Fault::acting(error::SAME_ID, Action::DeadLetter, what)
-        .hint("make the ids unique, and give this event another one: waljet dead-letters edit LETTER --set id=VALUE --reason TEXT")
+        .hint("make the ids unique, and give this event another one: waljet dead-letters edit NUMBER --set id=VALUE --reason TEXT")
 }
 
 impl Queue {
