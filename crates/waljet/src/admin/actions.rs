@@ -26,7 +26,7 @@ use super::{Answers, answer};
 use crate::clock::now;
 use crate::config::Config;
 use crate::error::{ADMIN_TOKEN, halt};
-use crate::relay::dead_letters::{Letters, history_entry, summary};
+use crate::relay::dead_letters::{RelayDeadLetters, history_entry, summary};
 use crate::secret::Secret;
 
 /// The largest body: numbers of a thousand dead letters and a reason.
@@ -85,7 +85,7 @@ async fn list(State(answers): State<Answers>, headers: HeaderMap) -> Response {
                 if letters.len() < LISTED { letters.push(summary(&record)) } else { more += 1 }
             }
         };
-        in_time(Box::pin(Letters::new(&actions.config).list(&Scope::Open, letter))).await?;
+        in_time(Box::pin(RelayDeadLetters::new(&actions.config).list(&Scope::Open, letter))).await?;
         Ok(json!({ "letters": letters, "more": more }))
     };
     respond(listed.await)
@@ -196,7 +196,7 @@ async fn decide(
     if numbers.is_empty() {
         return Err(Refused::request(StatusCode::BAD_REQUEST, "expected the numbers of dead letters"));
     }
-    let store = Letters::new(&actions.config);
+    let store = RelayDeadLetters::new(&actions.config);
     let entry = history_entry(by, decision.name(), reason);
     let decided = Box::pin(async {
         let mut found = Vec::new();

@@ -22,7 +22,7 @@ use super::{Global, confirmed, consumers, runtime};
 use crate::config::units::parse_duration;
 use crate::consumers::find;
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{Letters, history_entry, summary};
+use crate::relay::dead_letters::{RelayDeadLetters, history_entry, summary};
 use crate::render::{Exit, Failure, data, note, plain_text};
 
 /// How often `--wait` reads the state of the dead letters.
@@ -139,7 +139,7 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
     runtime()?.block_on(async {
         let store = match &args.consumer {
             Some(name) => find(&databases, name).await.map(|(tables, consumer)| Store::Consumer(tables, consumer))?,
-            None => Store::Relay(Letters::new(&config)),
+            None => Store::Relay(RelayDeadLetters::new(&config)),
         };
         match &args.command {
             Command::List(args) => list(&store, args).await,

@@ -21,7 +21,7 @@ use crate::error::{OUTPUT, halt};
 use crate::progress::Progress;
 use crate::relay::catch_up::Policy;
 use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::drive::Ended;
 use crate::relay::process_state::ProcessState;
 use crate::relay::{catch_up, gap};
@@ -192,7 +192,7 @@ async fn create_all(
     if let Store::Nats(bucket) = Store::new(config, SharedControl::default()) {
         print_done(&bucket.init(&config.stream).await?)?;
     }
-    if let Letters::Nats(bucket) = Letters::new(config) {
+    if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(config) {
         print_done(&bucket.init(&config.stream).await?)?;
     }
     let mut written = Ok(());

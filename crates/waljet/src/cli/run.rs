@@ -25,7 +25,7 @@ use crate::progress::Progress;
 use crate::relay::assemble::{CatchingUp, Gap, Views, assemble};
 use crate::relay::catch_up::Policy;
 use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::drive::Ended;
 use crate::relay::preflight::Preflight;
 use crate::relay::process_state::ProcessState;
@@ -350,7 +350,7 @@ async fn checked(config: &Config) -> Result<(), Failure> {
 
 /// Runs the pipeline: the first signal lets it drain, the second drops it.
 async fn pipeline(
-    pipeline: Pipeline<ReplicationSource, JetStreamSink, Store, Letters>,
+    pipeline: Pipeline<ReplicationSource, JetStreamSink, Store, RelayDeadLetters>,
     shutdown: &mut Shutdown,
 ) -> Result<Stopped, Failure> {
     let (stop, stopped) = watch::channel(false);

@@ -17,7 +17,7 @@ use crate::admin::client;
 use crate::clock::now;
 use crate::config::Config;
 use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 use crate::render::{Exit, Failure, data, table};
 
 /// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be adjusted.
@@ -167,7 +167,7 @@ async fn letter(config: &Config, id: &str) -> Option<DeadLetterRecord> {
             found = Some(letter);
         }
     };
-    Letters::new(config).list(&Scope::All, look).await.ok();
+    RelayDeadLetters::new(config).list(&Scope::All, look).await.ok();
     found
 }
 

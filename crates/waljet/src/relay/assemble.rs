@@ -23,14 +23,14 @@ use crate::config::Config;
 use crate::config::units::human_bytes;
 use crate::error::{START, halt};
 use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::metrics::RelayMetrics;
 use crate::relay::process_state::{ProcessState, Sample};
 
 /// A relay that is ready to run.
 pub(crate) struct Relay<S, C> {
     /// Moves the events.
-    pub(crate) pipeline: Pipeline<S, JetStreamSink, C, Letters>,
+    pub(crate) pipeline: Pipeline<S, JetStreamSink, C, RelayDeadLetters>,
     /// Reports its state.
     pub(crate) views: Arc<Views>,
 }
@@ -139,8 +139,8 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
     };
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     let (republish, dead_letters) = match parts.run {
-        Run::Copy { republish, .. } => (Some(*republish), Letters::None(NoDeadLetters)),
-        Run::Endless | Run::UpToEnd => (None, Letters::new(config)),
+        Run::Copy { republish, .. } => (Some(*republish), RelayDeadLetters::None(NoDeadLetters)),
+        Run::Endless | Run::UpToEnd => (None, RelayDeadLetters::new(config)),
     };
     let options = PipelineOptions {
         outbox: config.outbox.clone(),

@@ -18,7 +18,7 @@ use crate::config::{Config, DeadLetterStore};
 
 /// One of the stores.
 #[derive(Debug)]
-pub(crate) enum Letters {
+pub(crate) enum RelayDeadLetters {
     /// Tables of the source database.
     Postgres(DeadLetterTable),
     /// A JetStream bucket.
@@ -27,7 +27,7 @@ pub(crate) enum Letters {
     None(NoDeadLetters),
 }
 
-impl Letters {
+impl RelayDeadLetters {
     /// Takes the configured store.
     pub(crate) fn new(config: &Config) -> Self {
         match config.dead_letter_store {
@@ -154,7 +154,7 @@ pub(crate) fn text_of(time: Timestamp) -> String {
     headers::commit_time(time).unwrap_or_else(|| "-".to_owned())
 }
 
-impl DeadLetters for Letters {
+impl DeadLetters for RelayDeadLetters {
     fn name(&self) -> &'static str {
         match self {
             Self::Postgres(store) => store.name(),

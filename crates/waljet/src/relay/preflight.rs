@@ -9,7 +9,7 @@ use waljet_postgres::{CLEAN_UP, SharedControl, TableName, check_clean_up};
 
 use crate::config::{CheckpointStore, Config, DeadLetterStore};
 use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::gap;
 use crate::relay::retention::cleans_up;
 use crate::render::{Style, table};
@@ -38,7 +38,7 @@ impl Preflight {
         let postgres = waljet_postgres::check(&config.source);
         let nats = waljet_jetstream::check(&config.nats, &config.stream);
         let store = Store::new(config, SharedControl::default());
-        let letters = Letters::new(config);
+        let letters = RelayDeadLetters::new(config);
         let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
         let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
         let (mut postgres, mut nats, checkpoint, letters, clean_up) =

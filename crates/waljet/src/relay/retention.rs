@@ -17,7 +17,7 @@ use waljet_postgres::{CleanUp, Cleaner, CleansUp, SharedControl, TableName};
 use crate::config::{Config, RetentionMode};
 use crate::relay::assemble::Views;
 use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 
 /// Snapshots that are remembered at most, for tables without the time of the insert.
 const SNAPSHOTS: usize = 1000;
@@ -102,7 +102,9 @@ async fn clean(
 pub(crate) async fn dead(config: &Config) -> Result<Vec<String>, Fault> {
     let mut dead = Vec::new();
     let id = |id: &[u8]| String::from_utf8_lossy(id).into_owned();
-    Letters::new(config).list(&Scope::Open, |record| dead.extend(record.letter.event.id.as_deref().map(id))).await?;
+    RelayDeadLetters::new(config)
+        .list(&Scope::Open, |record| dead.extend(record.letter.event.id.as_deref().map(id)))
+        .await?;
     Ok(dead)
 }
 

@@ -8,13 +8,13 @@ use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 
 use crate::consumers::dead_letters::{edit, record};
 use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{Letters, why_not};
+use crate::relay::dead_letters::{RelayDeadLetters, why_not};
 
 /// Where the dead letters are.
 #[allow(clippy::large_enum_variant, reason = "a command has one")]
 pub(super) enum Store {
     /// Events that cannot be published.
-    Relay(Letters),
+    Relay(RelayDeadLetters),
     /// Events for which a consumer's handler fails.
     Consumer(ConsumerTables, ConsumerRow),
 }

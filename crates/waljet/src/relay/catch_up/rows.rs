@@ -14,7 +14,7 @@ use waljet_postgres::{
 
 use super::site::{OLDER_TRANSACTIONS, Servers};
 use crate::error::halt;
-use crate::relay::dead_letters::Letters;
+use crate::relay::dead_letters::RelayDeadLetters;
 
 /// One outbox table.
 struct Table<'a> {
@@ -94,7 +94,7 @@ impl Rows for Servers {
         let client = waljet_jetstream::connect(&self.config.nats).await?;
         let mut ids = waljet_jetstream::ids_since(&client, &self.config.nats, self.subjects(), from).await?;
         // Without the dead letters, their rows only seem to be missing, and the catch-up looks for them again.
-        if let Ok(dead_letters) = Letters::new(&self.config).load(from, true).await {
+        if let Ok(dead_letters) = RelayDeadLetters::new(&self.config).load(from, true).await {
             ids.extend(dead_letters.ids);
         }
         Ok(ids)
