@@ -65,7 +65,10 @@ pub(crate) fn of(error: &(dyn Error + 'static)) -> Failure {
 
 /// Returns the error and its causes in one line.
 pub(crate) fn text(error: &(dyn Error + 'static)) -> String {
-    causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    let mut texts: Vec<String> = causes(error).map(ToString::to_string).collect();
+    // Errors of sqlx repeat the text of their cause.
+    texts.dedup_by(|cause, before| before.ends_with(cause.as_str()));
+    texts.join(": ")
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub(crate) mod monitor;
 
 use serde::Serialize;
 use waljet_fault::Fault;
+use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, NatsOptions, StreamTimes};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
@@ -93,7 +94,7 @@ impl<'a> Reader<'a> {
     async fn read_into(&mut self, reports: &mut Vec<Report>) -> Result<(), Fault> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
-            None => ConsumerTables::connect(self.database).await?,
+            None => connect(self.database).await?,
         };
         let rows = tables.consumers().await?;
         self.tables = Some(tables);
@@ -108,8 +109,7 @@ impl<'a> Reader<'a> {
         // A stream that is missing must not hide the lag of other streams' consumers.
         let mut result = Ok(());
         for (report, row) in reports.iter_mut().zip(&rows) {
-            let compared =
-                async { report.compare(row, &StreamTimes::read(&client, self.nats, &row.stream).await?).await };
+            let compared = async { report.compare(row, &stream_of(&client, self.nats, row).await?).await };
             result = result.and(compared.await);
         }
         self.client = result.is_ok().then_some(client);
@@ -133,7 +133,7 @@ pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Optio
 pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
     let (mut found, mut others) = (None, Vec::new());
     for database in databases {
-        let tables = ConsumerTables::connect(database).await?;
+        let tables = connect(database).await?;
         let rows = tables.consumers().await?;
         if let Some(row) = rows.iter().find(|row| row.name == name)
             && found.replace((tables, row.clone())).is_some()
@@ -149,6 +149,20 @@ pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(Co
         halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}"))
             .hint("name the service's database with --database URL; waljet seek moves a durable consumer of NATS")
     })
+}
+
+/// Reads the state of a consumer's stream.
+pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
+    let hint =
+        "set nats.url to the consumer's server; if the consumer is not needed any more: waljet consumers remove NAME";
+    let stream = StreamTimes::read(client, nats, &row.stream).await;
+    stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
+}
+
+/// Connects. The usual hints would name the keys of the outbox's database.
+async fn connect(database: &ConnectOptions) -> Result<ConsumerTables, Fault> {
+    let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
+    ConsumerTables::connect(database).await.map_err(|fault| fault.hint(hint))
 }
 
 /// Names a database without its login.

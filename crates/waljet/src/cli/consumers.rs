@@ -3,12 +3,11 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use waljet_event::Timestamp;
-use waljet_jetstream::StreamTimes;
 use waljet_postgres::ConnectOptions;
 
 use super::{Global, confirmed, load_quietly, runtime, time};
 use crate::config::{Config, typed_database};
-use crate::consumers::{Reader, Report, database_name, find, gap};
+use crate::consumers::{Reader, Report, database_name, find, gap, stream_of};
 use crate::error::{CONSUMER, halt};
 use crate::render::{Exit, Failure, data, json_text, note, plain_text, table};
 
@@ -129,7 +128,7 @@ async fn rewind(
     let Named { name, yes } = &wanted.consumer;
     let (tables, consumer) = find(databases, name).await?;
     let client = waljet_jetstream::connect(&config.nats).await?;
-    let stream = StreamTimes::read(&client, &config.nats, &consumer.stream).await?;
+    let stream = stream_of(&client, &config.nats, &consumer).await?;
     // A new position would hide the gap.
     if let Some(code) = gap(&consumer, &stream).await? {
         let what =
