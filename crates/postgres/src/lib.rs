@@ -30,11 +30,12 @@ pub use connect::queries::ReadSession;
 pub use connect::server_error::ServerError;
 pub use error::CODES;
 pub use options::{Messages, SourceOptions, SourceTable, TableName};
-pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner};
+pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, OldPartitions, PartitionChanges};
 pub use outbox::row::{
     EventRow, RowOptions, event_row, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
     reusable_ids, wait_for_writers,
 };
+pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::check;
 pub use setup::consumer::{CONSUMER_SQL, init_consumer};

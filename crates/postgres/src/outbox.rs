@@ -2,4 +2,5 @@
 
 pub(crate) mod retention;
 pub(crate) mod row;
+pub(crate) mod scan;
 pub(crate) mod writer;

@@ -167,6 +167,8 @@ pub(crate) struct Retention {
     pub(crate) interval: Duration,
     /// The time range of one partition.
     pub(crate) partition: Duration,
+    /// Whether old partitions are detached instead of dropped.
+    pub(crate) detach: bool,
 }
 
 /// How rows are removed.

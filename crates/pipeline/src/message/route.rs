@@ -51,6 +51,8 @@ pub struct Pattern {
     pub event_type: Vec<String>,
     /// The tenant; an event without one matches no text.
     pub tenant_id: Vec<String>,
+    /// A further column, and its values; NULL matches no text.
+    pub column: Option<(String, Vec<String>)>,
 }
 
 impl Pattern {
@@ -61,6 +63,10 @@ impl Pattern {
             && one(&self.aggregate_type, event.aggregate_type)
             && one(&self.event_type, event.event_type)
             && (self.tenant_id.is_empty() || tenant.is_some_and(|tenant| one(&self.tenant_id, tenant)))
+            && self
+                .column
+                .as_ref()
+                .is_none_or(|(name, values)| event.column(name).is_some_and(|value| one(values, value)))
     }
 }
 
@@ -332,15 +338,16 @@ impl Route {
         std::iter::once(&self.template).chain(of_tables).chain(of_rules)
     }
 
-    /// Returns the further columns that subjects of a table may use.
+    /// Returns the further columns that the subjects and rules of a table may use.
     #[must_use]
     pub fn columns_of(&self, table: &str) -> Vec<&str> {
         let rules = self
             .rules
             .iter()
             .filter(|rule| rule.events.table.is_empty() || rule.events.table.iter().any(|one| fits(one, table)));
+        let matched = rules.clone().filter_map(|rule| rule.events.column.as_ref()).map(|(name, _)| name.as_str());
         let all = rules.filter_map(|rule| rule.subject.as_ref()).chain([self.template_of(table)]);
-        all.flat_map(Template::columns).collect()
+        all.flat_map(Template::columns).chain(matched).collect()
     }
 
     /// Returns the template of a table's events that no rule applies to.

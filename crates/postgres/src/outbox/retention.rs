@@ -1,4 +1,4 @@
-//! Cleans up outbox tables: deletes rows whose events are stored in the stream, or drops whole partitions.
+//! Cleans up outbox tables: deletes rows whose events are stored in the stream, or drops or detaches whole partitions.
 //!
 //! The snapshot of the checkpoint decides which rows may be deleted. If a row is visible in this snapshot, it was committed before a position up to
 //! which everything is stored. So neither a long transaction nor a wrong clock can delete a row too early.
@@ -93,6 +93,28 @@ pub struct CleanUpEstimate {
     pub partitions: Vec<String>,
 }
 
+/// What happens to an old partition whose events are all stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OldPartitions {
+    /// It is dropped.
+    Drop,
+    /// It becomes an ordinary table, with all its rows.
+    Detach,
+}
+
+/// What one clean-up did to a partitioned table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartitionChanges {
+    /// The partitions that were created.
+    pub created: Vec<String>,
+    /// The partitions that were dropped.
+    pub dropped: Vec<String>,
+    /// The partitions that were detached.
+    pub detached: Vec<String>,
+    /// The number of rows that were deleted from the default partition.
+    pub deleted: u64,
+}
+
 /// Cleans up for one slot. Only one relay of a slot does this at a time.
 #[derive(Debug)]
 pub struct Cleaner {
@@ -119,7 +141,7 @@ impl Cleaner {
     /// # Errors
     ///
     /// As for [`connect`](Self::connect).
-    pub async fn look(connect: &ConnectOptions) -> Result<Self, Fault> {
+    pub async fn preview(connect: &ConnectOptions) -> Result<Self, Fault> {
         let control = Self::begin(connect).await?;
         Self::known(connect, control).await
     }
@@ -137,7 +159,7 @@ impl Cleaner {
         let control = Self::begin(connect).await?;
         let key = quote_literal(&format!("clean-up of slot {slot}"));
         let sql = format!("SELECT pg_try_advisory_lock(hashtextextended({key}, 0)) AS taken");
-        if !flag(&control.row("take the turn of the clean-up", &sql).await?, "taken") {
+        if !flag(&control.row("take the lock for the clean-up", &sql).await?, "taken") {
             return Ok(None);
         }
         Self::known(connect, control).await.map(Some)
@@ -172,7 +194,7 @@ impl Cleaner {
     /// # Errors
     ///
     /// The role may not read the table, or any fault of the connection.
-    pub async fn stock(&self, clean_up: &CleanUp<'_>) -> Result<CleanUpEstimate, Fault> {
+    pub async fn estimate(&self, clean_up: &CleanUp<'_>) -> Result<CleanUpEstimate, Fault> {
         self.control.check_policies().await?;
         let condition = clean_up.condition();
         let table = clean_up.table.quoted();
@@ -275,8 +297,7 @@ impl Cleaner {
         Ok(rows)
     }
 
-    /// Creates partitions for the next periods, drops old partitions, and deletes rows from the default partition. Returns the names of the created
-    /// and dropped partitions, and the number of deleted rows.
+    /// Creates partitions for the next periods, and removes old ones. If those are dropped, old rows of the default partition are deleted, too.
     ///
     /// # Errors
     ///
@@ -285,10 +306,11 @@ impl Cleaner {
         &mut self,
         clean_up: &CleanUp<'_>,
         period: Duration,
-    ) -> Result<(Vec<String>, Vec<String>, u64), Fault> {
+        old: OldPartitions,
+    ) -> Result<PartitionChanges, Fault> {
         self.control.check_policies().await?;
         self.control.rows("limit the wait for locks", &format!("SET lock_timeout = '{LOCK_TIMEOUT}'")).await?;
-        let (mut created, mut dropped) = (Vec::new(), Vec::new());
+        let (mut created, mut removed) = (Vec::new(), Vec::new());
         let table = clean_up.table;
         for row in self.control.rows(&format!("look for partitions of {table}"), &missing(table, period)).await? {
             let name = TableName::new(&table.schema, suffixed(&table.name, &format!("_p{}", text(&row, "name"))));
@@ -301,23 +323,27 @@ impl Cleaner {
             );
             match self.control.rows(&format!("create partition {name}"), &sql).await {
                 Ok(_) => created.push(name.to_string()),
-                // The default partition already contains rows of this period. They are deleted from there.
+                // The default partition already contains rows of this period.
                 Err(fault) if ServerError::is_behind(&fault, "23514") => {}
                 Err(fault) => return Err(fault),
             }
         }
         for (name, quoted) in self.due_partitions(clean_up).await? {
-            if self.drop_partition(clean_up, &name, &quoted).await? {
-                dropped.push(name);
+            if self.remove_partition(clean_up, (&name, &quoted), old).await? {
+                removed.push(name);
             }
         }
         self.control.rows("limit the wait for locks", "SET lock_timeout = '1s'").await?;
+        if old == OldPartitions::Detach {
+            // Rows that are deleted from the default partition would be missing in the archive.
+            return Ok(PartitionChanges { created, detached: removed, ..PartitionChanges::default() });
+        }
         let default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
         let default = format!("SELECT {LEAF} FROM {} AND {default}", leaves(table));
         let default = self.control.rows(&clean_up.context(), &default).await?;
         let default: Vec<DeleteRange> = default.iter().map(DeleteRange::leaf).collect();
         let deleted = self.delete_from(clean_up, &default).await?;
-        Ok((created, dropped, deleted))
+        Ok(PartitionChanges { created, dropped: removed, detached: Vec::new(), deleted })
     }
 
     /// Returns the partitions that are old enough and whose rows may all be deleted: the name, and the quoted name.
@@ -347,12 +373,24 @@ impl Cleaner {
         Ok(needed.first().is_some_and(|row| !flag(row, "needed")))
     }
 
-    /// Drops a partition. Locks it and checks it again first, because somebody may have written to it since the last check.
-    async fn drop_partition(&self, clean_up: &CleanUp<'_>, name: &str, quoted: &str) -> Result<bool, Fault> {
-        let context = format!("drop partition {name}");
+    /// Drops or detaches a partition. Locks it and checks it again first, because somebody may have written to it since the last check.
+    async fn remove_partition(
+        &self,
+        clean_up: &CleanUp<'_>,
+        (name, quoted): (&str, &str),
+        old: OldPartitions,
+    ) -> Result<bool, Fault> {
+        let (verb, statement) = match old {
+            OldPartitions::Drop => ("drop", format!("DROP TABLE {quoted}")),
+            // CONCURRENTLY works neither in a transaction nor with a default partition.
+            OldPartitions::Detach => {
+                ("detach", format!("ALTER TABLE {} DETACH PARTITION {quoted}", clean_up.table.quoted()))
+            }
+        };
+        let context = format!("{verb} partition {name}");
         self.control.rows(&context, &format!("BEGIN; LOCK TABLE {quoted} IN SHARE MODE")).await?;
         let is_droppable = self.is_droppable(clean_up, name, quoted).await?;
-        let end = if is_droppable { format!("DROP TABLE {quoted}; COMMIT") } else { "ROLLBACK".to_owned() };
+        let end = if is_droppable { format!("{statement}; COMMIT") } else { "ROLLBACK".to_owned() };
         self.control.rows(&context, &end).await?;
         Ok(is_droppable)
     }
@@ -392,7 +430,7 @@ fn granted(table: &str) -> String {
 }
 
 /// Returns `pg_class c WHERE …` for the tables that contain the rows: the table itself, or its partitions.
-fn leaves(table: &TableName) -> String {
+pub(super) fn leaves(table: &TableName) -> String {
     let name = quote_literal(&table.quoted());
     format!(
         "pg_class c WHERE c.relkind = 'r' AND (c.oid = {name}::regclass OR c.oid IN (SELECT relid FROM pg_partition_tree({name}::regclass)))"
@@ -431,7 +469,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_stored_old_and_alive_may_go() {
+    fn only_old_stored_rows_without_a_dead_letter_are_deleted() {
         let table = TableName::new("public", "outbox");
         let clean_up = CleanUp {
             table: &table,

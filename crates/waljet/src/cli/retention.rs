@@ -1,4 +1,4 @@
-//! `waljet retention`: what the clean-up would do, or does once.
+//! `waljet retention`: shows what the clean-up would remove, or removes it once.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::config::units::human_bytes;
 use crate::config::{Config, RetentionMode};
 use crate::error::{RETENTION, halt};
 use crate::relay::checkpoint::Store;
-use crate::relay::retention::{Stored, clean_up, dead};
+use crate::relay::retention::{Stored, clean_up, dead_letter_ids, old_partitions};
 use crate::render::{Exit, Failure, data, note, table};
 
 /// Show what the clean-up of the outbox would remove, or do it once.
@@ -26,28 +26,28 @@ pub(crate) struct Retention {
     json: bool,
 }
 
-/// Does what was typed.
+/// Runs the command.
 pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     runtime()?.block_on(async {
         let config = config.fitted().await?;
         let busy = || {
             halt(RETENTION, "the running relay cleans up by itself (retention.mode)")
-                .hint("waljet retention, without --yes, shows what is left")
+                .hint("waljet retention, without --yes, shows the remaining rows")
         };
         let connect = &config.source.connect;
         let mut cleaner = match args.yes {
             true => Cleaner::connect(connect, &config.source.slot).await?.ok_or_else(busy)?,
-            false => Cleaner::look(connect).await?,
+            false => Cleaner::preview(connect).await?,
         };
         let checkpoint = Store::new(&config, SharedControl::default()).load().await?;
         let mut stored = Stored::default();
         let known = checkpoint.filter(|checkpoint| checkpoint.confirmed.history == cleaner.history());
-        if !known.is_some_and(|checkpoint| stored.learn(&checkpoint, Instant::now())) {
-            let what = "no stored checkpoint tells which rows of this server are in the stream";
+        if !known.is_some_and(|checkpoint| stored.add(&checkpoint, Instant::now())) {
+            let what = "no stored checkpoint shows which rows of this server are in the stream";
             return Err(halt(RETENTION, what).hint("let the relay run for some seconds first").into());
         }
-        let dead = dead(&config).await?;
+        let dead = dead_letter_ids(&config).await?;
         let mut all = Vec::new();
         for (table, name) in config.tables() {
             let Some(clean_up) = clean_up(&config, (table, name), &stored, &dead) else {
@@ -56,16 +56,18 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
                 ));
                 continue;
             };
-            let stock = cleaner.stock(&clean_up).await?;
+            let estimate = cleaner.estimate(&clean_up).await?;
             let mut report = json!({
-                "table": name.to_string(), "rows": stock.rows, "due": stock.due, "bytes": stock.bytes,
-                "partitions_due": stock.partitions, "deleted": 0,
+                "table": name.to_string(), "rows": estimate.rows, "due": estimate.due, "bytes": estimate.bytes,
+                "partitions_due": estimate.partitions, "deleted": 0,
             });
             if args.yes && config.retention.mode == Some(RetentionMode::Partitions) {
-                let (created, dropped, rows) = cleaner.partitions(&clean_up, config.retention.partition).await?;
-                report["deleted"] = json!(rows);
-                report["partitions_created"] = json!(created);
-                report["partitions_dropped"] = json!(dropped);
+                let changes =
+                    cleaner.partitions(&clean_up, config.retention.partition, old_partitions(&config)).await?;
+                report["deleted"] = json!(changes.deleted);
+                report["partitions_created"] = json!(changes.created);
+                report["partitions_dropped"] = json!(changes.dropped);
+                report["partitions_detached"] = json!(changes.detached);
             } else if args.yes {
                 report["deleted"] = json!(cleaner.delete(&clean_up).await?);
             }
@@ -77,7 +79,8 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
 }
 
 fn text(config: &Config, all: &[Value]) -> String {
-    let head = ["table", "rows", "size", "may go", "partitions that may go", "deleted"];
+    let partitions = if config.retention.detach { "partitions to detach" } else { "partitions to drop" };
+    let head = ["table", "rows", "size", "removable rows", partitions, "deleted"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for report in all {
         let list = |name: &str| {
@@ -95,7 +98,7 @@ fn text(config: &Config, all: &[Value]) -> String {
         ]);
     }
     let mode = match config.retention.mode {
-        Some(_) => "the relay does this by itself",
+        Some(_) => "a running relay removes them automatically",
         None => "retention.mode is \"off\": the relay removes nothing",
     };
     format!("{}{mode}\n", table(&rows))

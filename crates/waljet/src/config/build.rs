@@ -102,6 +102,7 @@ pub(super) fn build(effective: &Effective) -> Config {
             keep: values.duration("retention.keep"),
             interval: values.duration("retention.interval"),
             partition: values.duration("retention.partition"),
+            detach: values.bool("retention.detach"),
         },
         retry: RetryOptions { min: values.duration("retry.initial"), max: values.duration("retry.max") },
         outbox,

@@ -66,6 +66,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
             aggregate_type: list("aggregate_type"),
             event_type: list("event_type"),
             tenant_id: list("tenant_id"),
+            column: text(&path("column")).map(|column| (column, list("values"))),
         };
         rules.push(Rule { events, subject: text(&path("subject")).map(|template| template.parse()).transpose()? });
     }
@@ -238,6 +239,13 @@ impl Rules<'_> {
             } else if !drops && !self.set(&subject) {
                 faults.extend(self.missing(&subject, "where these events go, unless drop = true"));
             }
+            let (column, values) = (format!("{RULES}.{number}.column"), format!("{RULES}.{number}.values"));
+            let has_values = matches!(self.value(&values), Some(Value::List(items)) if !items.is_empty());
+            if self.set(&column) && !has_values {
+                faults.extend(self.missing(&values, "the values of the column that the rule applies to"));
+            } else if self.set(&values) && !self.set(&column) {
+                faults.extend(self.missing(&column, "the column that has these values"));
+            }
         }
         let content_type = self.effective.plain("headers.content_type");
         if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
@@ -295,6 +303,9 @@ impl Rules<'_> {
         if !is("retention.mode", "off") && is("checkpoint.store", "none") {
             let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \"none\"";
             faults.push(self.conflict_text("retention.mode", what));
+        }
+        if self.value("retention.detach") == Some(&Value::Bool(true)) && !is("retention.mode", "partitions") {
+            faults.push(self.conflict_text("retention.detach", "it needs retention.mode = \"partitions\""));
         }
         let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
         if let Some(period) = self.duration("retention.partition").filter(|period| !hours(period)) {

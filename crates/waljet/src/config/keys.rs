@@ -204,6 +204,12 @@ pub(crate) const KEYS: &[Key] = &[
     unset("route.rules.*.aggregate_type", Kind::List, "The rule applies to these aggregate types."),
     unset("route.rules.*.event_type", Kind::List, "The rule applies to these event types, such as `order.*`."),
     unset("route.rules.*.tenant_id", Kind::List, "The rule applies to these tenants."),
+    unset("route.rules.*.column", Kind::Text, "The rule applies to rows that have one of `values` in this column."),
+    unset(
+        "route.rules.*.values",
+        Kind::List,
+        "The values of `column`, as PostgreSQL writes them: a boolean is `t` or `f`. NULL matches no value.",
+    ),
     unset("route.rules.*.subject", Kind::Text, "The template for the subjects of these events."),
     key("route.rules.*.drop", Kind::Bool, "false", "Publishes none of these events. They are counted."),
     key(
@@ -371,6 +377,12 @@ pub(crate) const KEYS: &[Key] = &[
         Kind::Duration { min: "1h", max: "3650d" },
         "1d",
         "The time that a new partition covers, in whole hours, in UTC.",
+    ),
+    key(
+        "retention.detach",
+        Kind::Bool,
+        "false",
+        "With mode `partitions`: detaches old partitions instead of dropping them. They stay as ordinary tables, for you to archive and drop. No row is deleted.",
     ),
     key(
         "retry.initial",

@@ -1,4 +1,4 @@
-//! Clean-up of the outbox tables, beside the relay: what may go is what the stored checkpoint says is in the stream.
+//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in the stream.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -12,17 +12,17 @@ use waljet_fault::{Code, Fault};
 use waljet_pipeline::dead_letter::Scope;
 use waljet_pipeline::{Checkpoint, Checkpoints, OutboxTable};
 use waljet_postgres::error::STANDBY;
-use waljet_postgres::{CleanUp, Cleaner, CleansUp, SharedControl, TableName};
+use waljet_postgres::{CleanUp, Cleaner, CleansUp, OldPartitions, PartitionChanges, SharedControl, TableName};
 
 use crate::config::{Config, RetentionMode};
 use crate::relay::assemble::Views;
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::RelayDeadLetters;
 
-/// Snapshots that are remembered at most, for tables without the time of the insert.
+/// The maximum number of snapshots that are kept, for tables without the time of the insert.
 const SNAPSHOTS: usize = 1000;
 
-/// Returns what the relay does with rows that are stored, as far as privileges depend on it.
+/// Returns how the relay removes stored rows, which decides the privileges that it needs.
 pub(crate) fn cleans_up(config: &Config) -> CleansUp {
     match config.retention.mode {
         None => CleansUp::Not,
@@ -31,20 +31,25 @@ pub(crate) fn cleans_up(config: &Config) -> CleansUp {
     }
 }
 
-/// Cleans up again and again, where that is wanted.
+/// Returns what happens to old partitions.
+pub(crate) fn old_partitions(config: &Config) -> OldPartitions {
+    if config.retention.detach { OldPartitions::Detach } else { OldPartitions::Drop }
+}
+
+/// Cleans up at each interval, if `retention.mode` is set.
 pub(crate) async fn keep(config: &Config, views: &Views) -> Infallible {
     let Some(mode) = config.retention.mode.filter(|_| !config.outbox.tables.is_empty()) else { return pending().await };
     let mut cleaner = None;
     let mut stored = Stored::default();
-    let mut told: Option<Code> = None;
+    let mut logged: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
         match clean(config, mode, &mut cleaner, &mut stored, views).await {
-            Ok(()) => told = None,
+            Ok(()) => logged = None,
             Err(fault) => {
                 cleaner = None;
-                // It is tried again with each interval: once is enough to say so.
-                if told.replace(fault.code) != Some(fault.code) {
+                // The clean-up is retried at each interval, but the same fault is logged only once.
+                if logged.replace(fault.code) != Some(fault.code) {
                     let hint = fault.hint.as_deref().unwrap_or_default();
                     warn!(code = %fault.code, error = fault.summary(), hint, "the outbox is not cleaned up");
                 }
@@ -65,26 +70,31 @@ async fn clean(
     views: &Views,
 ) -> Result<(), Fault> {
     if cleaner.is_none() {
-        // Another relay does it.
+        // If another relay has the lock, that one cleans up.
         let Some(found) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else { return Ok(()) };
         *cleaner = Some((found, config.fitted().await?));
     }
     let Some((cleaner, config)) = cleaner else { return Ok(()) };
     let Some(checkpoint) = Store::new(config, SharedControl::default()).load().await? else { return Ok(()) };
     if checkpoint.confirmed.history != cleaner.history() {
-        return Err(Fault::new(waljet_postgres::error::UNAVAILABLE, "the checkpoint is of another server"));
+        return Err(Fault::new(
+            waljet_postgres::error::UNAVAILABLE,
+            "the checkpoint belongs to another cluster or timeline",
+        ));
     }
-    if !stored.learn(&checkpoint, Instant::now()) {
+    if !stored.add(&checkpoint, Instant::now()) {
         return Ok(());
     }
-    let dead = dead(config).await?;
+    let dead = dead_letter_ids(config).await?;
     for (table, name) in config.tables() {
         let Some(clean_up) = clean_up(config, (table, name), stored, &dead) else { continue };
         if mode == RetentionMode::Partitions {
-            let (created, dropped, rows) = cleaner.partitions(&clean_up, config.retention.partition).await?;
-            views.count_deleted(rows);
-            if !created.is_empty() || !dropped.is_empty() {
-                info!(table = %name, created = created.join(", "), dropped = dropped.join(", "), "partitions changed");
+            let PartitionChanges { created, dropped, detached, deleted } =
+                cleaner.partitions(&clean_up, config.retention.partition, old_partitions(config)).await?;
+            views.count_deleted(deleted);
+            if !created.is_empty() || !dropped.is_empty() || !detached.is_empty() {
+                let [created, dropped, detached] = [created, dropped, detached].map(|names| names.join(", "));
+                info!(table = %name, created, dropped, detached, "partitions changed");
             }
             continue;
         }
@@ -99,7 +109,7 @@ async fn clean(
 }
 
 /// Returns the ids of the open dead letters, and of the events that wait for them.
-pub(crate) async fn dead(config: &Config) -> Result<Vec<String>, Fault> {
+pub(crate) async fn dead_letter_ids(config: &Config) -> Result<Vec<String>, Fault> {
     let mut dead = Vec::new();
     let id = |id: &[u8]| String::from_utf8_lossy(id).into_owned();
     RelayDeadLetters::new(config)
@@ -108,7 +118,7 @@ pub(crate) async fn dead(config: &Config) -> Result<Vec<String>, Fault> {
     Ok(dead)
 }
 
-/// Returns what may go of a table; `None` where nothing is old enough yet.
+/// Returns which rows of a table may be removed; `None` if no snapshot is old enough yet.
 pub(crate) fn clean_up<'a>(
     config: &Config,
     (table, name): (&'a OutboxTable, &'a TableName),
@@ -128,7 +138,7 @@ pub(crate) fn clean_up<'a>(
         created_at,
         keep,
         stored: snapshot?,
-        // Before the table had a prefix for its ids, the id was the row's own.
+        // A dead letter may be older than the table's id prefix. Then it has the id of its row.
         dead: dead.iter().map(|id| ids.row_id(id).unwrap_or(id)).collect(),
     })
 }
@@ -137,15 +147,15 @@ pub(crate) fn clean_up<'a>(
 #[derive(Debug, Default)]
 pub(crate) struct Stored {
     history: Option<History>,
-    /// What was stored when this history was first seen: it may be of the one before, whose transaction ids others have by now.
+    /// The first snapshot that was seen after a failover. It is not used: it may belong to the old timeline, whose transaction ids are reused.
     first: Option<String>,
     snapshots: VecDeque<(Instant, String)>,
 }
 
 impl Stored {
-    /// Takes the snapshot of a checkpoint, and returns whether there is any to go by.
-    pub(crate) fn learn(&mut self, checkpoint: &Checkpoint, now: Instant) -> bool {
-        // What is missing may be brought from the table.
+    /// Adds the snapshot of a checkpoint, and returns whether a usable snapshot is known.
+    pub(crate) fn add(&mut self, checkpoint: &Checkpoint, now: Instant) -> bool {
+        // After a gap, a catch-up may need the rows.
         let Some(visible) = checkpoint.visible.as_ref().filter(|_| checkpoint.gap.is_none()) else { return false };
         let (history, snapshot) = (checkpoint.confirmed.history, &visible.snapshot);
         if self.history != Some(history) {
@@ -156,7 +166,7 @@ impl Stored {
             self.first = None;
             self.snapshots.push_back((now, snapshot.clone()));
             if self.snapshots.len() > SNAPSHOTS {
-                // Every second one is enough.
+                // Keep every second snapshot.
                 let mut keep = false;
                 self.snapshots.retain(|_| {
                     keep = !keep;
@@ -199,22 +209,22 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_from_before_a_failover_is_none_to_go_by() {
+    fn a_snapshot_from_before_a_failover_is_not_used() {
         let (mut stored, now) = (Stored::default(), Instant::now());
-        assert!(stored.learn(&checkpoint(1, "1:1:"), now));
-        assert!(!stored.learn(&checkpoint(2, "1:1:"), now) && !stored.learn(&checkpoint(2, "1:1:"), now));
-        assert!(stored.learn(&checkpoint(2, "2:2:"), now));
+        assert!(stored.add(&checkpoint(1, "1:1:"), now));
+        assert!(!stored.add(&checkpoint(2, "1:1:"), now) && !stored.add(&checkpoint(2, "1:1:"), now));
+        assert!(stored.add(&checkpoint(2, "2:2:"), now));
         assert_eq!(stored.latest(), Some("2:2:"));
         let gap = Checkpoint { gap: Some("x".into()), ..checkpoint(2, "3:3:") };
-        assert!(!stored.learn(&gap, now));
+        assert!(!stored.add(&gap, now));
     }
 
     #[test]
-    fn a_table_that_tells_no_time_goes_by_an_old_snapshot() {
+    fn a_table_without_a_time_column_uses_an_old_snapshot() {
         let (mut stored, began) = (Stored::default(), Instant::now());
         let at = |seconds| began + Duration::from_secs(seconds);
         for second in 0..2000 {
-            stored.learn(&checkpoint(1, &second.to_string()), at(second));
+            stored.add(&checkpoint(1, &second.to_string()), at(second));
         }
         assert!(stored.snapshots.len() <= SNAPSHOTS);
         assert_eq!(stored.latest(), Some("1999"));

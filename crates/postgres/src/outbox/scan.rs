@@ -1,0 +1,253 @@
+//! Reads all rows of an outbox table, some pages at a time.
+//!
+//! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the clean-up or producers, and
+//! no index is needed. The rows come in no particular order. A row that is updated meanwhile may come twice, or not at all.
+
+use std::time::{Duration, Instant};
+
+use futures_util::{FutureExt, StreamExt};
+use tokio::time::timeout;
+use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
+use waljet_event::{Lsn, Timestamp};
+use waljet_fault::Fault;
+use waljet_pgoutput::{Oid, Value, Xid};
+use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, Moves, SourceChange, Step, TableLayout};
+
+use crate::connect::control::{Control, flag, text};
+use crate::error::{self, COLUMN_MISSING, PRIVILEGE, TABLE_MISSING};
+use crate::options::{SourceOptions, TableName};
+use crate::outbox::retention::leaves;
+use crate::setup::publication;
+use crate::sql::quote_ident;
+
+/// The number of pages of a statement changes so that it takes about this long, whatever the size of the payloads.
+const STATEMENT_TIME: Duration = Duration::from_millis(50);
+/// The most pages of a statement, in each partition.
+const MAX_PAGES: u64 = 512;
+/// How long to wait for the next row.
+const SILENCE: Duration = Duration::from_secs(60);
+/// `timestamp` and `timestamptz` in `pg_type`.
+const TIMESTAMP: Oid = Oid(1114);
+const TIMESTAMPTZ: Oid = Oid(1184);
+
+/// Any plan other than a scan of the range of pages would read the whole table for each statement.
+const SETTINGS: &str = "SET statement_timeout = '10min'; SET enable_tidscan = on; SET enable_seqscan = off; SET enable_indexscan = off; \
+    SET enable_bitmapscan = off; SET max_parallel_workers_per_gather = 0; SET jit = off";
+
+/// The rows that are selected. The publication's row filter applies, too.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ScanOptions {
+    /// Rows that were written at or after this time.
+    pub since: Option<Timestamp>,
+    /// Rows that were written before this time.
+    pub until: Option<Timestamp>,
+    /// Whether the rows that are not selected are read, too.
+    pub with_others: bool,
+}
+
+/// What a table knows about the time at which a row was written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowTime {
+    /// Nothing. All rows are selected.
+    Unknown,
+    /// A time without a time zone, which is read as UTC.
+    Local,
+    /// The exact time.
+    Exact,
+}
+
+/// One row.
+#[derive(Debug)]
+pub struct ScannedRow {
+    /// What the relay makes of it. Position and commit time have no meaning.
+    pub step: Step,
+    /// The value of the sequence column, if that is a number.
+    pub sequence: Option<i64>,
+    /// When it was written.
+    pub created_at: Option<Timestamp>,
+    /// Whether it is selected.
+    pub selected: bool,
+}
+
+/// Reads one table.
+#[derive(Debug)]
+pub struct TableScan {
+    control: Control,
+    assembler: Assembler,
+    table: TableName,
+    role: String,
+    /// The query, up to the condition for the pages.
+    select: String,
+    /// The number of mapped columns. Sequence, time and selection follow them.
+    mapped: usize,
+    time: RowTime,
+    page: u64,
+    pages: u64,
+    batch: u64,
+}
+
+impl TableScan {
+    /// Connects, and reads the table's columns and size.
+    ///
+    /// # Errors
+    ///
+    /// The table or a required column does not exist, or any fault of the connection.
+    pub async fn open(
+        source: &SourceOptions,
+        making: MessageOptions,
+        (table, names): (&TableName, &Columns),
+        options: ScanOptions,
+    ) -> Result<Self, Fault> {
+        let control = Control::connect(&source.connect).await?;
+        let mut columns = read_columns(&control, table, names).await?;
+        let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
+        let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
+        let (time, created_at) = match find(&names.created_at) {
+            Some(column) if column.type_oid == TIMESTAMPTZ => (RowTime::Exact, quote_ident(&column.name)),
+            Some(column) if column.type_oid == TIMESTAMP => (RowTime::Local, quote_ident(&column.name)),
+            _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
+        };
+        let filter = publication::inspect(&control, &source.publication, table).await?.filters;
+        let mut condition = format!("({})", filter.as_deref().unwrap_or("true"));
+        for (limit, operator) in [(options.since, ">="), (options.until, "<")] {
+            if let Some(limit) = limit.filter(|_| time != RowTime::Unknown) {
+                let micros = limit.unix_micros().max(0);
+                condition.push_str(&format!(" AND {created_at} {operator} to_timestamp({micros} / 1e6)"));
+            }
+        }
+        let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
+
+        let size = format!(
+            "SELECT max(pg_relation_size(c.oid)) / current_setting('block_size')::bigint AS pages, bool_or(c.oid = {}) AS plain FROM {}",
+            table.oid(),
+            leaves(table)
+        );
+        let size = control.row(&format!("read the size of {table}"), &size).await?;
+        control.rows("prepare the session", SETTINGS).await?;
+        columns.retain(|column| is_mapped(names, &column.name));
+        let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
+        let only = if flag(&size, "plain") { "ONLY " } else { "" };
+        let select = format!(
+            "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {only}{} WHERE {read}",
+            table.quoted()
+        );
+        Ok(Self {
+            mapped: columns.len(),
+            assembler: assembler(making, table, columns)?,
+            control,
+            table: table.clone(),
+            role: quote_ident(source.connect.user()),
+            select,
+            time,
+            page: 0,
+            // One statement runs even for an empty table, so that a missing privilege is reported.
+            pages: text(&size, "pages").parse::<u64>().unwrap_or(0).max(1),
+            batch: 1,
+        })
+    }
+
+    /// Returns what the table knows about the time of its rows.
+    #[must_use]
+    pub fn time(&self) -> RowTime {
+        self.time
+    }
+
+    /// Returns how many pages were read, and how many there are.
+    #[must_use]
+    pub fn progress(&self) -> (u64, u64) {
+        (self.page.min(self.pages), self.pages)
+    }
+
+    /// Reads the next pages. Returns whether there are more.
+    ///
+    /// # Errors
+    ///
+    /// A fault of `take`, the role may not read all rows, or any fault of the connection.
+    pub async fn read(&mut self, take: &mut dyn FnMut(ScannedRow) -> Result<(), Fault>) -> Result<bool, Fault> {
+        let (began, context) = (Instant::now(), format!("read table {}", self.table));
+        let sql =
+            format!("{} AND ctid >= '({},0)' AND ctid < '({},0)'", self.select, self.page, self.page + self.batch);
+        let mut rows = Box::pin(self.control.stream(&context, &sql).await?);
+        loop {
+            // Most rows are received already, and need no timer.
+            let next = match rows.next().now_or_never() {
+                Some(next) => next,
+                None => timeout(SILENCE, rows.next()).await.map_err(|_| error::timed_out(&context, SILENCE))?,
+            };
+            match next.transpose().map_err(|error| self.failed(&context, error))? {
+                Some(SimpleQueryMessage::Row(row)) => take(self.row(&row)?)?,
+                Some(_) => {}
+                None => break,
+            }
+        }
+        self.page += self.batch;
+        self.batch = if began.elapsed() < STATEMENT_TIME { self.batch * 2 } else { self.batch / 2 }.clamp(1, MAX_PAGES);
+        Ok(self.page < self.pages)
+    }
+
+    fn row(&mut self, row: &SimpleQueryRow) -> Result<ScannedRow, Fault> {
+        let get = |index: usize| row.try_get(index).ok().flatten();
+        let values = (0..self.mapped).map(|index| get(index).map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+        let seconds =
+            get(self.mapped + 1).and_then(|text| text.parse::<f64>().ok()).filter(|seconds| seconds.is_finite());
+        Ok(ScannedRow {
+            step: self.assembler.step(SourceChange::Insert { table: Oid(0), row: values.collect() }, 0)?,
+            sequence: get(self.mapped).and_then(|text| text.parse().ok()),
+            created_at: seconds.map(|seconds| Timestamp::from_unix_micros((seconds * 1e6).round() as i64)),
+            selected: get(self.mapped + 2) == Some("t"),
+        })
+    }
+
+    fn failed(&self, context: &str, error: tokio_postgres::Error) -> Fault {
+        let fault = self.control.failed(context, error);
+        if fault.code != PRIVILEGE {
+            return fault;
+        }
+        fault.hint(format!("GRANT SELECT ON {} TO {};", self.table.quoted(), self.role))
+    }
+}
+
+/// Reads all columns of a table, which must have the required ones.
+async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> Result<Vec<ColumnLayout>, Fault> {
+    let sql = format!(
+        "SELECT attname, atttypid FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+        table.oid()
+    );
+    let column = |row| ColumnLayout {
+        name: text(row, "attname").to_owned(),
+        now: None,
+        type_oid: Oid(text(row, "atttypid").parse().unwrap_or(0)),
+    };
+    let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
+    let columns: Vec<ColumnLayout> = rows.iter().map(column).collect();
+    if columns.is_empty() {
+        return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")).hint("waljet check"));
+    }
+    match names.required().find(|name| !columns.iter().any(|column| column.name == *name)) {
+        Some(name) => {
+            Err(Fault::new(COLUMN_MISSING, format!("table {table} has no column {name:?}")).hint("waljet check"))
+        }
+        None => Ok(columns),
+    }
+}
+
+/// Returns whether messages are made from this column.
+fn is_mapped(names: &Columns, column: &str) -> bool {
+    let optional = [&names.headers, &names.tenant_id, &names.schema_version].into_iter().flatten();
+    names.required().chain(optional.chain(&names.further).map(String::as_str)).any(|name| name == column)
+}
+
+/// Returns the relay's own code that turns rows into messages, ready for the rows of one table.
+fn assembler(making: MessageOptions, table: &TableName, columns: Vec<ColumnLayout>) -> Result<Assembler, Fault> {
+    let mut assembler = Assembler::new(&making.outbox, making.route, making.headers);
+    let layout = TableLayout {
+        table: Oid(0),
+        outbox: Some(table.to_string()),
+        moves: Moves::Never,
+        columns,
+        unclear: Vec::new(),
+    };
+    assembler.step(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
+    assembler.step(SourceChange::Layout(Box::new(layout)), 0)?;
+    Ok(assembler)
+}
