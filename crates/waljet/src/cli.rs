@@ -20,6 +20,7 @@ mod status;
 mod tail;
 mod test_consumer;
 mod trace;
+mod verify;
 
 use std::path::PathBuf;
 
@@ -141,6 +142,8 @@ pub(crate) enum Command {
     Retention(retention::Retention),
     /// Find one event: not published yet, in the stream, or a dead letter
     Trace(trace::Trace),
+    /// Compare the outbox tables with the stream: missing, duplicated, changed and reordered events (exit code 3)
+    Verify(verify::Verify),
     /// Find the first event after an LSN or a time in the stream, and let a consumer start there
     Seek(seek::Seek),
     /// Show lag, owner and waiting events of the consumers that use the crate waljet-consumer; rewind or remove one
@@ -173,6 +176,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Route(args) => route::run(&cli.global, args),
         Command::Retention(args) => retention::run(&cli.global, args),
         Command::Trace(args) => trace::run(&cli.global, args),
+        Command::Verify(args) => verify::run(&cli.global, args),
         Command::Seek(args) => seek::run(&cli.global, args),
         Command::Consumers(args) => consumers::run(&cli.global, args),
         Command::TestConsumer(args) => test_consumer::run(&cli.global, args),

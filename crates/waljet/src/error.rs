@@ -37,6 +37,8 @@ pub(crate) const ABORTED: Code = Code::halt("aborted");
 pub(crate) const REPLAY: Code = Code::halt("replay");
 /// The outbox cannot be cleaned up now.
 pub(crate) const RETENTION: Code = Code::halt("retention");
+/// The outbox and the stream cannot be compared.
+pub(crate) const VERIFY: Code = Code::halt("verify");
 
 /// A command about dead letters that cannot be done.
 pub(crate) const DEAD_LETTER: Code = Code::halt("dead-letter");
@@ -121,6 +123,10 @@ pub(crate) const CODES: &[(Code, &str)] = &[
         RETENTION,
         "`waljet retention` cannot do anything now. Either a relay cleans up by itself, or it is not known which \
          rows are stored. The hint says what helps.",
+    ),
+    (
+        VERIFY,
+        "`waljet verify` could not compare the events; this says nothing about whether they are correct. The message names the cause: a wrong time span, a file or a schema that cannot be read, a stream that removes consumed messages, or no space for the temporary file.",
     ),
     (
         REPLAY,

@@ -19,6 +19,7 @@ mod signal;
 mod spelling;
 mod stderr;
 mod telemetry;
+mod verify;
 
 use std::process::ExitCode;
 

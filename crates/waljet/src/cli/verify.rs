@@ -1,0 +1,84 @@
+//! `waljet verify`: compares the outbox tables with the stream.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+
+use super::{Global, runtime, time};
+use crate::clock::now;
+use crate::config::units::parse_duration;
+use crate::error::{VERIFY, halt};
+use crate::render::{Exit, Failure, data, json_text};
+use crate::verify::dump::Dump;
+use crate::verify::run::{Against, Options, verify};
+use crate::verify::schemas::Schemas;
+
+/// Compare the outbox tables with the stream.
+#[derive(Debug, Args)]
+pub(crate) struct Verify {
+    /// Only rows that were written at or after this time: RFC 3339, or how long ago, such as 24h [default: all rows]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    since: Option<Timestamp>,
+    /// Only rows that were written before this time
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    until: Option<Timestamp>,
+    /// Compare the rows with the output of another relay: stream:NAME, or the path of a JSON Lines file
+    #[arg(long, value_name = "OUTPUT")]
+    against: Option<String>,
+    /// Also validate the stored payloads with the JSON Schemas in DIR/AGGREGATE_TYPE/EVENT_TYPE/VERSION.json
+    #[arg(long, value_name = "DIR")]
+    schemas: Option<PathBuf>,
+    /// How long to wait for events in flight
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
+    wait: Duration,
+    /// An event that has waited in the slot for longer than this counts as missing
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = duration)]
+    max_lag: Duration,
+    /// List at most this many differences of each kind; all are counted
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(..=100_000))]
+    limit: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
+    let config = global.load_quietly()?;
+    let Verify { since, until, wait, max_lag, limit, .. } = *args;
+    let usage = |fault| Failure::usage([fault]);
+    if since >= Some(until.unwrap_or_else(now)) {
+        let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until");
+        return Err(usage(fault.hint("for example: waljet verify --since 24h --until 1h")));
+    }
+    let against = against(args.against.as_deref(), &config.stream.stream).map_err(usage)?;
+    let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
+    let options = Options { since, until, wait, max_lag, limit };
+    let report = runtime()?.block_on(async { verify(&config.fitted().await?, against, schemas, options).await })?;
+    match data(&if args.json { json_text(&report.json()) } else { report.text() }) {
+        Err(failure) if failure.exit != Exit::Done => Err(failure),
+        // A closed pipe must not hide a difference.
+        _ => Ok(if report.differences() == 0 { Exit::Done } else { Exit::CheckFault }),
+    }
+}
+
+fn against(typed: Option<&str>, own: &str) -> Result<Against, Fault> {
+    let Some(typed) = typed else { return Ok(Against::Own) };
+    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
+    match typed.strip_prefix("stream:") {
+        None => Dump::open(Path::new(typed)).map(Against::File),
+        Some(name) if name == own => Ok(Against::Own),
+        Some(name) if name.is_empty() || name.len() > 255 || name.contains(is_forbidden) => {
+            Err(halt(VERIFY, format!("{name:?} is not the name of a stream"))
+                .hint("for example: --against stream:SHADOW"))
+        }
+        Some(name) => Ok(Against::Stream(name.to_owned())),
+    }
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
+}

@@ -1,0 +1,22 @@
+//! Compares the outbox tables with the stream, or with the output of another relay. See `docs/decisions/0016`.
+//!
+//! ```text
+//!  rows ───────────────┐
+//!  messages or lines ──┼─► entries, sorted by id ─► missing, duplicated, changed, invalid
+//!  slot, dead letters ─┘                        └─► events, sorted by aggregate ─► reordered
+//! ```
+//!
+//! [`run`] reads the sides in an order that causes no false alarms. [`collect`] turns each row and message into a small [`entry`] with
+//! [`digest`]s, [`sort`] orders the entries in bounded memory, and [`compare`] and [`order`] write their findings to the [`report`].
+
+mod collect;
+mod compare;
+mod digest;
+pub(crate) mod dump;
+mod entry;
+mod order;
+mod pending;
+pub(crate) mod report;
+pub(crate) mod run;
+pub(crate) mod schemas;
+mod sort;

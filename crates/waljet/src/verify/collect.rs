@@ -1,0 +1,160 @@
+//! Turns rows and messages into entries.
+
+use waljet_event::{Position, Timestamp, headers};
+use waljet_fault::Fault;
+use waljet_jetstream::StreamMessage;
+use waljet_pipeline::{OutboundMessage, Step};
+use waljet_postgres::ScannedRow;
+
+use super::digest::{self, HeaderDigest, header_lines};
+use super::entry::{Content, Entry, Kind, WalPosition};
+use super::schemas::Schemas;
+use super::sort::Sorter;
+
+/// Collects the entries of all sides.
+pub(super) struct Collector {
+    /// The entries, by the digest of their id.
+    pub(super) entries: Sorter<Entry>,
+    pub(super) schemas: Option<Schemas>,
+    /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own way.
+    pub(super) other_relay: bool,
+    /// Whether payloads are inside CloudEvents.
+    pub(super) structured: bool,
+    /// The number of messages that have no event id.
+    pub(super) without_id: u64,
+}
+
+/// The headers that describe the event of a message.
+#[derive(Default)]
+struct Described<'a> {
+    id: Option<&'a str>,
+    copy_of: Option<&'a str>,
+    position: Option<Position>,
+    retried: bool,
+    aggregate_type: Option<&'a str>,
+    event_type: Option<&'a str>,
+    version: Option<&'a str>,
+}
+
+impl Collector {
+    /// Adds a row of the table with this number.
+    pub(super) fn row(&mut self, table: u32, row: ScannedRow) -> Result<(), Fault> {
+        let only_id = |id| Entry { id, ..Entry::default() };
+        let (kind, entry) = match row.step {
+            Step::Event(message) if row.selected => (Kind::Row, self.expected(&message)),
+            Step::Event(message) => (Kind::OtherRow, only_id(message.id.to_string())),
+            Step::Dropped(id) => (Kind::DroppedRow, only_id(id)),
+            Step::Refused(event) => {
+                (Kind::RefusedRow, only_id(String::from_utf8_lossy(&event.raw.id.unwrap_or_default()).into_owned()))
+            }
+            _ => return Ok(()),
+        };
+        let kind = if row.selected { kind } else { Kind::OtherRow };
+        self.push(&Entry {
+            kind: kind.into(),
+            table,
+            sequence: row.sequence,
+            time: row.created_at.map(|at| at.0),
+            ..entry
+        })
+    }
+
+    /// Returns the entry for the message that a row should have.
+    fn expected(&self, message: &OutboundMessage) -> Entry {
+        let mut digest = HeaderDigest::default();
+        header_lines(message.headers.as_str()).for_each(|(name, value)| digest.add(name, value));
+        let data = if self.structured { digest.open_envelope(&message.payload) } else { &message.payload };
+        // Only the row is sure to have the version of the schema.
+        let violation = self.schemas.as_ref().and_then(|schemas| {
+            let row = message.row.columns();
+            let text = |bytes| std::str::from_utf8(bytes).ok();
+            schemas.violation(
+                (text(row.aggregate_type?)?, text(row.event_type?)?),
+                row.schema_version.and_then(text),
+                data,
+            )
+        });
+        let content = self.content(data, Some((Some(message.subject.as_str().as_bytes()), digest)));
+        Entry {
+            id: String::from(&*message.id),
+            key: digest::of(message.key),
+            content: Some(content),
+            violation,
+            ..Entry::default()
+        }
+    }
+
+    /// Adds a message.
+    pub(super) fn message(&mut self, message: &StreamMessage<'_>) -> Result<(), Fault> {
+        let block =
+            std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
+        let (mut event, mut digest) = (Described::default(), HeaderDigest::default());
+        for (name, value) in header_lines(&block) {
+            digest.add(name, value);
+            match name {
+                headers::MSG_ID => event.id = Some(value),
+                // Debezium's outbox event router, and CloudEvents in NATS and in Kafka.
+                "id" | "ce-id" | "ce_id" if self.other_relay => event.id = event.id.or(Some(value)),
+                headers::REPLAY_ID => event.copy_of = Some(value),
+                headers::POSITION => event.position = value.parse().ok(),
+                headers::DEAD_LETTER => event.retried = value == "retry",
+                headers::AGGREGATE_TYPE => event.aggregate_type = Some(value),
+                headers::EVENT_TYPE => event.event_type = Some(value),
+                headers::SCHEMA_VERSION => event.version = Some(value),
+                _ => {}
+            }
+        }
+        let (kind, id) = match (event.copy_of, event.id) {
+            (Some(id), _) => (Kind::Copy, id),
+            (None, Some(id)) => (if event.retried { Kind::Retried } else { Kind::Message }, id),
+            (None, None) => {
+                self.without_id += 1;
+                return Ok(());
+            }
+        };
+        let data = if self.structured { digest.open_envelope(message.payload) } else { message.payload };
+        let violation = self.schemas.as_ref().and_then(|schemas| {
+            let types = (headers::decoded(event.aggregate_type?), headers::decoded(event.event_type?));
+            schemas.violation((&types.0, &types.1), event.version, data)
+        });
+        let position = event.position.map(|Position { history, commit_lsn, ordinal }| WalPosition {
+            history: digest::of(history) as u32,
+            commit_lsn: commit_lsn.0,
+            ordinal,
+        });
+        self.push(&Entry {
+            id: headers::decoded(id).into_owned(),
+            kind: kind.into(),
+            sequence: i64::try_from(message.sequence).ok(),
+            time: message.stored_at.map(|at| at.0),
+            // Without a position, it comes from a replay or another publisher, which choose their own subjects and headers.
+            content: Some(self.content(data, position.map(|_| (message.subject, digest)))),
+            position,
+            violation,
+            ..Entry::default()
+        })
+    }
+
+    /// Adds a reason why an event may be absent or different.
+    pub(super) fn reason(&mut self, kind: Kind, id: &str, time: Timestamp) -> Result<(), Fault> {
+        self.push(&Entry { id: id.to_owned(), kind: kind.into(), time: Some(time.0), ..Entry::default() })
+    }
+
+    fn content(&self, data: &[u8], subject_and_headers: Option<(Option<&[u8]>, HeaderDigest)>) -> Content {
+        let payload = if self.other_relay { digest::of_json(data) } else { digest::of(data) };
+        match subject_and_headers.filter(|_| !self.other_relay) {
+            Some((subject, headers)) => Content {
+                payload,
+                subject: subject.map(|subject| digest::of(subject) as u32),
+                headers: Some(headers.required as u32),
+                optional_headers: headers.optional,
+            },
+            None => Content { payload, ..Content::default() },
+        }
+    }
+
+    fn push(&mut self, entry: &Entry) -> Result<(), Fault> {
+        let half = |salt: u8| u128::from(digest::of((salt, &entry.id)));
+        self.entries.push(half(1) << 64 | half(2), entry)
+    }
+}

@@ -1,0 +1,104 @@
+//! What is kept of a row or a message for the comparison. It contains no payload, and is encoded only for the temporary file.
+
+use prost::{Enumeration, Message};
+
+/// One fact about an event id.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Entry {
+    #[prost(string, tag = "1")]
+    pub(super) id: String,
+    #[prost(enumeration = "Kind")]
+    pub(super) kind: i32,
+    /// The value of a row's sequence column, the sequence of a message, or the number of a line.
+    #[prost(int64, optional)]
+    pub(super) sequence: Option<i64>,
+    /// When the row was written, the message was stored, or the waiting event was committed.
+    #[prost(int64, optional)]
+    pub(super) time: Option<i64>,
+    #[prost(message, optional)]
+    pub(super) content: Option<Content>,
+    /// The digest of a row's ordering key.
+    #[prost(fixed64)]
+    pub(super) key: u64,
+    /// The number of a row's table.
+    #[prost(uint32)]
+    pub(super) table: u32,
+    /// The position in a message that waljet published.
+    #[prost(message, optional)]
+    pub(super) position: Option<WalPosition>,
+    /// How the payload violates its schema: empty if it is valid, `None` if it has no schema.
+    #[prost(string, optional)]
+    pub(super) violation: Option<String>,
+}
+
+/// Where an entry comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub(super) enum Kind {
+    /// A row that should have a message.
+    Row = 0,
+    /// A row that a rule of the route drops.
+    DroppedRow = 1,
+    /// A row that cannot be published as it is.
+    RefusedRow = 2,
+    /// A row outside the time span or the publication's row filter.
+    OtherRow = 3,
+    /// A message.
+    Message = 4,
+    /// The message of a dead letter that was retried. It may come after later events of its aggregate.
+    Retried = 5,
+    /// A copy that a replay published.
+    Copy = 6,
+    /// An event that the relay has yet to publish from its slot.
+    InSlot = 7,
+    /// A dead letter that is open or discarded, or was published with another id.
+    DeadLetter = 8,
+    /// A dead letter whose content an operator has changed.
+    Edited = 9,
+}
+
+/// The digests of the parts of a message.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Content {
+    #[prost(fixed64, tag = "1")]
+    pub(super) payload: u64,
+    /// `None` if subjects cannot be compared.
+    #[prost(fixed32, optional)]
+    pub(super) subject: Option<u32>,
+    /// `None` if headers cannot be compared.
+    #[prost(fixed32, optional)]
+    pub(super) headers: Option<u32>,
+    /// 16 bits for each header that the configuration can turn on and off; 0 if it is absent.
+    #[prost(fixed64)]
+    pub(super) optional_headers: u64,
+}
+
+impl Content {
+    /// Returns the first part that differs.
+    pub(super) fn difference(&self, other: &Self) -> Option<&'static str> {
+        let differ = |one: Option<u32>, other| one.zip(other).is_some_and(|(one, other)| one != other);
+        let optional = |content: &Self, shift: u32| {
+            Some((content.optional_headers >> shift) as u32 & 0xffff).filter(|bits| *bits != 0)
+        };
+        let in_optional =
+            [0, 16, 32, 48].into_iter().any(|shift| differ(optional(self, shift), optional(other, shift)));
+        if self.payload != other.payload {
+            Some("another payload")
+        } else if differ(self.subject, other.subject) {
+            Some("another subject")
+        } else {
+            (differ(self.headers, other.headers) || in_optional).then_some("other headers")
+        }
+    }
+}
+
+/// A [`Position`](waljet_event::Position), with a digest in place of its history.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct WalPosition {
+    #[prost(fixed32, tag = "1")]
+    pub(super) history: u32,
+    #[prost(uint64)]
+    pub(super) commit_lsn: u64,
+    #[prost(uint64)]
+    pub(super) ordinal: u64,
+}
