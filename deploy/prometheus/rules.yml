@@ -163,6 +163,34 @@ groups:
             Consumers that record Nats-Msg-Id notice copies; for the others, keep messages for longer than an outage lasts.
           runbook: docs/monitoring.md#waljetmayhavedoubled
 
+      - alert: WaljetVerifyFailed
+        # From node_exporter with --collector.systemd, or from kube-state-metrics.
+        expr: >-
+          node_systemd_unit_state{name="waljet-verify.service", state="failed"} == 1
+          or (
+            kube_cronjob_status_last_schedule_time{cronjob="waljet-verify"}
+            unless kube_cronjob_status_last_successful_time >= kube_cronjob_status_last_schedule_time
+            unless kube_cronjob_status_active > 0
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The nightly comparison of outbox and stream has failed
+          description: waljet verify found a difference, or could not compare. The log of the unit or the Job has its report.
+          runbook: docs/monitoring.md#waljetverifyfailed
+
+      - alert: WaljetVerifyNotRun
+        expr: >-
+          time() - (node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer"} > 0) > 26 * 3600
+          or time() - kube_cronjob_status_last_schedule_time{cronjob="waljet-verify"} > 26 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: Outbox and stream were last compared {{ $value | humanizeDuration }} ago
+          description: The timer is stopped, or the CronJob is suspended.
+          runbook: docs/monitoring.md#waljetverifynotrun
+
   # For the databases of consumers.databases. Several relays may report the same consumer.
   - name: waljet consumers
     rules:

@@ -197,6 +197,51 @@ tests:
         exp_samples:
           - { labels: '{alertname="WaljetGone"}', value: 1 }
 
+  - name: nightly comparisons
+    interval: 4m
+    input_series:
+      - series: node_systemd_unit_state{name="waljet-verify.service", state="failed", instance="failed"}
+        values: 1x410
+      - series: node_systemd_unit_state{name="waljet-verify.service", state="failed", instance="passed"}
+        values: 0x410
+      - series: node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer", instance="passed"}
+        values: 60x410
+      - series: node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer", instance="new"}
+        values: 0x410
+      - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="passed"}
+        values: 60x410
+      - series: kube_cronjob_status_last_successful_time{cronjob="waljet-verify", namespace="passed"}
+        values: 90x410
+      - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="passed"}
+        values: 0x410
+      - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="failed"}
+        values: 60x410
+      - series: kube_cronjob_status_last_successful_time{cronjob="waljet-verify", namespace="failed"}
+        values: 10x410
+      - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="failed"}
+        values: 0x410
+      - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="running"}
+        values: 60x410
+      - series: kube_cronjob_status_last_successful_time{cronjob="waljet-verify", namespace="running"}
+        values: 10x410
+      - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="running"}
+        values: 1x410
+      - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="never-passed"}
+        values: 60x410
+      - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="never-passed"}
+        values: 0x410
+    promql_expr_test:
+      - expr: sum by (alertname, instance, namespace) (ALERTS{alertname=~"WaljetVerify.*", alertstate="firing"})
+        eval_time: 25h
+        exp_samples:
+          - { labels: '{alertname="WaljetVerifyFailed", instance="failed"}', value: 1 }
+          - { labels: '{alertname="WaljetVerifyFailed", namespace="failed"}', value: 1 }
+          - { labels: '{alertname="WaljetVerifyFailed", namespace="never-passed"}', value: 1 }
+      - expr: sum(ALERTS{alertname="WaljetVerifyNotRun", alertstate="firing"})
+        eval_time: 27h
+        exp_samples:
+          - { labels: '{}', value: 5 }
+
   - name: a consumer that two relays watch has short faults, and then lasting ones
     interval: 30s
     input_series:
