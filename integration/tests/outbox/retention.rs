@@ -283,6 +283,36 @@ async fn partitions_are_made_ahead_and_go_whole_once_all_in_them_is_stored() -> 
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_detached_partition_keeps_its_rows_and_the_relay_continues() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.set_raw("retention.detach", "true")?;
+    assert_eq!(run_cli(&rig, &["config", "validate"]).await?.code, 2, "it needs the mode");
+    rig.set("retention.mode", "partitions")?;
+    rig.set("retention.interval", "300ms")?;
+    assert_eq!(run_cli(&rig, &["init", "--partitioned"]).await?.code, 0);
+    let client = connect(&rig.postgres.url()).await?;
+    client
+        .batch_execute(
+            "CREATE TABLE outbox_held PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-02-01');
+             CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES FROM ('2020-02-01') TO ('2020-03-01');
+             INSERT INTO outbox (aggregate_type, aggregate_id, event_type, created_at) SELECT 'a', '1', 'e', '2020-02-05' FROM generate_series(1, 50);
+             INSERT INTO outbox (aggregate_type, aggregate_id, event_type, created_at, headers)
+             VALUES ('dead', '2', 'e', '2020-01-05', '{\"Nats-X\": \"1\"}'), ('a', '3', 'e', '2019-01-05', '{}')",
+        )
+        .await?;
+    rig.start_relay()?;
+    left(&rig, &client, "outbox", 2).await?;
+    commit(&client, 1, 10).await?;
+    super::events(&rig, 61).await?;
+    wait_for("the log to name the partition", LIMIT, async || rig.log().contains("\"detached\":\"outbox_old\""))
+        .await?;
+    assert_eq!((rows(&client, "outbox_old").await?, rows(&client, "outbox").await?), (50, 12));
+    let verified = run_cli(&rig, &["verify"]).await?;
+    ensure!(verified.code == 0 && verified.out.contains("12: 11 stored, 1 dead"), "{}{}", verified.out, verified.err);
+    Ok(())
+}
+
 /// As of rows that were there before the column.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_with_a_row_of_an_unknown_transaction_stays() -> Result<()> {
