@@ -182,7 +182,7 @@ groups:
 
       - alert: WaljetVerifyNotRun
         expr: >-
-          time() - (node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer"} > 0) > 26 * 3600
+          time() - (node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer"} != 0) > 26 * 3600
           or time() - kube_cronjob_status_last_schedule_time{cronjob="waljet-verify"} > 26 * 3600
         labels:
           severity: warning

@@ -198,47 +198,48 @@ tests:
           - { labels: '{alertname="WaljetGone"}', value: 1 }
 
   - name: nightly comparisons
+    # The last runs began 25 hours and 50 minutes before the test.
     interval: 4m
     input_series:
       - series: node_systemd_unit_state{name="waljet-verify.service", state="failed", instance="failed"}
-        values: 1x410
+        values: 1x5
       - series: node_systemd_unit_state{name="waljet-verify.service", state="failed", instance="passed"}
-        values: 0x410
+        values: 0x5
       - series: node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer", instance="passed"}
-        values: 60x410
+        values: -93000x5
       - series: node_systemd_timer_last_trigger_seconds{name="waljet-verify.timer", instance="new"}
-        values: 0x410
+        values: 0x5
       - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="passed"}
-        values: 60x410
+        values: -93000x5
       - series: kube_cronjob_status_last_successful_time{cronjob="waljet-verify", namespace="passed"}
-        values: 90x410
+        values: -92900x5
       - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="passed"}
-        values: 0x410
+        values: 0x5
       - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="failed"}
-        values: 60x410
+        values: -93000x5
       - series: kube_cronjob_status_last_successful_time{cronjob="waljet-verify", namespace="failed"}
-        values: 10x410
+        values: -179000x5
       - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="failed"}
-        values: 0x410
+        values: 0x5
       - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="running"}
-        values: 60x410
+        values: -93000x5
       - series: kube_cronjob_status_last_successful_time{cronjob="waljet-verify", namespace="running"}
-        values: 10x410
+        values: -179000x5
       - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="running"}
-        values: 1x410
+        values: 1x5
       - series: kube_cronjob_status_last_schedule_time{cronjob="waljet-verify", namespace="never-passed"}
-        values: 60x410
+        values: -93000x5
       - series: kube_cronjob_status_active{cronjob="waljet-verify", namespace="never-passed"}
-        values: 0x410
+        values: 0x5
     promql_expr_test:
       - expr: sum by (alertname, instance, namespace) (ALERTS{alertname=~"WaljetVerify.*", alertstate="firing"})
-        eval_time: 25h
+        eval_time: 8m
         exp_samples:
           - { labels: '{alertname="WaljetVerifyFailed", instance="failed"}', value: 1 }
           - { labels: '{alertname="WaljetVerifyFailed", namespace="failed"}', value: 1 }
           - { labels: '{alertname="WaljetVerifyFailed", namespace="never-passed"}', value: 1 }
       - expr: sum(ALERTS{alertname="WaljetVerifyNotRun", alertstate="firing"})
-        eval_time: 27h
+        eval_time: 12m
         exp_samples:
           - { labels: '{}', value: 5 }
 
