@@ -5,6 +5,7 @@ use waljet_integration::server_time;
 use waljet_testbed::{Rig, connect};
 
 use crate::metrics::tree;
+use crate::pages::blocks;
 use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 /// A page of the manual.
@@ -22,16 +23,15 @@ pub(super) struct Block {
 
 impl Page {
     pub(super) fn read(name: &str) -> Result<Self> {
-        Ok(Self { text: std::fs::read_to_string(tree("docs").join(name))?, start: String::new() })
+        Ok(Self { text: std::fs::read_to_string(tree(name))?, start: String::new() })
     }
 
     /// Returns the blocks of a section.
     pub(super) fn blocks(&self, heading: &str) -> Result<Vec<Block>> {
         let section = self.text.split("\n## ").find(|section| section.starts_with(heading));
-        let blocks =
-            section.with_context(|| format!("there is no section {heading:?}"))?.split("```").skip(1).step_by(2);
+        let section = section.with_context(|| format!("there is no section {heading:?}"))?;
         let block = |(language, text): (&str, &str)| Block { language: language.to_owned(), text: text.to_owned() };
-        Ok(blocks.filter_map(|text| text.split_once('\n')).map(block).collect())
+        Ok(blocks(section).into_iter().map(block).collect())
     }
 
     /// Does what a block shows.

@@ -1,16 +1,21 @@
 //! The commands of waljet and the SQL of all other pages, one page after the other, beside one running relay.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{newest, slot_free, status};
-use waljet_testbed::{Pair, Program, Rig, connect, wait_for};
+use waljet_integration::{newest, server_time, slot_free, status};
+use waljet_testbed::{Pair, Program, Rig, STREAM, connect, wait_for};
 
 use super::page::{blocks, commands, read, root};
 use super::terminal::{Terminal, interrupt, prints, run_sql};
 use crate::wrong_things::{LIMIT, sql_on, wal_end};
 
 /// Pages that have a test of their own, and its file.
-const OWN_TEST: &[(&str, &str)] =
-    &[("docs/access.md", "integration/tests/privileges.rs"), ("docs/install.md", "integration/tests/pages/install.rs")];
+const OWN_TEST: &[(&str, &str)] = &[
+    ("docs/access.md", "integration/tests/privileges.rs"),
+    ("docs/install.md", "integration/tests/pages/install.rs"),
+    ("docs/backfill.md", "integration/tests/migration/backfill.rs"),
+    ("docs/migrate-from-inline-calls.md", "integration/tests/migration/mod.rs"),
+    ("docs/migrate-from-poller.md", "integration/tests/migration/mod.rs"),
+];
 
 /// The beginnings of commands that are not run.
 const NOT_RUN: &[&[&str]] = &[
@@ -22,6 +27,8 @@ const NOT_RUN: &[&[&str]] = &[
     &["nats ", "echo ", "curl ", "openssl ", "psql "],
     // They prepare or need a consumer. The tests in `consumers` run the recipes with `waljet test-consumer`.
     &["export ", "python3 ", "venv/", "cp ", "waljet test-consumer "],
+    // They need a service with the crate. The tests in `consumer_crate` run them beside one.
+    &["waljet consumers ", "waljet dead-letters list --consumer ", "waljet dead-letters retry 17 --consumer "],
 ];
 
 /// SQL with these words needs PostgreSQL 17.
@@ -42,7 +49,9 @@ impl Examples {
         let mut terminal = Terminal::open(&rig)?;
         terminal.run("waljet init")?;
         terminal.run("waljet init --consumer")?;
+        sql_on(&rig, waljet_consumer::SCHEMA).await?;
         let sql = "CREATE ROLE billing;
+                   CREATE ROLE watcher;
                    ALTER TABLE waljet.dead_letter ALTER number RESTART 17;
                    SELECT pg_create_physical_replication_slot('the_standbys_slot');";
         run_sql(&rig.postgres.url(), sql).await?;
@@ -81,6 +90,18 @@ impl Examples {
             // The line before it has published number 17.
             ["dead-letters", "discard", "17", ..] => {
                 self.dead_letter(18).await.map(|()| command.replace("17", "18"))?
+            }
+            ["verify", .., "stream:OLD"] => self.event().await.map(|_| command.replace("OLD", STREAM))?,
+            ["verify", "--since", since, "--until", until, "--against", file] => {
+                self.terminal.clone().run(&format!("waljet tail --json --count 1 > {file}"))?;
+                let now = server_time(&connect(&self.rig.postgres.url()).await?).await?;
+                command.replace(since, "1h").replace(until, &now)
+            }
+            ["verify", .., "--schemas", folder] => {
+                let mut terminal = self.terminal.clone();
+                terminal.run(&format!("mkdir -p {folder}/order/created"))?;
+                terminal.run(&format!("echo '{{}}' > {folder}/order/created/1.json"))?;
+                command.to_owned()
             }
             _ => command.replace("--sample 10s", "--sample 1s").replace(" | tee outage.log", ""),
         })
@@ -158,8 +179,8 @@ fn pages() -> Result<Vec<String>> {
         ensure!(read(test)?.contains(page), "{test} does not read {page}");
     }
     pages.retain(|page| page.ends_with(".md") && OWN_TEST.iter().all(|(own, _)| own != page));
-    // That page replaces the table, after which the relay is busy with a catch-up.
-    pages.sort_by_key(|page| (page == "docs/outbox.md", page.clone()));
+    // The first page needs a stream with one event. The last one replaces the table, after which the relay is busy with a catch-up.
+    pages.sort_by_key(|page| (page != "docs/verify.md", page == "docs/outbox.md", page.clone()));
     Ok(pages)
 }
 
