@@ -261,7 +261,7 @@ pub struct LaneOptions {
 pub enum Matching {
     /// Id and commit LSN: two rows with the same id are two events.
     #[default]
-    Place,
+    Position,
     /// The id: for events that are read from the table, which does not contain their commit LSN. All ids are read before the first event
     /// is sent; each takes 32 bytes of memory.
     Id,
@@ -285,7 +285,7 @@ impl Default for LaneOptions {
             mode: ModeChoice::Auto,
             window: DEFAULT_WINDOW,
             ack_timeout: DEFAULT_ACK_TIMEOUT,
-            matching: Matching::Place,
+            matching: Matching::Position,
         }
     }
 }

@@ -21,7 +21,7 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
 use self::plan::{Past, Plan, Stored, UNFINISHED, plan};
-pub use self::plan::{Policy, SlotPlace, closes};
+pub use self::plan::{Policy, SlotPosition, closes};
 pub use self::rows::{KnownId, RowId, Rows};
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED};
 use crate::{
@@ -34,7 +34,7 @@ pub struct Found {
     /// The identity of the server. Its publication sends the tables' rows.
     pub server: Identity,
     /// The relay's slot, if it exists.
-    pub slot: Option<SlotPlace>,
+    pub slot: Option<SlotPosition>,
     /// Whether the server is a standby. A standby does not know which transactions are still open on its primary.
     pub standby: bool,
     /// Whether the rows of all tables contain the transaction that wrote them.

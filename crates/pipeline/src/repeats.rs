@@ -33,7 +33,7 @@ struct Known {
 
 impl FailureLog {
     /// Notes a failure, and returns whether to log it now.
-    pub fn tell(&mut self, code: Code) -> bool {
+    pub fn should_log(&mut self, code: Code) -> bool {
         let now = Instant::now();
         let first = Known { code, due: now + FIRST_PAUSE, pause: FIRST_PAUSE, met: now };
         let tell = match self.known.iter_mut().find(|known| known.code == code) {
@@ -76,7 +76,7 @@ mod tests {
     async fn logged(repeats: &mut FailureLog, hours: u64) -> usize {
         let mut logged = 0;
         for attempt in 0..hours * 720 {
-            logged += usize::from(repeats.tell(if attempt % 2 == 0 { ONE } else { OTHER }));
+            logged += usize::from(repeats.should_log(if attempt % 2 == 0 { ONE } else { OTHER }));
             tokio::time::advance(Duration::from_secs(5)).await;
         }
         logged
@@ -94,8 +94,8 @@ mod tests {
         assert!(!repeats.is_over());
         logged(&mut repeats, 2).await;
         assert!(repeats.is_over() && !repeats.is_over());
-        assert!(!repeats.tell(ONE) && !repeats.is_over());
+        assert!(!repeats.should_log(ONE) && !repeats.is_over());
         tokio::time::advance(NEW_AFTER).await;
-        assert!(repeats.tell(ONE) && repeats.is_over());
+        assert!(repeats.should_log(ONE) && repeats.is_over());
     }
 }

@@ -230,7 +230,7 @@ struct State {
     oldest_received: Option<Instant>,
     lag: Lag,
     last_progress: Instant,
-    last_turn: Instant,
+    alive_at: Instant,
 }
 
 impl Monitor {
@@ -250,7 +250,7 @@ impl Monitor {
             oldest_received: None,
             lag: Lag::default(),
             last_progress: now,
-            last_turn: now,
+            alive_at: now,
         };
         Self { metrics, changes, ends: [source, sink], clock, state: Mutex::new(state) }
     }
@@ -284,7 +284,7 @@ impl Monitor {
             code: why.as_ref().map(|why| why.code.to_owned()),
             hint: why.as_ref().and_then(|why| why.hint.clone()),
             reason: why.map(|why| why.reason),
-            live: now.duration_since(state.last_turn) < DEAD_AFTER,
+            live: now.duration_since(state.alive_at) < DEAD_AFTER,
             lag_bytes: state.source.confirmed_lsn.map(|confirmed| state.lag.bytes(received, confirmed)),
             lag_seconds: state.lag.seconds((self.clock)()),
             source,
@@ -297,8 +297,8 @@ impl Monitor {
     }
 
     /// Reports that the loop is running.
-    pub fn turn(&self) {
-        self.lock().last_turn = Instant::now();
+    pub fn mark_alive(&self) {
+        self.lock().alive_at = Instant::now();
     }
 
     pub(crate) fn source_state(&self, end: ConnectionState) {

@@ -37,18 +37,18 @@ pub(crate) struct Progress {
 impl Progress {
     /// Begins to show `what`.
     pub(crate) fn new(what: &'static str) -> Self {
-        Self::telling(what, |what, done, of| note(&format!("{what}: {done} of {of}")))
+        Self::with_writer(what, |what, done, of| note(&format!("{what}: {done} of {of}")))
     }
 
     /// The same, with lines of the log.
     pub(crate) fn logged(what: &'static str) -> Self {
-        let mut progress = Self::telling(what, |what, done, of| tracing::info!(done, of, "{what}"));
+        let mut progress = Self::with_writer(what, |what, done, of| tracing::info!(done, of, "{what}"));
         progress.logs = true;
         progress
     }
 
     /// The same, with lines that are written by `write_line`.
-    pub(crate) fn telling(what: &'static str, write_line: fn(&str, u64, u64)) -> Self {
+    pub(crate) fn with_writer(what: &'static str, write_line: fn(&str, u64, u64)) -> Self {
         Self {
             what,
             write_line,

@@ -53,7 +53,9 @@ impl JetStreamSink {
         }
         let StreamOptions { stream, subject_space, .. } = &self.stream;
         let (stored, read_back) = match self.lane.matching {
-            Matching::Place => read_back(&api, stream, subject_space, &info, &tail, from, Matching::Place).await?,
+            Matching::Position => {
+                read_back(&api, stream, subject_space, &info, &tail, from, Matching::Position).await?
+            }
             Matching::Id => read_back(&api, stream, subject_space, &info, &tail, &first_from, Matching::Id).await?,
             Matching::Copies => {
                 let behind = *self.first_sequence.get_or_insert(info.state.last_seq);

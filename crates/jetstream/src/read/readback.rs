@@ -171,7 +171,7 @@ impl Collected {
     pub(crate) fn new(from: Position) -> Self {
         Self {
             from,
-            matching: Matching::Place,
+            matching: Matching::Position,
             most: MOST,
             disorder: DISORDER,
             ids: HashSet::new(),
@@ -201,8 +201,8 @@ impl Collected {
         if self.from.at_or_before(&position) {
             self.ids.extend(message.id.map(|id| match self.matching {
                 // A slot that went back sends this event with another position.
-                Matching::Place if position.is_from_table() => id,
-                Matching::Place => id.at(position.commit_lsn),
+                Matching::Position if position.is_from_table() => id,
+                Matching::Position => id.at(position.commit_lsn),
                 Matching::Id | Matching::Copies | Matching::AllCopies => id,
             }));
             self.latest.push(Reverse(ByPosition(position)));
@@ -214,7 +214,7 @@ impl Collected {
 
     fn is_full(&self) -> bool {
         // If events are identified by their id, all ids are needed.
-        self.matching == Matching::Place && self.ids.len() >= self.most && self.latest.len() >= self.disorder
+        self.matching == Matching::Position && self.ids.len() >= self.most && self.latest.len() >= self.disorder
     }
 
     /// Returns the result if everything was read.

@@ -462,7 +462,7 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
             (Action::Gap, _) => warn!(%code, error, hint, "source stopped at a gap"),
             // The caller logs it when it ends the process.
             (Action::Halt, _) => debug!(%code, error, "source failed for good"),
-            (_, attempts) if self.logged.tell(code) => {
+            (_, attempts) if self.logged.should_log(code) => {
                 warn!(%code, error, hint, attempts, "source lost; reconnecting");
             }
             (_, attempts) => debug!(%code, error, attempts, "source still lost"),

@@ -482,7 +482,7 @@ impl<C: Checkpoints> Keeper<C> {
 
     fn failed(&self, fault: &Fault) {
         self.monitor.checkpoint_fault(fault);
-        if !self.lock().logged.tell(fault.code) {
+        if !self.lock().logged.should_log(fault.code) {
             return;
         }
         let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));

@@ -172,7 +172,7 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                 () = queue.budget.starving(), if queue.generation.groups() => {}
                 // 5. The loop runs at least this often: to show that it is alive, to retry refused events, and to check the dead letters.
                 _ = tick.tick() => {
-                    queue.turn();
+                    queue.mark_alive();
                     queue.skipped.tick();
                     queue.check_silent_batch();
                 }

@@ -144,7 +144,7 @@ impl Queue {
         while self.identity.is_none() && self.deadline.is_none() {
             tokio::select! {
                 items = self.items.recv() => self.take(items, Instant::now())?,
-                _ = tick.tick() => self.turn(),
+                _ = tick.tick() => self.mark_alive(),
             }
         }
         Ok(())
@@ -165,14 +165,14 @@ impl Queue {
                     self.take(items, Instant::now())?;
                     self.show();
                 }
-                _ = tick.tick() => self.turn(),
+                _ = tick.tick() => self.mark_alive(),
             }
         }
     }
 
     /// Reports that the loop is running, and where the WAL ends now.
-    pub(crate) fn turn(&mut self) {
-        self.monitor.turn();
+    pub(crate) fn mark_alive(&mut self) {
+        self.monitor.mark_alive();
         let end = match &mut self.wal_ends {
             Some(ends) => ends.has_changed().unwrap_or(false).then(|| *ends.borrow_and_update()),
             // If the source does not report the end of the WAL, only received positions count.

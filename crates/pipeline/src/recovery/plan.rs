@@ -56,7 +56,7 @@ pub fn closes(faults: &[Fault], policy: Policy) -> bool {
 
 /// The state of the relay's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlotPlace {
+pub struct SlotPosition {
     /// The confirmed position.
     pub confirmed: Lsn,
     /// Whether the WAL from there on still exists.
@@ -241,7 +241,7 @@ mod tests {
             publication: Some("16384:a".into()),
             skipped: false,
         };
-        let slot = slot.map(|lsn| SlotPlace { confirmed: Lsn(lsn), usable: true });
+        let slot = slot.map(|lsn| SlotPosition { confirmed: Lsn(lsn), usable: true });
         Found { server, slot, standby: false, rows_have_xid: true }
     }
 
@@ -293,7 +293,7 @@ mod tests {
             assert_eq!(planned, "tables and a new slot, rows known: true", "{timeline} {slot:?}");
         }
         let mut lost = found(1, Some(1000));
-        lost.slot = Some(SlotPlace { confirmed: Lsn(1000), usable: false });
+        lost.slot = Some(SlotPosition { confirmed: Lsn(1000), usable: false });
         assert_eq!(planned(&lost, &checkpoint(1000, None), true), "tables and a new slot, rows known: true");
     }
 

@@ -10,7 +10,8 @@ use waljet_fault::Fault;
 use super::database::{OUTBOX, frame, frames, layout};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
 use crate::recovery::{
-    Found, KeptSlot, KnownId, Pass, Passed, Passes, Policy, Recovered, Recovery, RowId, Rows, Site, SlotPlace, Snapshot,
+    Found, KeptSlot, KnownId, Pass, Passed, Passes, Policy, Recovered, Recovery, RowId, Rows, Site, SlotPosition,
+    Snapshot,
 };
 use crate::{
     Checkpoint, Checkpoints, Confirmed, DeadLetterOptions, Frame, IdDigest, Identity, Pipeline, PipelineOptions,
@@ -118,7 +119,7 @@ impl Site for Repair {
 
     async fn look(&mut self) -> Result<Found, Fault> {
         let state = self.database.lock();
-        let slot = SlotPlace { confirmed: state.slot_confirmed, usable: true };
+        let slot = SlotPosition { confirmed: state.slot_confirmed, usable: true };
         Ok(Found {
             server: state.identity(),
             slot: (!state.slot_dropped).then_some(slot),

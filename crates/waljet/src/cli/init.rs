@@ -231,7 +231,7 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
         note("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
-    let progress = Progress::telling("backfill", |what, settled, rows| {
+    let progress = Progress::with_writer("backfill", |what, settled, rows| {
         note(&format!("{what}: {settled} of {rows} rows are in the stream"));
     });
     Ok(match Box::pin(prepared.run(&mut shutdown, progress)).await? {

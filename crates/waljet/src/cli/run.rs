@@ -123,7 +123,7 @@ async fn staying_alive<F: Future>(views: &Views, other: F) -> F::Output {
         tokio::select! {
             biased;
             output = &mut other => return output,
-            _ = ticks.tick() => views.turn(),
+            _ = ticks.tick() => views.mark_alive(),
         }
     }
 }
@@ -299,7 +299,7 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
             sampled.sample();
         }
     };
-    let notifier = || notify::tell(&answers.source);
+    let notifier = || notify::start(&answers.source);
     let Some(listen) = &config.admin_listen else {
         return Ok(Serving { answering: None, _notifier: notifier() });
     };

@@ -79,7 +79,7 @@ impl Run {
     /// Returns how its messages are recognized in the stream.
     fn matching(&self) -> Matching {
         match self {
-            Self::Endless => Matching::Place,
+            Self::Endless => Matching::Position,
             Self::UpToEnd => Matching::Id,
             Self::Copy { continued: false, .. } => Matching::Copies,
             Self::Copy { continued: true, .. } => Matching::AllCopies,
@@ -241,8 +241,8 @@ impl Views {
     }
 
     /// Says that the process is alive.
-    pub(crate) fn turn(&self) {
-        self.monitor.turn();
+    pub(crate) fn mark_alive(&self) {
+        self.monitor.mark_alive();
     }
 
     /// The sink's own snapshots.

@@ -14,7 +14,7 @@ use crate::admin::{Snapshot, SnapshotSource};
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Reports the relay's state to systemd until the returned value is dropped.
-pub(crate) fn tell(source: &SnapshotSource) -> JoinSet<()> {
+pub(crate) fn start(source: &SnapshotSource) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         let watchdog = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());

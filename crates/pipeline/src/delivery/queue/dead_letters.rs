@@ -305,7 +305,7 @@ impl Queue {
         let fault = Fault::new(DEAD_LETTERS_FULL, what)
             .hint("waljet dead-letters list, then retry or discard; or raise dead_letter.max_events");
         self.monitor.sink_blocked(&fault);
-        if self.dead_letters.logged.tell(fault.code) {
+        if self.dead_letters.logged.should_log(fault.code) {
             warn!(code = %fault.code, hint = fault.hint, "{fault}");
         }
     }

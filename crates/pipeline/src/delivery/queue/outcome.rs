@@ -39,14 +39,14 @@ impl Queue {
         }
         let (position, fault) = (entry.position, &refusal.fault);
         self.monitor.sink_blocked(fault);
-        if self.logged.tell(fault.code) {
+        if self.logged.should_log(fault.code) {
             let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
             error!(%position, %code, error, hint, "event cannot be published; later events are waiting");
         }
     }
 
     pub(crate) fn acknowledged(&mut self, ack: Ack) {
-        self.monitor.turn();
+        self.monitor.mark_alive();
         let now = (Instant::now(), (self.clock)());
         let first = if self.generation.mode == PublisherMode::Lanes {
             ack.token
@@ -95,7 +95,7 @@ impl Queue {
             // The answer to a batch does not say which of its events had a known id.
             let batch = self.generation.mode == PublisherMode::Fast;
             let news = if batch { !self.generation.sent_again } else { entry.attempts == 1 };
-            if duplicate && news && self.same_id_logged.tell(error::SAME_ID) {
+            if duplicate && news && self.same_id_logged.should_log(error::SAME_ID) {
                 let Position { commit_lsn, ordinal, .. } = entry.position;
                 let sequence = ack.sequence;
                 let at_or_before = if batch { " at or shortly before this position" } else { "" };
@@ -174,7 +174,7 @@ impl Queue {
         if matches!(fault.action, Action::Halt | Action::Gap) {
             // The caller logs it when it ends the process.
             debug!(%code, error, waiting, "publishing failed for good");
-        } else if self.logged.tell(fault.code) {
+        } else if self.logged.should_log(fault.code) {
             warn!(%code, error, hint, waiting, "publishing failed; resuming from the first event that is not confirmed as stored");
         } else {
             debug!(%code, error, waiting, "publishing failed again");

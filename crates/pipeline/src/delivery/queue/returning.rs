@@ -297,7 +297,7 @@ impl Queue {
 
     fn store_failed(&mut self, fault: &Fault) {
         self.monitor.dead_letters_fault(fault, self.dead_letters.holds_events());
-        if self.dead_letters.logged.tell(fault.code) {
+        if self.dead_letters.logged.should_log(fault.code) {
             let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
             warn!(%code, error, hint, "the store of dead letters is unavailable; retrying");
         }

@@ -214,7 +214,7 @@ impl Watcher {
             let next = match self.look().await {
                 Ok(next) => next,
                 Err(fault) => {
-                    if self.logged.tell(fault.code) {
+                    if self.logged.should_log(fault.code) {
                         tracing::warn!(code = %fault.code, error = fault.summary(), "control connection lost");
                     }
                     self.state.send_modify(|state| state.control_fault = Some(fault.summary()));
@@ -268,7 +268,7 @@ impl Watcher {
             }
             if self.slot_monitor.needs_heartbeat(&slot, wal_end, Instant::now())
                 && let Err(fault) = control.rows("emit a heartbeat", HEARTBEAT).await
-                && self.logged.tell(fault.code)
+                && self.logged.should_log(fault.code)
             {
                 tracing::warn!(code = %fault.code, error = fault.summary(), "could not send a heartbeat: standbys may not keep their copy of the slot");
             }

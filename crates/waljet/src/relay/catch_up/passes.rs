@@ -61,7 +61,7 @@ impl Publisher<'_> {
         let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process };
         let relay = assemble_with(&without_window(&self.servers.config), parts, Gap::Refuse)?;
         let views = &self.views;
-        match Box::pin(drive(relay, done, self.shutdown, |_| views.turn())).await {
+        match Box::pin(drive(relay, done, self.shutdown, |_| views.mark_alive())).await {
             Ok((Ended::Done, _)) => Ok(Passed::All),
             Ok((Ended::Stopped, _)) => Ok(Passed::Stopped),
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::{info, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
-use waljet_pipeline::recovery::{Found, KeptSlot, Site, SlotPlace, Snapshot};
+use waljet_pipeline::recovery::{Found, KeptSlot, Site, SlotPosition, Snapshot};
 use waljet_pipeline::{OutboxTable, StreamMark, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
@@ -85,7 +85,7 @@ impl Site for Servers {
         self.slot = slot::show(&self.config.source.connect, &self.config.source.slot).await?;
         let slot = self.slot.as_ref().and_then(|slot| {
             let confirmed = slot.confirmed_flush?;
-            Some(SlotPlace { confirmed, usable: slot.invalidated().is_none() })
+            Some(SlotPosition { confirmed, usable: slot.invalidated().is_none() })
         });
         let tables = &self.config.outbox.tables;
         Ok(Found {

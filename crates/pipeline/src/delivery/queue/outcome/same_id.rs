@@ -84,7 +84,7 @@ impl Queue {
         if !self.generation.may_be_removed(&position) {
             return !self.refuse(number, same_id());
         }
-        if self.same_id_logged.tell(error::SAME_ID) {
+        if self.same_id_logged.should_log(error::SAME_ID) {
             let Position { commit_lsn, ordinal, .. } = position;
             warn!(%commit_lsn, ordinal, code = %error::SAME_ID, "the broker knows the id of an event, and the stream no longer has the message; the ids of two events may be the same");
         }
