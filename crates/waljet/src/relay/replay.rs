@@ -113,6 +113,8 @@ pub(crate) struct Prepared {
     asked: Asked,
     origin: ReplayOrigin,
     republish: Republish,
+    /// Whether the user named an earlier run.
+    continued: bool,
     /// What the range holds. Of the table only the number of events is known.
     pub(crate) survey: Survey,
     /// Why the running relay prevents this replay.
@@ -138,6 +140,7 @@ pub(crate) async fn prepare(
     asked: Asked,
     mut on_progress: impl FnMut(Lsn, Lsn) + Send,
 ) -> Result<Prepared, Fault> {
+    let continued = asked.run.is_some();
     let run = asked.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
     let relay = &relay.fitted().await?;
     let mut asked = Asked { run: Some(run.clone()), ..asked };
@@ -152,7 +155,7 @@ pub(crate) async fn prepare(
                 let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
                 asked = Asked { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..asked };
                 let republish = Republish { run, selection, places: Places::Known, rate };
-                return Ok(Prepared { config, asked, origin, republish, survey, hindrance, removed: None });
+                return Ok(Prepared { config, asked, origin, republish, continued, survey, hindrance, removed: None });
             }
             // The slot has advanced since it was checked.
             Err(fault) if fault.code == REPLAY_WINDOW && asked.from == From::Auto && asked.from_lsn.is_none() => {}
@@ -172,7 +175,7 @@ pub(crate) async fn prepare(
     let survey = Survey { events, ..Survey::default() };
     let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
     let origin = ReplayOrigin::Table(Box::new(source));
-    Ok(Prepared { config, asked, origin, republish, survey, hindrance, removed })
+    Ok(Prepared { config, asked, origin, republish, continued, survey, hindrance, removed })
 }
 
 /// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
@@ -413,9 +416,9 @@ impl Prepared {
         shutdown: &mut Shutdown,
         on_progress: impl FnMut(&Views),
     ) -> Result<(Ended, Arc<Views>), Failure> {
-        let Self { config, origin, republish, asked, .. } = self;
+        let Self { config, origin, republish, continued, .. } = self;
         let watch = watch::channel(SourceState::default()).1;
-        let run = Run::Copy { republish: Box::new(republish), continued: asked.run.is_some() };
+        let run = Run::Copy { republish: Box::new(republish), continued };
         match origin {
             ReplayOrigin::Wal(source, kept) => {
                 let done = source.done();
