@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
-use self::plan::{Past, Plan, Stored, UNFINISHED, plan};
+use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPosition, closes};
 pub use self::rows::{KnownId, RowId, Rows};
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED};
@@ -236,6 +236,7 @@ impl Recovery {
         rows::check_comparable(site, known.as_ref()).await?;
         // The next start repeats it for the same reason.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
+        let reason = if history == Past::Lost { AFTER_LOSS } else { "" };
         let server = &found.server;
         let stream = stream.or_else(|| held.as_ref().and_then(|held| held.stream.clone()));
         let unread = || Checkpoint {
@@ -252,7 +253,7 @@ impl Recovery {
         let pending = Checkpoint {
             last_commit: None,
             visible: known.clone(),
-            gap: Some(format!("{UNFINISHED} was not finished [{code}]")),
+            gap: Some(format!("{UNFINISHED}{reason} was not finished [{code}]")),
             ..held.map_or_else(unread, |held| *held)
         };
         site.store().save(&pending, Replace::Anything).await?;

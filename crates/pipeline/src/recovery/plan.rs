@@ -14,6 +14,9 @@ use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, notes};
 /// The beginning of the stored gap while a recovery may have published something.
 pub(super) const UNFINISHED: &str = "a catch-up from the outbox tables";
 
+/// Follows it if the database lost transactions. When the recovery is repeated, nothing else may show that any more.
+pub(super) const AFTER_LOSS: &str = " after the database went back";
+
 /// The gaps that a recovery closes: the missing events are in the tables, or still in the slot.
 const CLOSABLE: [Code; 11] = [
     SLOT_MISSING,
@@ -195,7 +198,7 @@ pub(super) fn plan(
     // A checkpoint in the database goes back with it, so it proves the history up to its own position.
     let proven = in_database && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
     let history = match kept {
-        _ if history_lost => Past::Lost,
+        _ if history_lost || held.gap.as_ref().is_some_and(|gap| gap.contains(AFTER_LOSS)) => Past::Lost,
         None if !proven => Past::Unknown,
         _ => Past::Whole,
     };
@@ -307,6 +310,14 @@ mod tests {
         // Without a slot, all rows are compared.
         let gap = checkpoint(5000, Some(DATABASE_CHANGED));
         assert_eq!(planned(&found(1, None), &gap, false), "tables and a new slot, rows known: false");
+    }
+
+    #[test]
+    fn a_repeated_recovery_still_knows_that_the_database_went_back() {
+        let gap = Some(format!("{UNFINISHED}{AFTER_LOSS} was not finished [{CATCH_UP}]"));
+        let unfinished = Checkpoint { gap, ..checkpoint(1000, None) };
+        let plan = plan(&found(1, Some(1000)), Some(&mark(7)), false, stored(&unfinished, true), Policy::Any);
+        assert!(matches!(plan, Ok(Plan::Tables { history: Past::Lost, .. })));
     }
 
     #[test]

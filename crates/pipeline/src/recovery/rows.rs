@@ -18,9 +18,12 @@ use crate::{Checkpoint, IdDigest, Identity, Visible};
 /// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A restore takes longer.
 const CLOCK_DIFFERENCE: i64 = 100_000;
 
-/// The remedy for rows whose ids belong to other events.
-const OTHER_IDS: &str =
-    "give these rows other ids, then repeat: waljet run --catch-up; or continue without them: waljet run --accept-gap";
+/// The remedy for rows that seem to have the ids of lost events. A wrong or missing time can make a stored row look like that.
+const COMPARE: &str = "compare these rows with the messages of the same ids (waljet tail); delete a row that is the same event, and give \
+    the others new ids";
+
+/// What follows after the ids were corrected.
+const REPEAT: &str = "then repeat: waljet run --catch-up; or continue without them: waljet run --accept-gap";
 
 /// The id of a row, for messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,7 +149,7 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
 pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
     let Some(RowId { table, id }) = site.repeated_id(stored).await? else { return Ok(()) };
     let what = format!("several rows of table {table} have the id {id:?}, and only one of them would be published");
-    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(OTHER_IDS))
+    Err(Fault::acting(SAME_ID, Action::Gap, what).hint(format!("give these rows different ids, {REPEAT}")))
 }
 
 /// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers would take them
@@ -159,10 +162,9 @@ pub(super) async fn check_ids_in_slot(
     // The slot identifies events by their positions, so a mere doubt loses nothing.
     let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
     ids.find(site, stored).await?.map_or(Ok(()), |fault| {
-        Err(fault.hint(
-            "give these rows other ids, and raise the table's sequence with setval(); then drop the slot, which has the old ids: \
-             waljet slot drop --yes; then repeat: waljet run --catch-up",
-        ))
+        Err(fault.hint(format!(
+            "{COMPARE}; drop the slot, which has the old ids: waljet slot drop --yes; then repeat: waljet run --catch-up"
+        )))
     })
 }
 
@@ -178,7 +180,7 @@ pub(super) struct ReusedIds<'a> {
 impl ReusedIds<'_> {
     /// Returns an error if there is such a row.
     pub(super) async fn check(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(OTHER_IDS)))
+        self.find(site, stored).await?.map_or(Ok(()), |fault| Err(fault.hint(format!("{COMPARE}; {REPEAT}"))))
     }
 
     async fn find(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {
@@ -194,8 +196,8 @@ impl ReusedIds<'_> {
         site.known_ids(stored, count).await?;
         Ok(first.map(|RowId { table, id }| {
             let what = format!(
-                "{rows} rows of table {table} have ids that other events in the stream have, the first is {id:?}: the database lost those \
-                 events, and used their ids again"
+                "{rows} rows of table {table} seem to be other events than those with the same ids in the stream, the first is {id:?}: a \
+                 database that lost events uses their ids again"
             );
             Fault::acting(SAME_ID, Action::Gap, what)
         }))
