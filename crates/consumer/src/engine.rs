@@ -41,7 +41,10 @@ impl Service {
             );
             let end = self.own(since, taken).await;
             if let Ok(End::TakenOver) = end {
-                tracing::warn!(consumer = self.name, "not the owner any more: taken over, rewound or removed");
+                tracing::warn!(
+                    consumer = self.name,
+                    "not the owner any more: disconnected, taken over, rewound or removed"
+                );
                 continue;
             }
             // If it fails, the next owner only waits a little longer.
@@ -158,6 +161,7 @@ impl Service {
             ),
             None => "publish them again with `waljet replay`, and start the consumer again".to_owned(),
         };
+        let hint = format!("{hint}; an event that a replay or a catch-up publishes again has its effect again");
         Fault::new(code, format!("events may be missing: {what}")).hint(hint)
     }
 }

@@ -115,6 +115,9 @@ impl Keeper {
             let kept = self.connection.lock().await.take();
             let mut connection = match kept {
                 Some(connection) => connection,
+                // After a crash or a failover, the database may lack effects that this process counts as committed. Only the stored
+                // position is right then, and a new owner begins there.
+                None if job.owned().is_some() && !matches!(job, Job::Release(_)) => return Ok(Reply::NotOwner),
                 None => self.pool.dedicated().await?,
             };
             connection.rows(BEGIN, &[]).await?;

@@ -110,6 +110,10 @@
 //!
 //! The id stands for this one gap, so it does no harm if it stays in the code.
 //!
+//! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored stream with events that the consumer
+//! may have processed before. After you accept the gap, these have their effects **again**. If that must never happen, let the handler call
+//! `waljet.first_time` (from `waljet init --consumer`) or use a unique index on the event's id.
+//!
 //! # Operating it
 //!
 //! - `waljet consumers --database URL` shows the lag, the owner and the waiting events. `waljet consumers remove billing` removes the consumer.

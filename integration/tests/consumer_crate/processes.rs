@@ -89,3 +89,27 @@ async fn kill_and_freeze(world: &mut World, services: &mut [Program]) -> Result<
     sleep(Duration::from_secs(1)).await;
     world.check().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn effects_that_the_database_loses_under_a_running_process_happen_again() -> Result<()> {
+    let mut world = World::new(&Pair::newest()?, 1).await?;
+    let service = start(&world, 0)?;
+    let position_is = async |world: &World, sequence| {
+        let position = "SELECT done_to FROM waljet.consumer_position";
+        wait_for("the position", LIMIT, async || anyhow::Ok(world.number(position).await? == sequence)).await
+    };
+    world.publish(10).await?;
+    position_is(&world, 10).await?;
+    world.client.batch_execute("CREATE TABLE earlier AS TABLE waljet.consumer_position").await?;
+    world.publish(10).await?;
+    position_is(&world, 20).await?;
+    // What the process sees of a failover to a standby that lacks the last commits.
+    let failover = "
+        LOCK waljet.consumer_position;
+        SELECT pg_terminate_backend(backend, 10000) FROM waljet.consumer_position;
+        UPDATE waljet.consumer_position SET (done_to, stored_at) = (SELECT done_to, stored_at FROM earlier);
+        DELETE FROM effect WHERE number > 10";
+    world.client.batch_execute(failover).await?;
+    world.all_effects().await.with_context(|| service.log())?;
+    world.check().await
+}
