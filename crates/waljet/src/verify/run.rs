@@ -83,6 +83,11 @@ pub(crate) async fn verify(
     let Run { collector, limits, mut report, .. } = run;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, &limits, &mut report)?;
+    if report.other_relay && report.rows.dropped > 0 {
+        report.notes.push(
+            "rows that a rule drops are not compared: to check them, use a configuration without route.rules".into(),
+        );
+    }
     if report.rows.total == 0 {
         report.notes.push(
             "there are no rows in this time span, so missing, changed and reordered events cannot be found".into(),
@@ -171,7 +176,13 @@ impl Run<'_> {
             let mut scan = Box::pin(scan).await?;
             match scan.time() {
                 RowTime::Exact => {}
-                RowTime::Local => self.zone_margin = ZONE_MARGIN,
+                RowTime::Local => {
+                    self.zone_margin = ZONE_MARGIN;
+                    self.report.notes.push(format!(
+                        "the times in {name} have no time zone and are read as UTC: if they are local times, begin --since earlier by the \
+                         difference"
+                    ));
+                }
                 RowTime::Unknown => {
                     start = None;
                     self.report.notes.push(format!(
