@@ -12,7 +12,6 @@ use waljet_pipeline::{EventIds, IdDigest, Visible};
 
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
-use crate::connect::server_error::from_client;
 use crate::error::{CATCH_UP, PRIVILEGE, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
@@ -216,7 +215,7 @@ impl RowOptions {
         let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.readable(fault))?);
         while let Some(message) = timeout(NEXT_ROW, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW))? {
             if let SimpleQueryMessage::Row(row) =
-                message.map_err(|error| self.readable(from_client(&context, error)))?
+                message.map_err(|error| self.readable(control.failed(&context, error)))?
             {
                 each(&row);
             }
