@@ -100,7 +100,7 @@ async fn warned(rig: &Rig, status: &Value, unsure: u64, why: &str) -> Result<()>
     ensure!(metrics.contains(&format!("\nwaljet_read_back_unsure_events_total {unsure}\n")), "{metrics}");
     let shown = rig.waljet(&["status"]).await?;
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    let expected = format!("sent nevertheless: {unsure} events");
+    let expected = format!("; {unsure} events were sent without knowing");
     ensure!(shown.lines().any(|line| line.starts_with("not known ") && line.contains(&expected)), "{shown}");
     Ok(())
 }

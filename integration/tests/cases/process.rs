@@ -152,7 +152,8 @@ async fn a_slot_that_is_about_to_lose_its_wal_is_reported_beforehand_and_never_d
     })
     .await?;
     rig.init().await?;
-    found_warning(&rig, "8 MB: a relay that lags further loses the slot", "alert on the slot's safe_wal_size").await?;
+    let checked = good(&rig).await?;
+    ensure!(checked.contains("8 MB; a relay that is further behind loses its slot"), "{checked}");
     rig.start_relay()?;
     rig.ready().await?;
     rig.nats.freeze().await?;

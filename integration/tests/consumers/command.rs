@@ -7,7 +7,7 @@ use tokio::try_join;
 use waljet_integration::{broker, newest};
 use waljet_testbed::Rig;
 
-use super::recipes::{INVOICES, Said, Size, script, test_consumer};
+use super::recipes::{INVOICES, Size, TestOutput, script, test_consumer};
 
 /// Enough to find each fault.
 const fn small(kills: u32) -> Size {
@@ -17,7 +17,7 @@ const fn small(kills: u32) -> Size {
 /// Makes sure that the fault of a wrong consumer is found, and that the rule is named which it breaks.
 async fn breaks(rig: &Rig, run: &str, (name, kills): (&str, u32), kind: &str, rule: &str) -> Result<()> {
     let file = format!("{}/tests/consumers/wrong/{name}.py", env!("CARGO_MANIFEST_DIR"));
-    let Said { code, report, stderr } =
+    let TestOutput { code, report, stderr } =
         test_consumer(rig, name, small(kills), INVOICES, &[], &[run, "python", &file]).await?;
     ensure!(code == 3 && report["passed"] == false, "{name} ended with {code}: {report:#}\n{stderr}");
     ensure!(report[kind].as_array().is_some_and(|ids| !ids.is_empty()), "{name}: {report:#}");
@@ -48,7 +48,7 @@ async fn what_cannot_be_tested_is_no_fault_of_the_consumer() -> Result<()> {
         ("missing", INVOICES, "/nowhere/billing", "start the consumer"),
         ("query", "SELECT nothing", "true", "--effects"),
     ] {
-        let Said { code, stderr, .. } = test_consumer(&rig, name, small(0), effects, &[], &[command]).await?;
+        let TestOutput { code, stderr, .. } = test_consumer(&rig, name, small(0), effects, &[], &[command]).await?;
         ensure!(code == 1 && stderr.contains(expected), "{name} ended with {code}: {stderr}");
     }
     let mut streams = broker(&rig).await?.stream_names();

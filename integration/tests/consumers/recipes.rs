@@ -42,7 +42,7 @@ impl Size {
 }
 
 /// What the command said of a consumer.
-pub(super) struct Said {
+pub(super) struct TestOutput {
     pub(super) code: i32,
     pub(super) report: Value,
     pub(super) stderr: String,
@@ -56,7 +56,7 @@ pub(super) async fn test_consumer(
     effects: &str,
     env: &[(&str, &str)],
     command: &[&str],
-) -> Result<Said> {
+) -> Result<TestOutput> {
     let url = consumer_database(rig, name, "").await?;
     connect(&url).await?.batch_execute(TABLES).await?;
     let [events, keys, kills] = [size.events, size.keys, size.kills].map(|number| number.to_string());
@@ -80,13 +80,13 @@ pub(super) async fn test_consumer(
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     let code = output.status.code().with_context(|| stderr.clone())?;
     let report = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    Ok(Said { code, report, stderr })
+    Ok(TestOutput { code, report, stderr })
 }
 
 /// Makes sure that a recipe is right, and was tested as hard as it should be.
 async fn passes(rig: &Rig, recipe: &str, effects: &str, env: &[(&str, &str)], command: &[&str]) -> Result<()> {
     let (size, began) = (Size::chosen(), Instant::now());
-    let Said { code, report, stderr } = test_consumer(rig, recipe, size, effects, env, command).await?;
+    let TestOutput { code, report, stderr } = test_consumer(rig, recipe, size, effects, env, command).await?;
     ensure!(code == 0 && report["passed"] == true, "{command:?}: {report:#}\n{stderr}");
     for wrong in ["lost", "duplicated", "reordered"] {
         ensure!(report[wrong].as_array().is_some_and(Vec::is_empty), "{command:?}: {report:#}");

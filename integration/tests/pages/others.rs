@@ -22,7 +22,7 @@ const NOT_RUN: &[&[&str]] = &[
     // They change the machine, or need other machines.
     &["install ", "systemctl ", "docker ", "kubectl ", "ssh "],
     // They build, test or measure this tree, or fetch tools for that.
-    &["./test", "./bench", "deploy/release", "cargo ", "pip ", "callgrind_annotate "],
+    &["./test", "./bench", ".ci/", "deploy/release", "cargo ", "pip ", "callgrind_annotate "],
     // The tests do not require these clients. `echo` writes a file for `nats`.
     &["nats ", "echo ", "curl ", "openssl ", "psql "],
     // They prepare or need a consumer. The tests in `consumers` run the recipes with `waljet test-consumer`.

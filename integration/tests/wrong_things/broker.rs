@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waljet_integration::{broker, newest};
 
-use super::{LIMIT, confirmed_at_most, fails, found, good, insert, not_ready, rig, wal_end};
+use super::{LIMIT, confirmed_at_most, fails, found, good, insert, not_ready, rig, sql_on, wal_end};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_that_does_not_answer_is_reported_at_once_and_waited_for() -> Result<()> {
@@ -27,6 +27,10 @@ async fn a_broker_without_jetstream_is_named_with_the_block_that_enables_it() ->
     let hint = ["jetstream {} in the server's configuration", "nats.domain"];
     fails(&rig, &["init"], 1, "jetstream-unavailable").await?.hints(&["enable JetStream on the server"]);
     found(&rig, "jetstream-unavailable").await?.hints(&hint);
+    // `init` has created nothing, and a relay waits for the broker only if the database is prepared.
+    sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
+    sql_on(&rig, "CREATE PUBLICATION waljet FOR TABLE outbox WITH (publish = 'insert')").await?;
+    sql_on(&rig, "SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')").await?;
     rig.start_relay()?;
     not_ready(&rig, "[jetstream-unavailable]", LIMIT).await?;
     insert(&rig, 1..=3).await?;

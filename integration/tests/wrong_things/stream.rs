@@ -23,7 +23,7 @@ async fn each_stream(mut rig: Rig) -> Result<()> {
     let space = "outbox.>";
 
     replace(&rig, stream_config("orders.>")).await?;
-    let message = "stream \"OUTBOX\" takes orders.>, expected outbox.>";
+    let message = "stream \"OUTBOX\" stores orders.>, expected outbox.>";
     run_ends(&mut rig, 3, "stream-subjects").await?.says(&[message]);
     let reported = found(&rig, "stream-subjects").await?.says(&[message]);
     reported.hints(&["nats stream edit OUTBOX --subjects=\"outbox.>\""]);
