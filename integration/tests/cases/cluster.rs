@@ -63,7 +63,9 @@ async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
     cluster.wait_ready().await?;
     rig.ready().await?;
     rig.settle(LIMIT).await?;
-    let comparison = rig.compare().await?;
+    // The consumer of the comparison may be placed on a server that has not caught up yet.
+    let comparison =
+        waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some)).await?;
     println!("{comparison}");
     comparison.check()
 }
