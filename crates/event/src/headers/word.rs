@@ -17,13 +17,24 @@ use std::borrow::Cow;
 const BEGIN: &str = "=?UTF-8?Q?";
 const END: &str = "?=";
 
+/// For each byte, whether a [plain](is_plain) text may contain it.
+static PLAIN: [bool; 256] = {
+    let (mut plain, mut byte) = ([false; 256], b' ');
+    while byte <= b'~' {
+        plain[byte as usize] = byte != b'?';
+        byte += 1;
+    }
+    plain
+};
+
 /// Returns whether a text certainly needs no encoding: it is printable ASCII without blanks at its ends, and has no question mark, which
 /// every encoded word contains. Nearly all values are like this.
 #[must_use]
+#[inline]
 pub fn is_plain(value: &str) -> bool {
     let bytes = value.as_bytes();
-    // Without an early exit, the processor handles many bytes at once.
-    let simple = bytes.iter().fold(true, |simple, byte| simple & (b' '..=b'~').contains(byte) & (*byte != b'?'));
+    // Most values are too short for vector instructions, so a table is faster than comparisons.
+    let simple = bytes.iter().fold(true, |simple, byte| simple & PLAIN[usize::from(*byte)]);
     simple && bytes.first().is_some_and(|byte| *byte != b' ') && bytes.last() != Some(&b' ')
 }
 

@@ -201,7 +201,17 @@ fn text<'a>(bytes: &'a [u8], name: &str, simple: &mut bool) -> Result<&'a str, E
     if row_headers::is_value(text) { Ok(text) } else { Err(EventError::ControlCharacter(name.to_owned())) }
 }
 
+#[inline(always)]
 fn required_text<'a>(value: Option<&'a [u8]>, name: &str, simple: &mut bool) -> Result<&'a str, EventError> {
+    // This runs four times for each event. Nearly every text is plain, and then passes all other checks.
+    match value.map(std::str::from_utf8) {
+        Some(Ok(text)) if headers::is_plain(text) => Ok(text),
+        _ => unusual_required_text(value, name, simple),
+    }
+}
+
+#[cold]
+fn unusual_required_text<'a>(value: Option<&'a [u8]>, name: &str, simple: &mut bool) -> Result<&'a str, EventError> {
     let empty = || EventError::Empty(name.to_owned());
     let bytes = value.filter(|bytes| !bytes.iter().all(u8::is_ascii_whitespace)).ok_or_else(empty)?;
     let text = text(bytes, name, simple)?;

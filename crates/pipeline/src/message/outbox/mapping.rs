@@ -138,7 +138,12 @@ impl Mapping {
                 FieldSource::Column(index, type_oid) => (*index, *type_oid),
             };
             let name = name?;
-            let value = value(row.get(index), type_oid, name).unwrap_or_else(|error| {
+            let found = row.get(index);
+            // Nearly every value is used as it is.
+            if let Some(Value::Text(bytes)) = found.filter(|_| type_oid != BPCHAR) {
+                return Some(Cow::Borrowed(bytes));
+            }
+            let value = value(found, type_oid, name).unwrap_or_else(|error| {
                 first.get_or_insert(error);
                 None
             });
