@@ -40,13 +40,15 @@ pub async fn check(options: &SourceOptions) -> Vec<Check> {
             return checks;
         }
     };
+    // Each start of a relay waits for the checks, and a new connection takes as long as many queries.
+    let (connection, table) =
+        tokio::join!(replication_connection(&control, options), Box::pin(table::check(&control, options)));
     // If the role lacks this, its own check has already reported it.
     let denied = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == PRIVILEGE);
-    let connection = replication_connection(&control, options).await;
     if !denied(&connection) || !checks.iter().any(denied) {
         checks.push(connection);
     }
-    run("table", table::check(&control, options).await, &mut checks);
+    run("table", table, &mut checks);
     run("publication", publication::check(&control, options).await, &mut checks);
     run("row-level security", security::check(&control, options).await, &mut checks);
     run("slot", slot::check(&control, options, &settings).await, &mut checks);
