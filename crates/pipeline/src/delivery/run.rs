@@ -119,6 +119,12 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         Self { intake, keeper, lane, items, confirmed }
     }
 
+    /// Returns its source.
+    #[must_use]
+    pub fn source(&self) -> &S {
+        &self.intake.source
+    }
+
     /// Tells `observer` when the delivery of an event has ended.
     #[must_use]
     pub fn observed_by(mut self, observer: Arc<dyn Observer>) -> Self {

@@ -53,17 +53,33 @@ pub struct SharedControl(Arc<Mutex<Shared>>);
 struct Shared {
     current: Option<Arc<Control>>,
     unused: bool,
+    /// The connection on which the checks of a starting relay have just passed.
+    checked: Option<Control>,
 }
 
 impl SharedControl {
+    /// Keeps the connection of the checks. Its server process has already read the catalogue, which takes most of the time of a start.
+    pub(crate) fn put_checked(&self, control: Control) {
+        self.lock().checked = Some(control);
+    }
+
+    /// Returns the connection of the checks once, and otherwise a new one.
+    pub(crate) async fn connect(&self, options: &ConnectOptions) -> Result<Control, Fault> {
+        let checked = self.lock().checked.take().filter(|control| !control.is_closed());
+        match checked {
+            Some(control) => Ok(control),
+            None => Control::connect(options).await,
+        }
+    }
+
     /// Replaces the connection.
     pub(crate) fn put(&self, control: Arc<Control>) {
-        *self.lock() = Shared { current: Some(control), unused: false };
+        *self.lock() = Shared { current: Some(control), unused: false, checked: None };
     }
 
     /// Replaces the connection by a new one. The next call of [`take_unused`](Self::take_unused) returns it.
     pub(crate) fn put_unused(&self, control: Arc<Control>) {
-        *self.lock() = Shared { current: Some(control), unused: true };
+        *self.lock() = Shared { current: Some(control), unused: true, checked: None };
     }
 
     /// Returns the connection, unless it is closed.

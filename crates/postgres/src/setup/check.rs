@@ -7,7 +7,7 @@ use std::fmt;
 use waljet_fault::{Check, Fault, Finding};
 
 use crate::connect::commands::identify_system;
-use crate::connect::control::Control;
+use crate::connect::control::{Control, SharedControl};
 use crate::connect::wire::Wire;
 use crate::error::PRIVILEGE;
 use crate::options::SourceOptions;
@@ -22,8 +22,8 @@ mod slot;
 mod table;
 mod wal;
 
-/// Runs all checks of the database.
-pub async fn check(options: &SourceOptions) -> Vec<Check> {
+/// Runs all checks of the database. If they find no fault, their connection is left in `shared` for the relay.
+pub async fn check(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
     let mut checks = Vec::new();
     let control = match Control::connect(&options.connect).await {
         Ok(control) => control,
@@ -53,6 +53,9 @@ pub async fn check(options: &SourceOptions) -> Vec<Check> {
     run("row-level security", security::check(&control, options).await, &mut checks);
     run("slot", slot::check(&control, options, &settings).await, &mut checks);
     run("WAL", wal::check(&control, options).await, &mut checks);
+    if !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
+        shared.put_checked(control);
+    }
     checks
 }
 

@@ -102,7 +102,7 @@ impl ReplicationSource {
         slot::validate_name(&options.slot)?;
         let control = match self.control.take_unused() {
             Some(control) => control,
-            None => Arc::new(Control::connect(&options.connect).await?),
+            None => Arc::new(self.control.connect(&options.connect).await?),
         };
         self.control.put(Arc::clone(&control));
         let limits = Limits::read(&control, &options).await?;

@@ -217,7 +217,7 @@ impl Checkpoints for CheckpointTable {
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         // Use a new connection, because the old one may lead to a server that was replaced.
-        let control = Arc::new(Control::connect(&self.connect).await?);
+        let control = Arc::new(self.control.connect(&self.connect).await?);
         self.control.put_unused(Arc::clone(&control));
         self.read(&control).await
     }

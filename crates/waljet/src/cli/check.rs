@@ -3,6 +3,7 @@
 use std::io;
 
 use clap::Args;
+use waljet_postgres::SharedControl;
 
 use super::{Global, runtime};
 use crate::admin::client;
@@ -21,7 +22,7 @@ pub(crate) struct Check {
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let (preflight, runs) = runtime()?.block_on(async {
-        let mut preflight = Preflight::make(&config).await;
+        let mut preflight = Preflight::make(&config, &SharedControl::default()).await;
         preflight.compare_checkpoint(&config).await;
         let runs = match &config.admin_listen {
             Some(listen) if !args.json => client::probe(listen, "/livez").await.is_ok(),

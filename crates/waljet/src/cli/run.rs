@@ -14,7 +14,7 @@ use waljet_jetstream::JetStreamSink;
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::{Part, Pipeline, Stopped, beats};
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
-use waljet_postgres::{Failover, ReplicationSource};
+use waljet_postgres::{Failover, ReplicationSource, SharedControl};
 
 use super::{Global, runtime};
 use crate::admin::{Actions, Admin, Answers, Snapshot};
@@ -250,7 +250,7 @@ async fn relay(
     let result = tokio::select! {
         biased;
         () = shutdown.draining() => Err(unreached()),
-        checked = staying_alive(&relay.views, checked(config)) => match checked {
+        checked = staying_alive(&relay.views, checked(config, relay.pipeline.source().control())) => match checked {
             Ok(()) => tokio::select! {
                 result = Box::pin(pipeline(relay.pipeline, shutdown)) => {
                     result.and_then(|stopped| confirmed(stopped, &relay.views))
@@ -326,8 +326,8 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
 }
 
 /// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the start.
-async fn checked(config: &Config) -> Result<(), Failure> {
-    let preflight = Preflight::make(config).await;
+async fn checked(config: &Config, control: SharedControl) -> Result<(), Failure> {
+    let preflight = Preflight::make(config, &control).await;
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),

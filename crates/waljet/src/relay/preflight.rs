@@ -33,9 +33,9 @@ pub(crate) struct Preflight {
 }
 
 impl Preflight {
-    /// Checks both servers at the same time.
-    pub(crate) async fn make(config: &Config) -> Self {
-        let postgres = waljet_postgres::check(&config.source);
+    /// Checks both servers at the same time. The connection to the database is left in `control`.
+    pub(crate) async fn make(config: &Config, control: &SharedControl) -> Self {
+        let postgres = waljet_postgres::check(&config.source, control);
         let nats = waljet_jetstream::check(&config.nats, &config.stream);
         let store = Store::new(config, SharedControl::default());
         let letters = RelayDeadLetters::new(config);
