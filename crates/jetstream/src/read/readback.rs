@@ -269,9 +269,17 @@ mod tests {
 
     #[test]
     fn a_partial_result_is_complete_only_up_to_events_that_may_be_out_of_order() {
-        // Three later events came before 101, and it is no longer read: so the result is complete only up to 100.
-        let (held, through) = collect(100, 4, 4, &[100, 102, 103, 104, 101]);
-        assert_eq!((held, through), (vec![100, 102, 103, 104], Some(100)));
+        // Three later events came before 808, and it is no longer read: so the result is complete only up to 800.
+        let (held, through) = collect(800, 4, 4, &[800, 816, 824, 832, 808]);
+        assert_eq!((held, through), (vec![800, 816, 824, 832], Some(800)));
+    }
+
+    #[test]
+    fn an_event_from_the_table_is_identified_by_its_id_alone() {
+        let mut collected = Collected::new(position(800));
+        let id = IdDigest::of("1");
+        collected.take(&stored::Stored { id: Some(id), position: Some(position(807)), ..stored::Stored::default() });
+        assert!(collected.whole().ids.contains(&id));
     }
 
     #[test]
