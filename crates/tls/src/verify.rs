@@ -1,6 +1,7 @@
 //! Verifies a server's certificate.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -84,8 +85,17 @@ impl Verifier {
     }
 }
 
-/// Reads the authorities that the machine trusts. There are many, so this is only done if they are needed.
-fn of_machine() -> RootCertStore {
+/// Returns the authorities that the machine trusts. Reading them takes milliseconds, and webhooks open many connections. So they are read
+/// only when they are needed, and kept for a short time.
+fn of_machine() -> Arc<RootCertStore> {
+    const KEPT: Duration = Duration::from_secs(10);
+    static LAST: Mutex<Option<(Arc<RootCertStore>, Instant)>> = Mutex::new(None);
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    last.take_if(|(_, read)| read.elapsed() >= KEPT);
+    Arc::clone(&last.get_or_insert_with(|| (Arc::new(read_of_machine()), Instant::now())).0)
+}
+
+fn read_of_machine() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     // Small containers have none.
