@@ -4,7 +4,9 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
+use async_nats::jetstream::message::StreamMessage;
 use async_nats::jetstream::response::Response;
+use async_nats::jetstream::stream::RawMessage;
 use async_nats::jetstream::{Context, ErrorCode};
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
@@ -62,8 +64,8 @@ struct State {
 }
 
 #[derive(Debug, Deserialize)]
-struct Found {
-    message: Stored,
+struct Found<M = Stored> {
+    message: M,
 }
 
 #[derive(Debug, Deserialize)]
@@ -181,6 +183,34 @@ impl Broker {
         }
     }
 
+    /// Reads the event at a position. `None` if the stream has no message there, or another one.
+    pub(crate) async fn event(&self, position: Position) -> Result<Option<Event>, Refused> {
+        let subject = format!("STREAM.MSG.GET.{}", self.stream);
+        let found = match self.context.request(subject, &json!({ "seq": position.sequence })).await {
+            Ok(Response::Ok(Found::<RawMessage> { message })) => message,
+            Ok(Response::Err { error }) if error.error_code() == ErrorCode::NO_MESSAGE_FOUND => return Ok(None),
+            Ok(Response::Err { error }) => return Err(Refused::Failed(error.into())),
+            Err(error) => return Err(Refused::Failed(error.into())),
+        };
+        let StreamMessage { subject, headers, payload, time, .. } = found.try_into().map_err(Refused::Failed)?;
+        let is_same = time.unix_timestamp_nanos() / 1000 == i128::from(Timestamp(position.stored_at).unix_micros());
+        let message = async_nats::Message {
+            subject,
+            reply: None,
+            payload,
+            headers: Some(headers),
+            status: None,
+            description: None,
+            length: 0,
+        };
+        Ok(is_same.then(|| Event::new(message, &self.stream, position.sequence)))
+    }
+
+    /// Returns the average bytes of a message; at least 1.
+    pub(crate) async fn average_size(&self) -> Result<u64, Refused> {
+        self.info().await.map(|info| (info.state.bytes / info.state.messages.max(1)).max(1))
+    }
+
     /// Returns what the stream looks like, and whether it still has the message at this position.
     pub(crate) async fn look(&self, position: Position) -> Result<Seen, Refused> {
         // In this order: what the stream had then, the last message was published before it or after it.
@@ -213,11 +243,15 @@ impl Broker {
         });
         let subject = format!("CONSUMER.CREATE.{}", self.stream);
         let created: Created = self.request(&subject, &json!({ "stream_name": self.stream, "config": config })).await?;
-        // Left behind, it would go by itself.
-        let _ = self.request::<Value>(&format!("CONSUMER.DELETE.{}.{}", self.stream, created.name), &json!({})).await;
+        self.delete_consumer(&created.name).await;
         let sequence = created.delivered.stream_seq;
         let before = if sequence == 0 { None } else { self.message(json!({ "seq": sequence })).await? };
         Ok(Position { sequence, stored_at: before.map_or(position.stored_at, |before| micros(&before.time)) })
+    }
+
+    /// A consumer that is left behind goes by itself, so a failure does not matter. But a stream may allow only a few at once.
+    async fn delete_consumer(&self, name: &str) {
+        let _ = self.context.delete_consumer_from_stream(name, &self.stream).await;
     }
 
     /// Sends the messages after a sequence, in order. Begins again by itself after each fault, until nobody takes them any more.
@@ -258,7 +292,7 @@ impl Broker {
             let _ = messages.send(Err(gap)).await;
             return Ok(());
         }
-        let info = self.info().await.map_err(|refused| refused.fault("look at the stream").summary())?;
+        let average = self.average_size().await.map_err(|refused| refused.fault("look at the stream").summary())?;
         let config = pull::Config {
             deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: *after + 1 },
             ack_policy: AckPolicy::None,
@@ -271,7 +305,6 @@ impl Broker {
         };
         let consumer = self.context.create_consumer_on_stream(config, self.stream.clone()).await;
         let consumer = consumer.map_err(|error| failed(&error))?;
-        let average = (info.state.bytes / info.state.messages.max(1)).max(1);
         let batch = usize::try_from((BATCH_BYTES / average).clamp(1, BATCH)).unwrap_or(1);
         let stream = consumer.stream().max_messages_per_batch(batch).heartbeat(Duration::from_secs(5)).messages().await;
         let mut stream = stream.map_err(|error| failed(&error))?;
@@ -279,7 +312,7 @@ impl Broker {
         loop {
             let message = tokio::select! {
                 message = stream.next() => message.ok_or("the server has ended the consumer")?,
-                () = messages.closed() => return Ok(()),
+                () = messages.closed() => break,
             };
             let message = message.map_err(|error| failed(&error))?;
             let (sequence, number, stored_at) = {
@@ -295,11 +328,13 @@ impl Broker {
             let position = Position { sequence, stored_at };
             let event = Event::new(message.message, &self.stream, sequence);
             if messages.send(Ok((position, event))).await.is_err() {
-                return Ok(());
+                break;
             }
             *after = sequence;
             *last = if sequence > last.sequence { position } else { *last };
         }
+        self.delete_consumer(&consumer.cached_info().name).await;
+        Ok(())
     }
 }
 

@@ -125,8 +125,9 @@
 //! - Logs are written with [`tracing`].
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "only the reader is used"))]
 
-#[cfg(not(any(feature = "sqlx", feature = "tokio-postgres")))]
+#[cfg(not(any(feature = "sqlx", feature = "tokio-postgres", feature = "reader")))]
 compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` or `tokio-postgres`");
 
 mod broker;
@@ -141,6 +142,8 @@ mod failure;
 mod keeper;
 mod nats;
 mod process;
+#[doc(hidden)]
+pub mod reader;
 mod rules;
 mod service;
 mod session;

@@ -22,7 +22,7 @@ pub(crate) struct Seen {
 
 /// Events may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gap {
+pub enum Gap {
     /// The stream was deleted and created again.
     Recreated,
     /// The stream ends before the consumer's position, or has another message there.

@@ -33,7 +33,7 @@ pub(crate) use lane::{Arrived, Loaded, Stored, Ticket, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use recent::REMEMBERED;
 pub(crate) use retry::{Failure, Retries, Tried, Tries};
-pub(crate) use window::Position;
+pub use window::Position;
 
 /// Time since the process became the owner.
 pub(crate) type Time = Duration;

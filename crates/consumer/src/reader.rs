@@ -1,0 +1,204 @@
+//! The reader of this crate, for `waljet deliver`. Not for services: it may change in any version.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::Context;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use waljet_fault::Fault;
+
+use crate::broker::{Broker, Refused};
+use crate::event::Event;
+pub use crate::rules::Position;
+pub use crate::rules::gap::Gap;
+use crate::rules::gap::{Reading, can_begin, same_stream};
+
+/// The most messages of a page, and their bytes, as large as those of the stream are on average.
+const PAGE: u64 = 256;
+const PAGE_BYTES: u64 = 1 << 20;
+/// The pause after the stream could not be looked at.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+/// Some subjects of a stream.
+#[derive(Clone, Debug)]
+pub struct Stream {
+    broker: Broker,
+    /// When it was created, in microseconds since 2000.
+    pub created: i64,
+}
+
+impl Stream {
+    /// Finds a stream.
+    ///
+    /// # Errors
+    ///
+    /// There is none, or it cannot be read by position.
+    pub async fn open(context: Context, name: &str, subjects: &str) -> Result<Self, Fault> {
+        let broker = Broker::find(context, Some(name.to_owned()), vec![subjects.to_owned()]).await?;
+        let created = broker.look(Position::default()).await.map_err(not_seen)?.created;
+        Ok(Self { broker, created })
+    }
+
+    /// Returns what is missing after a position in the stream that was created at this time.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn gap(&self, created: i64, position: Position) -> Result<Option<Gap>, Fault> {
+        Ok(can_begin(created, position, &self.broker.look(position).await.map_err(not_seen)?).err())
+    }
+
+    /// Returns the position after which the stream has the messages that were stored after a time.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn position_at(&self, stored_at: i64) -> Result<Position, Fault> {
+        let found = self.broker.position_at(Position { sequence: 0, stored_at }).await.map_err(not_seen)?;
+        let first = self.broker.look(Position::default()).await.map_err(not_seen)?.first;
+        Ok(if found.sequence < first { Position { sequence: first - 1, stored_at } } else { found })
+    }
+
+    /// Reads one event. `None` if the stream does not have it any more.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request. A stream that does not exist is one, too: it may come back from a backup.
+    pub async fn event(&self, position: Position) -> Result<Option<Event>, Fault> {
+        self.broker.event(position).await.map_err(|refused| refused.fault("read a message"))
+    }
+
+    /// Begins to read after a position. When nothing arrives for `idle`, the stream is looked at.
+    pub async fn pages(&self, after: Position, idle: Duration) -> Pages {
+        let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE);
+        let (sender, messages) = mpsc::channel(size as usize);
+        // It ends when nobody takes its messages any more.
+        tokio::spawn(self.broker.clone().read(self.created, after, after.sequence, sender));
+        Pages {
+            stream: self.clone(),
+            messages,
+            reading: Reading::new(after),
+            last: after,
+            idle,
+            after_gap: None,
+            expired_to: 0,
+        }
+    }
+}
+
+fn not_seen(refused: Refused) -> Fault {
+    refused.fault("look at the stream")
+}
+
+/// All events between two positions.
+#[derive(Debug)]
+pub struct Page {
+    /// The sequence before the first one.
+    pub after: u64,
+    /// The events, in order.
+    pub events: Vec<(Position, Event)>,
+    /// The last message, which may have another subject.
+    pub to: Position,
+}
+
+/// Reads pages. Nothing is missing in or between them.
+#[derive(Debug)]
+pub struct Pages {
+    stream: Stream,
+    messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
+    reading: Reading,
+    last: Position,
+    idle: Duration,
+    /// What has arrived together with the news that older messages have expired.
+    after_gap: Option<Page>,
+    expired_to: u64,
+}
+
+impl Pages {
+    /// Waits for the next page, also while the server is unavailable.
+    ///
+    /// # Errors
+    ///
+    /// Events may be missing. After messages that have expired, the next pages can be read: in a stream that is at its limit, a new
+    /// reader would always come too late.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: a page may be lost.
+    pub async fn next(&mut self) -> Result<Page, Gap> {
+        if let Some(page) = self.after_gap.take() {
+            return Ok(page);
+        }
+        let (after, size) = (self.last.sequence, self.messages.max_capacity());
+        loop {
+            let mut arrived = Vec::new();
+            // If the time is over, nothing has arrived.
+            let _ = timeout(self.idle, self.messages.recv_many(&mut arrived, size)).await;
+            let mut events: Vec<_> = arrived.into_iter().collect::<Result<_, _>>()?;
+            // They were on their way when they expired.
+            events.retain(|(position, _)| position.sequence > self.expired_to);
+            for (position, _) in &events {
+                if position.sequence <= self.last.sequence {
+                    return Err(Gap::WentBack);
+                }
+                self.reading.received(position.sequence);
+                self.last = *position;
+            }
+            if events.is_empty() || self.last.sequence - after > events.len() as u64 {
+                let looked = self.look().await;
+                if let Err(Gap::Expired { to, .. }) = looked {
+                    events.retain(|(position, _)| position.sequence > to);
+                    self.last = self.last.max(Position { sequence: to, stored_at: 0 });
+                    (self.reading, self.expired_to) = (Reading::new(self.last), to);
+                    self.after_gap = (!events.is_empty()).then(|| Page {
+                        after: to,
+                        events: std::mem::take(&mut events),
+                        to: self.last,
+                    });
+                }
+                looked?;
+            }
+            if self.last.sequence > after {
+                return Ok(Page { after, events, to: self.last });
+            }
+        }
+    }
+
+    /// Checks that the messages that did not arrive have other subjects, and moves on over those at the end.
+    async fn look(&mut self) -> Result<(), Gap> {
+        let seen = loop {
+            match self.stream.broker.look(self.last).await {
+                Ok(seen) => break seen,
+                Err(Refused::NotFound) => return Err(Gap::Recreated),
+                // The task that reads has the same problem, and logs it.
+                Err(Refused::Failed(_)) => sleep(LOOK_AGAIN).await,
+            }
+        };
+        same_stream(self.stream.created, self.last, &seen)?;
+        let end = self.reading.check(self.reading.read(), &seen)?;
+        self.last = end.filter(|end| end.sequence > self.last.sequence).unwrap_or(self.last);
+        Ok(())
+    }
+}
+
+/// Returns the key of an event's lane: aggregate type and id, in ASCII.
+#[must_use]
+pub fn key(event: &Event) -> Arc<str> {
+    event.keys().0
+}
+
+/// Returns all of an event but its payload, to be stored.
+#[must_use]
+pub fn head(event: &Event) -> Vec<u8> {
+    event.head()
+}
+
+/// Reads an event that was stored.
+///
+/// # Errors
+///
+/// The head is not from [`head`].
+pub fn stored(head: &[u8], payload: Vec<u8>) -> Result<Event, serde_json::Error> {
+    Event::from_parts(head, payload)
+}
