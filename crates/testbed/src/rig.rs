@@ -220,6 +220,33 @@ impl Rig {
         })
     }
 
+    /// Configures webhooks to receivers on this machine.
+    ///
+    /// # Errors
+    ///
+    /// A file cannot be written.
+    pub fn allow_webhooks(&mut self) -> Result<()> {
+        let key = self.folder.path().join("webhooks.key");
+        std::fs::write(&key, format!("{:032x}", fastrand::u128(..))).context("write the master key")?;
+        self.set("deliver.master_key_file", &key.to_string_lossy())?;
+        self.set("deliver.listen", "off")?;
+        self.set("deliver.allow_networks", "127.0.0.1")?;
+        self.set_raw("deliver.allow_http", "true")
+    }
+
+    /// Starts `waljet deliver`. All deliverers share one log.
+    ///
+    /// # Errors
+    ///
+    /// It cannot be run.
+    pub fn deliverer(&self, env: &[(&str, &str)], flags: &[&str]) -> Result<Program> {
+        Program::start(ProgramOptions {
+            env: env.iter().map(|(name, value)| (name.into(), value.into())).collect(),
+            log: self.folder.path().join("deliver.log"),
+            ..self.program_options(&[&["deliver"], flags].concat())
+        })
+    }
+
     /// Returns the relay.
     ///
     /// # Errors
