@@ -248,3 +248,63 @@ groups:
           description: >-
             Their other alerts may not fire. waljet consumers prints the reason.
           runbook: docs/monitoring.md#waljetconsumersunreadable
+
+  # These need a scrape of waljet deliver.
+  - name: waljet webhooks
+    rules:
+      - alert: WaljetDelivererStopped
+        expr: >-
+          max without (instance, pod) (waljet_deliver_active) == 0
+          or (max without (instance, pod) (max_over_time(waljet_deliver_active[1d])) unless max without (instance, pod) (waljet_deliver_active))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No process delivers webhooks
+          description: >-
+            The events of all targets are waiting. /readyz and the log of waljet deliver say why.
+          runbook: docs/monitoring.md#waljetdelivererstopped
+
+      - alert: WaljetTargetUnhealthy
+        expr: max without (instance, pod) (waljet_target_healthy) == 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Target {{ $labels.target }} gets no events
+          description: >-
+            Its events are waiting. waljet targets show NAME lists the last attempts.
+          runbook: docs/monitoring.md#waljettargetunhealthy
+
+      - alert: WaljetTargetDeadLetters
+        expr: max without (instance, pod) (waljet_target_dead_letters) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Target {{ $labels.target }} has {{ $value }} dead letters
+          description: >-
+            Later events of their aggregates are waiting. See waljet dead-letters list --target NAME.
+          runbook: docs/monitoring.md#waljettargetdeadletters
+
+      - alert: WaljetTargetEventsExpire
+        expr: min without (instance, pod) (waljet_target_expiry_seconds < 86400 and waljet_target_lag_seconds > 60)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Events of target {{ $labels.target }} leave the stream within a day
+          description: >-
+            They cannot be delivered after that. Fix the target, or let the stream keep messages for longer.
+          runbook: docs/monitoring.md#waljettargeteventsexpire
+
+      - alert: WaljetTargetEventsLost
+        expr: max without (instance, pod) (increase(waljet_target_expired_total[1h])) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Target {{ $labels.target }} has missed events
+          description: >-
+            They have left the stream before they were delivered. waljet docs errors target-events-expired says what to do.
+          runbook: docs/monitoring.md#waljettargeteventslost

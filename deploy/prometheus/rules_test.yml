@@ -272,3 +272,34 @@ tests:
           - { labels: '{alertname="WaljetConsumerDeadLetters"}', value: 1 }
           - { labels: '{alertname="WaljetConsumerGap"}', value: 1 }
           - { labels: '{alertname="WaljetConsumersUnreadable"}', value: 1 }
+
+  - name: a target has a short outage, then a long one, and then the deliverer disappears
+    interval: 1m
+    input_series:
+      - series: 'waljet_deliver_active{job="deliver", instance="a:9465"}'
+        values: 1x4 0 1x94 stale
+      - series: 'waljet_target_healthy{job="deliver", instance="a:9465", target="acme"}'
+        values: 1x4 0x9 1x14 0x70
+      - series: 'waljet_target_dead_letters{job="deliver", instance="a:9465", target="acme"}'
+        values: 0x29 1x70
+      - series: 'waljet_target_lag_seconds{job="deliver", instance="a:9465", target="acme"}'
+        values: 1x29 600x70
+      - series: 'waljet_target_expiry_seconds{job="deliver", instance="a:9465", target="acme"}'
+        values: 80000x100
+      - series: 'waljet_target_expired_total{job="deliver", instance="a:9465", target="acme"}'
+        values: 0x79 3x20
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname=~"Waljet(Target|Deliverer).*"}[29m])
+        eval_time: 29m
+        exp_samples: []
+      - expr: sum by (alertname) (ALERTS{alertstate="firing", alertname=~"Waljet(Target|Deliverer).*"})
+        eval_time: 95m
+        exp_samples:
+          - { labels: '{alertname="WaljetTargetUnhealthy"}', value: 1 }
+          - { labels: '{alertname="WaljetTargetDeadLetters"}', value: 1 }
+          - { labels: '{alertname="WaljetTargetEventsExpire"}', value: 1 }
+          - { labels: '{alertname="WaljetTargetEventsLost"}', value: 1 }
+      - expr: sum by (alertname) (ALERTS{alertstate="firing", alertname="WaljetDelivererStopped"})
+        eval_time: 110m
+        exp_samples:
+          - { labels: '{alertname="WaljetDelivererStopped"}', value: 1 }

@@ -29,7 +29,7 @@ pub fn add_scrape(families: &mut Families, page: &str) {
 #[must_use]
 pub fn family(series: &str) -> &str {
     let parts = ["_bucket", "_sum", "_count"];
-    let part = parts.iter().find_map(|part| series.strip_suffix(part)).filter(|name| name.ends_with("_ack_seconds"));
+    let part = parts.iter().find_map(|part| series.strip_suffix(part)).filter(|name| name.ends_with("_seconds"));
     part.unwrap_or(series)
 }
 

@@ -187,6 +187,17 @@ fn every_fault_case_names_tests_that_exist() -> Result<()> {
 }
 
 #[test]
+fn every_fault_of_webhook_senders_has_a_test() -> Result<()> {
+    let (page, tests) = (read(&root().join("integration/tests/webhooks/README.md"))?, Tests::read()?);
+    let names: String =
+        tests.sources.iter().flat_map(|(_, text)| text.lines()).filter(|line| line.contains("fn hd")).collect();
+    let numbers: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("| hd")?.get(..2)).collect();
+    let missing: Vec<_> = numbers.iter().filter(|number| !names.contains(&format!("hd{number}_"))).collect();
+    ensure!(missing.is_empty() && numbers.len() == 52, "{missing:?} of {} have no test", numbers.len());
+    Ok(())
+}
+
+#[test]
 fn figures_of_the_readme_are_those_of_the_page_on_performance() -> Result<()> {
     let [readme, page] = ["README.md", "docs/performance.md"].map(|page| read(&root().join(page)));
     let readme = readme?;

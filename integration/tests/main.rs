@@ -34,4 +34,5 @@ mod source_facts;
 mod status_page;
 mod tracing;
 mod verify;
+mod webhooks;
 mod wrong_things;

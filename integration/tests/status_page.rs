@@ -297,3 +297,20 @@ async fn the_page_shows_consumers_and_their_names_as_plain_text() -> Result<()> 
     ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn the_page_of_each_process_shows_targets_and_their_names_as_plain_text() -> Result<()> {
+    let world = crate::webhooks::with_problems("<i>acme</i>").await?;
+    let mut browser = page(&world.rig).await?;
+    for port in [world.rig.admin_port(), world.admin.port()] {
+        browser.open(&format!("http://127.0.0.1:{port}/")).await?;
+        for text in ["<i>acme</i>", "unhealthy", "status 503"] {
+            shows(&mut browser, "targets", text).await?;
+        }
+    }
+    shows(&mut browser, "state", "Delivering").await?;
+    let complaints = browser.complaints().await?;
+    ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
+    Ok(())
+}

@@ -73,7 +73,7 @@ pub use message::options::{
 };
 pub use message::outbound::OutboundMessage;
 pub use message::outbox::{EventError, OutboxEvent, PackedRow, RawEvent};
-pub use message::route::{InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken};
+pub use message::route::{InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken, fits};
 pub use message::{binary, cloud_event, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{Delivery, Observer};

@@ -26,7 +26,7 @@ pub use connect::conninfo::Conninfo;
 pub use connect::control::SharedControl;
 pub use connect::identify::identify;
 pub use connect::options::{ConnectOptions, SslMode};
-pub use connect::queries::ReadSession;
+pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
 pub use error::CODES;
 pub use options::{Messages, SourceOptions, SourceTable, TableName};
@@ -39,8 +39,10 @@ pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::check;
 pub use setup::consumer::{CONSUMER_SQL, init_consumer};
+pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::{
-    CLEAN_UP, CleansUp, Grant, check_clean_up, consumer_grants, grant, let_replicate, producer_grants, relay_grants,
+    CLEAN_UP, CleansUp, Grant, check_clean_up, consumer_grants, deliverer_grants, grant, let_replicate,
+    producer_grants, relay_grants, target_grants,
 };
 pub use setup::held_back::WalHolder;
 pub use setup::provision::{Done, Outcome, ProvisionOptions, ProvisionTable, Statement, init, plan};

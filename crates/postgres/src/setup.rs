@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 pub(crate) mod consumer;
+pub(crate) mod deliver;
 pub(crate) mod grant;
 pub(crate) mod held_back;
 pub mod provision;

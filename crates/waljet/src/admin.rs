@@ -3,6 +3,7 @@
 
 mod actions;
 pub(crate) mod client;
+mod deliverer;
 mod guard;
 mod listener;
 mod page;
@@ -16,6 +17,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Router, middleware};
+pub(crate) use deliverer::DelivererAnswers;
 use listener::{LIFETIME, LimitedListener, Remote};
 use prometheus::{Encoder, Registry, TextEncoder};
 use serde_json::{Value, json};
@@ -23,6 +25,7 @@ use tokio::net::TcpListener;
 use waljet_fault::Fault;
 
 use crate::consumers::monitor::ConsumerMonitor;
+use crate::deliver::monitor::TargetMonitor;
 use crate::error::{ADMIN_LISTEN, halt};
 use crate::relay::process_state::ProcessState;
 use crate::render::json_text;
@@ -84,8 +87,17 @@ impl Admin {
         answers: Answers,
         end: impl Future<Output = ()> + Send + 'static,
     ) -> std::io::Result<()> {
-        let only = self.address.ip().is_loopback().then(|| self.name.into());
-        let service = router(answers, only).into_make_service_with_connect_info::<Remote>();
+        let router = router(answers, self.only_name());
+        self.answer(router, end).await
+    }
+
+    /// Returns the name that requests must use, if only this machine can reach the endpoint.
+    fn only_name(&self) -> Option<Arc<str>> {
+        self.address.ip().is_loopback().then(|| self.name.as_str().into())
+    }
+
+    async fn answer(self, router: Router, end: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
+        let service = router.into_make_service_with_connect_info::<Remote>();
         axum::serve(LimitedListener::new(self.listener, LIFETIME), service).with_graceful_shutdown(end).await
     }
 }
@@ -101,6 +113,8 @@ pub(crate) struct Answers {
     pub(crate) process: ProcessState,
     /// The consumers of `consumers.databases`.
     pub(crate) consumers: ConsumerMonitor,
+    /// The targets of webhooks.
+    pub(crate) targets: TargetMonitor,
     /// `None` if actions are off.
     pub(crate) actions: Option<Actions>,
 }
@@ -111,7 +125,7 @@ fn router(answers: Answers, only: Option<Arc<str>>) -> Router {
         .route("/readyz", get(readyz))
         .route("/status", get(status))
         .route("/metrics", get(metrics))
-        .merge(page::routes())
+        .merge(page::routes(page::OF_RELAY))
         .merge(actions::routes())
         .layer(middleware::from_fn_with_state(only, guard::known_by_name))
         .route("/livez", get(livez))
@@ -169,6 +183,7 @@ async fn status(State(answers): State<Answers>) -> Response {
     let mut status = (answers.source)().status;
     answers.process.add_to(&mut status);
     answers.consumers.add_to(&mut status);
+    answers.targets.add_to(&mut status);
     status["actions"] = json!(answers.actions.is_some());
     answer(StatusCode::OK, "application/json", json_text(&status))
 }
@@ -220,6 +235,7 @@ mod tests {
             source,
             registry,
             process: ProcessState::default(),
+            targets: TargetMonitor::default(),
             consumers: ConsumerMonitor::default(),
             actions: Actions::new(&config),
         };

@@ -4,6 +4,7 @@ mod check;
 mod config;
 mod consumers;
 mod dead_letters;
+mod deliver;
 mod demo;
 mod docs;
 mod init;
@@ -18,6 +19,7 @@ mod seek;
 mod slot;
 mod status;
 mod tail;
+mod targets;
 mod test_consumer;
 mod trace;
 mod verify;
@@ -150,6 +152,10 @@ pub(crate) enum Command {
     Consumers(consumers::Consumers),
     /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if not
     TestConsumer(test_consumer::TestConsumer),
+    /// Send the events of the stream to HTTP endpoints as signed webhooks, until a signal stops it
+    Deliver(deliver::Deliver),
+    /// List, show, test, pause, resume or remove the endpoints of webhooks; print a secret; send events again
+    Targets(targets::Targets),
     /// Show, check or explain the configuration
     #[command(subcommand)]
     Config(config::Command),
@@ -180,6 +186,8 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Seek(args) => seek::run(&cli.global, args),
         Command::Consumers(args) => consumers::run(&cli.global, args),
         Command::TestConsumer(args) => test_consumer::run(&cli.global, args),
+        Command::Deliver(args) => deliver::run(&cli.global, args),
+        Command::Targets(args) => targets::run(&cli.global, args),
         Command::Config(command) => config::run(&cli.global, command),
         Command::Demo(args) => demo::run(args),
         Command::Version => data(concat!("waljet ", env!("CARGO_PKG_VERSION"), "\n")).map(|()| Exit::Done),

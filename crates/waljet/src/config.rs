@@ -6,6 +6,7 @@
 
 mod build;
 mod check;
+mod deliver;
 mod environment;
 mod file;
 mod key;
@@ -21,6 +22,7 @@ mod show;
 mod typed;
 pub(crate) mod units;
 mod value;
+mod values;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -29,6 +31,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Uri};
+pub(crate) use deliver::Deliver;
 pub(crate) use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};
 pub(crate) use reference::reference;
@@ -98,6 +101,8 @@ pub(crate) struct Config {
     pub(crate) redact: Vec<String>,
     /// `consumers.databases`.
     pub(crate) consumer_databases: Vec<ConnectOptions>,
+    /// `[deliver]` and `[[targets]]`.
+    pub(crate) deliver: Deliver,
     /// `[metrics]`.
     pub(crate) labels: LabelOptions,
     /// `admin.listen`; `None` if it is off.

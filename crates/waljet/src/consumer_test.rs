@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use waljet_jetstream::trial::TrialStream;
 use waljet_pipeline::OutboundMessage;
-use waljet_postgres::ReadSession;
+use waljet_postgres::SqlSession;
 
 pub(crate) use self::effects::{Differences, Given};
 pub(crate) use self::events::{Events, Kind};
@@ -40,7 +40,7 @@ pub(crate) struct Test<'a> {
     /// What the effects are compared with.
     pub(crate) given: &'a [Given],
     /// The consumer's database.
-    pub(crate) database: &'a ReadSession,
+    pub(crate) database: &'a SqlSession,
     /// A query that returns the id of the event of each effect, in order.
     pub(crate) effects: &'a str,
     /// How often it is killed in each way.

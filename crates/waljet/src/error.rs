@@ -161,11 +161,12 @@ pub(crate) fn halt(code: Code, message: impl Into<String>) -> Fault {
 }
 
 /// Returns the codes of all crates.
-pub(crate) fn codes() -> [(&'static str, &'static [(Code, &'static str)]); 4] {
+pub(crate) fn codes() -> [(&'static str, &'static [(Code, &'static str)]); 5] {
     [
         ("Configuration and commands", CODES),
         ("PostgreSQL", waljet_postgres::CODES),
         ("NATS", waljet_jetstream::CODES),
         ("Delivery", waljet_pipeline::error::CODES),
+        ("Webhooks", waljet_deliver::error::CODES),
     ]
 }

@@ -10,6 +10,7 @@ mod clock;
 mod config;
 mod consumer_test;
 mod consumers;
+mod deliver;
 mod error;
 mod progress;
 mod relay;

@@ -6,5 +6,5 @@ mod others;
 mod page;
 mod terminal;
 
-pub(crate) use page::{blocks, section};
-pub(crate) use terminal::{Terminal, run_sql};
+pub(crate) use page::{blocks, commands, read, section};
+pub(crate) use terminal::{Terminal, prints, run_sql};

@@ -12,6 +12,8 @@ use crate::wrong_things::{LIMIT, sql_on, wal_end};
 const OWN_TEST: &[(&str, &str)] = &[
     ("docs/access.md", "integration/tests/privileges.rs"),
     ("docs/install.md", "integration/tests/pages/install.rs"),
+    ("docs/webhooks.md", "integration/tests/webhooks/examples.rs"),
+    ("docs/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),
     ("docs/backfill.md", "integration/tests/migration/backfill.rs"),
     ("docs/migrate-from-inline-calls.md", "integration/tests/migration/mod.rs"),
     ("docs/migrate-from-poller.md", "integration/tests/migration/mod.rs"),

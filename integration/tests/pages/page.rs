@@ -10,7 +10,7 @@ pub(super) fn root() -> PathBuf {
 }
 
 /// Reads a file of the tree.
-pub(super) fn read(file: &str) -> Result<String> {
+pub(crate) fn read(file: &str) -> Result<String> {
     std::fs::read_to_string(root().join(file)).with_context(|| format!("read {file}"))
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn blocks(text: &str) -> Vec<(&str, &str)> {
 }
 
 /// Returns the commands of a shell block, without comments.
-pub(super) fn commands(block: &str) -> Vec<String> {
+pub(crate) fn commands(block: &str) -> Vec<String> {
     let (mut all, mut command, mut quote) = (Vec::new(), String::new(), None);
     let mut chars = block.chars().chain(['\n']).peekable();
     while let Some(c) = chars.next() {

@@ -28,7 +28,7 @@ impl Terminal {
     }
 
     /// Starts a command.
-    pub(super) fn start(&self, command: &str) -> Result<Program> {
+    pub(crate) fn start(&self, command: &str) -> Result<Program> {
         // With exec, a signal reaches the program itself.
         let script = format!("{}exec env {command}", self.exports);
         only_test_servers(&script)?;
@@ -77,7 +77,7 @@ pub(super) fn only_test_servers(text: &str) -> Result<()> {
 }
 
 /// Waits until a command has printed a text.
-pub(super) async fn prints(program: &Program, text: &str) -> Result<()> {
+pub(crate) async fn prints(program: &Program, text: &str) -> Result<()> {
     wait_for(text, LIMIT, async || program.log().contains(text)).await.with_context(|| program.log())
 }
 

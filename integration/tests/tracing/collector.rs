@@ -112,7 +112,7 @@ impl Collector {
     }
 }
 
-fn acceptor(authority: &Authority) -> Result<TlsAcceptor> {
+pub(crate) fn acceptor(authority: &Authority) -> Result<TlsAcceptor> {
     let chain = CertificateDer::pem_file_iter(authority.path("server.crt"))?.collect::<Result<Vec<_>, _>>()?;
     let key = PrivateKeyDer::from_pem_file(authority.path("server.key"))?;
     let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());

@@ -10,7 +10,8 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use waljet_integration::{messages, newest, stored};
 use waljet_testbed::{Authority, Rig, Validity, wait_for};
 
-use self::collector::{Collector, Manner, text};
+use self::collector::text;
+pub(crate) use self::collector::{Collector, Manner, acceptor};
 use crate::wrong_things::sql_on;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -32,7 +33,7 @@ async fn commit(rig: &Rig, event_type: &str, headers: &str, payload: &str) -> Re
     .await
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

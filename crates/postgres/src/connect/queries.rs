@@ -1,21 +1,30 @@
-//! A session for queries that a user wrote.
+//! A session for SQL that comes from outside this crate.
 
 use waljet_fault::Fault;
 
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 
-/// A session that can only read. Closed when dropped.
+/// A session. Closed when dropped.
 #[derive(Debug)]
-pub struct ReadSession(Control);
+pub struct SqlSession(Control);
 
-impl ReadSession {
+impl SqlSession {
     /// Connects.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
+        Ok(Self(Box::pin(Control::connect(options)).await?))
+    }
+
+    /// Connects with a session that can only read.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn read_only(options: &ConnectOptions) -> Result<Self, Fault> {
         let control = Control::connect(options).await?;
         control.rows("allow nothing but reading", "SET default_transaction_read_only = on").await?;
         Ok(Self(control))

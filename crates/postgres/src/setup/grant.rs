@@ -104,6 +104,36 @@ pub fn consumer_grants() -> Vec<Grant> {
     all.0
 }
 
+/// Returns what the role of `waljet deliver` and `waljet targets` needs. It cannot change where events are sent.
+#[must_use]
+pub fn deliverer_grants() -> Vec<Grant> {
+    let own = |name| TableName::new(OWN_SCHEMA, name);
+    let mut all = Grants::default();
+    all.add(Object::Database, &["CONNECT"]);
+    all.table(own("target"), &["SELECT", "DELETE"]);
+    for (column, privilege) in
+        [("name", "INSERT"), ("configured", "INSERT"), ("paused", "UPDATE"), ("secret_version", "UPDATE")]
+    {
+        all.add(Object::Column(own("target"), column.to_owned()), &[privilege]);
+    }
+    for table in ["delivery", "target_state", "target_event", "target_recent", "target_change"] {
+        all.table(own(table), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+    }
+    all.table(own("target_status"), &["SELECT"]);
+    all.0
+}
+
+/// Returns what the role of a service needs to manage targets, and to show their deliveries.
+#[must_use]
+pub fn target_grants() -> Vec<Grant> {
+    let own = |name| TableName::new(OWN_SCHEMA, name);
+    let mut all = Grants::default();
+    all.table(own("target"), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+    all.table(own("target_status"), &["SELECT"]);
+    all.table(own("target_delivery"), &["SELECT"]);
+    all.0
+}
+
 #[derive(Default)]
 struct Grants(Vec<Grant>);
 

@@ -3,10 +3,13 @@
 use std::io;
 
 use clap::Args;
+use waljet_deliver::error::SETTINGS;
+use waljet_fault::Finding;
 use waljet_postgres::SharedControl;
 
 use super::{Global, runtime};
 use crate::admin::client;
+use crate::deliver::checks;
 use crate::relay::preflight::Preflight;
 use crate::render::{Exit, Failure, Style, data};
 
@@ -24,6 +27,14 @@ pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let (preflight, runs) = runtime()?.block_on(async {
         let mut preflight = Preflight::make(&config, &SharedControl::default()).await;
         preflight.compare_checkpoint(&config).await;
+        // A fault of a server is already reported, and one cause gives one message.
+        if config.deliver.is_used() {
+            let explained = preflight.has_fault();
+            let is_new = |check: &waljet_fault::Check| {
+                !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
+            };
+            preflight.deliver = checks::check(&config).await.into_iter().filter(is_new).collect();
+        }
         let runs = match &config.admin_listen {
             Some(listen) if !args.json => client::probe(listen, "/livez").await.is_ok(),
             _ => false,

@@ -1,6 +1,6 @@
-//! `waljet dead-letters`: events that the relay cannot publish, or that a consumer cannot process.
+//! `waljet dead-letters`: events that the relay cannot publish, that a consumer cannot process, or that a target does not accept.
 //!
-//! The commands only record decisions. The running relay or consumer acts on them within about a second.
+//! The commands only record decisions. The running relay, consumer or deliverer acts on them within about a second.
 
 mod edit;
 mod select;
@@ -15,6 +15,7 @@ use select::{Selection, Which};
 use serde_json::json;
 use store::Store;
 use tokio::time::{Instant, sleep};
+use waljet_deliver::Targets;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, HistoryEntry, Scope};
 
@@ -37,6 +38,9 @@ pub(crate) struct DeadLetters {
     /// The database of that consumer, as a URL [default: consumers.databases, or else postgres.url]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
+    /// The dead letters of this target of webhooks, instead of the relay's
+    #[arg(long, global = true, value_name = "NAME")]
+    target: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -137,9 +141,18 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
     }
     let (config, databases) = consumers::load(global, args.database.as_deref())?;
     runtime()?.block_on(async {
-        let store = match &args.consumer {
-            Some(name) => find(&databases, name).await.map(|(tables, consumer)| Store::Consumer(tables, consumer))?,
-            None => Store::Relay(RelayDeadLetters::new(&config)),
+        let store = match (&args.consumer, &args.target) {
+            (Some(_), Some(_)) => {
+                return Err(Failure::usage([halt(DEAD_LETTER, "expected --consumer or --target, found both")]));
+            }
+            (None, Some(name)) => {
+                let targets = Targets::new(&config.source.connect);
+                Store::Target(targets.clone(), targets.named(name).await?.0)
+            }
+            (Some(name), None) => {
+                find(&databases, name).await.map(|(tables, consumer)| Store::Consumer(tables, consumer))?
+            }
+            (None, None) => Store::Relay(RelayDeadLetters::new(&config)),
         };
         match &args.command {
             Command::List(args) => list(&store, args).await,
@@ -220,6 +233,9 @@ async fn wait(store: &Store, mut pending: Vec<u64>, limit: Duration) -> Result<E
             ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
         }
         Store::Consumer(..) => ("processed", "failed", "check that the consumer runs: waljet consumers"),
+        Store::Target(..) => {
+            ("delivered", "failed", "check that the deliverer runs and the target is healthy: waljet targets")
+        }
     };
     let mut exit = Exit::Done;
     loop {
@@ -236,7 +252,7 @@ async fn wait(store: &Store, mut pending: Vec<u64>, limit: Duration) -> Result<E
                     format!("{failed} again: {}", plain_text(&record.letter.error))
                 }
                 Some((DeadLetterState::Stored | DeadLetterState::Discarded, record)) => store.why_not(record),
-                // A consumer removes the row in the transaction of the effect.
+                // Consumers and the deliverer remove the row of an event that has succeeded.
                 None => format!("was {succeeded}"),
             };
             data(&format!("{number}  {result}\n"))?;

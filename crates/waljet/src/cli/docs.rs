@@ -110,7 +110,7 @@ fn errors_page() -> String {
 fn effect(code: Code) -> Option<String> {
     // Only the process that runs a catch-up repeats it. For the next one, it is a gap.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
-    if code == NOT_DRAINED || CODES.iter().any(|(own, _)| *own == code) {
+    if code == NOT_DRAINED || CODES.iter().chain(waljet_deliver::error::CODES).any(|(own, _)| *own == code) {
         return None;
     }
     let effect = match action {

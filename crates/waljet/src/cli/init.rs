@@ -1,8 +1,8 @@
 //! `waljet init`: checks that everything can be created, then creates what is missing, in an order in which no row is skipped.
 
-mod roles;
-
 mod consumer;
+mod deliver;
+mod roles;
 
 use clap::Args;
 use serde_json::json;
@@ -43,6 +43,9 @@ pub(crate) struct Init {
     /// Also publish the rows that are in the table already
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
+    /// Create only the tables of webhooks; without this flag, they are created with the rest if deliver.master_key_file is set
+    #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "wanted"])]
+    deliver: bool,
     #[command(flatten)]
     consumer: consumer::Consumer,
     /// Who gets privileges.
@@ -58,10 +61,20 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let options = options(&config, args);
     if args.print {
-        data(&printed(&config, &options, &args.roles)?)?;
+        if !args.deliver {
+            data(&printed(&config, &options, &args.roles)?)?;
+        }
+        if args.deliver || config.deliver.is_used() {
+            data(&deliver::sql(&config, &args.roles))?;
+        }
         return Ok(Exit::Done);
     }
     runtime()?.block_on(async {
+        if args.deliver {
+            Box::pin(deliver::create(&config, &args.roles)).await?;
+            note("next: waljet deliver");
+            return Ok(Exit::Done);
+        }
         let options = ProvisionOptions { create_slot: !args.backfill, ..options };
         let flags = superuser_flags(global, args, options.connect.user());
         create(&config, &options, &args.roles, &flags).await?;
@@ -209,7 +222,8 @@ async fn create_all(
     let created = Box::pin(waljet_postgres::init(options, each)).await;
     written?;
     created?;
-    roles.grant(config, options).await
+    roles.grant(config, options).await?;
+    if config.deliver.is_used() { Box::pin(deliver::create(config, roles)).await } else { Ok(()) }
 }
 
 /// Publishes what is in the table, and creates the slot that continues from there.
@@ -279,7 +293,8 @@ mod tests {
     fn what_is_printed_is_sql_with_the_stream_in_comments() {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
         let (consumer, roles) = (consumer::Consumer::default(), Roles::default());
-        let args = Init { print: true, partitioned: false, failover: false, backfill: false, consumer, roles };
+        let args =
+            Init { deliver: false, print: true, partitioned: false, failover: false, backfill: false, consumer, roles };
         let text = printed(&config, &options(&config, &args), &args.roles).unwrap();
         let order = [
             "-- schema public\n",

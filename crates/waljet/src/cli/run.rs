@@ -20,6 +20,7 @@ use super::{Global, runtime};
 use crate::admin::{Actions, Admin, Answers, Snapshot};
 use crate::config::Config;
 use crate::consumers::monitor::ConsumerMonitor;
+use crate::deliver::monitor::TargetMonitor;
 use crate::error::{ABORTED, halt};
 use crate::progress::Progress;
 use crate::relay::assemble::{CatchingUp, Gap, Views, assemble};
@@ -60,7 +61,7 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
     let policy = if args.catch_up || config.catches_up { Policy::Any } else { Policy::Publication };
     let result = runtime.block_on(async {
         let (mut shutdown, _signals) = signal::listen()?;
-        let traces = start_traces(&config);
+        let traces = Traces::of(&config);
         // The gap that the last catch-up has closed.
         let mut closed = None;
         let ended = async {
@@ -104,15 +105,6 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
         }
     }
     result
-}
-
-/// Starts the export of traces if it is configured. A problem with traces never stops the publishing of events.
-fn start_traces(config: &Config) -> Option<Traces> {
-    for why in &config.ignored {
-        warn!("{why}");
-    }
-    let started = Traces::start(config.tracing.as_ref()?);
-    started.inspect_err(|fault| warn!(code = %fault.code, error = fault.summary(), "traces are not exported")).ok()
 }
 
 /// Reports that the process is alive while it waits for `other`, such as a server that does not answer.
@@ -290,6 +282,7 @@ async fn serve_views(config: &Config, views: &Arc<Views>) -> Result<Serving, Fau
         registry: views.registry.clone(),
         process: views.process.clone(),
         consumers: ConsumerMonitor::start(config),
+        targets: TargetMonitor::start(config),
         actions: Actions::new(config),
     };
     let samples = async move {

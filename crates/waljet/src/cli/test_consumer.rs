@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use waljet_fault::Fault;
 use waljet_jetstream::trial::TrialStream;
-use waljet_postgres::{ConnectOptions, ReadSession};
+use waljet_postgres::{ConnectOptions, SqlSession};
 
 use super::{Global, consumers, runtime};
 use crate::config::Config;
@@ -90,7 +90,7 @@ async fn test(config: &Config, connect: &ConnectOptions, args: &TestConsumer, se
     };
     let mut random = fastrand::Rng::with_seed(seed);
     let events = Events::new(&config.making(), &kind, args.events, args.keys, &mut random)?;
-    let database = ReadSession::connect(connect).await?;
+    let database = SqlSession::read_only(connect).await?;
     // An invalid query must be reported before anything starts.
     database.first_column("run the query of --effects", &args.effects).await?;
     let stream = TrialStream::create(&config.nats, &config.stream.stream, &config.stream.subject_space).await?;

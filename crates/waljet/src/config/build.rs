@@ -1,11 +1,9 @@
 //! Builds the options from checked values.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
-use std::time::Duration;
 
 use axum::http::HeaderMap;
-use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, Secret, StreamOptions, TlsOptions};
+use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
 use waljet_pipeline::{
     CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
     HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, WindowOptions,
@@ -17,16 +15,21 @@ use super::opentelemetry::{self, Ignored};
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, Entry};
 use super::value::{Table, Value};
+use super::values::Values;
 use super::{
     CheckpointOptions, CheckpointStore, Config, DeadLetterStore, Log, Retention, RetentionMode, TracingOptions, check,
-    libpq, otlp,
+    deliver, libpq, otlp,
 };
 
 /// Builds the result from values that have been checked.
 pub(super) fn build(effective: &Effective) -> Config {
     let values = Values(effective);
     let route = check::route(effective).expect("the templates were checked");
-    let headers = build_headers(&values);
+    let (mut headers, deliver) = (build_headers(&values), deliver::build(effective));
+    // This header decides which customer gets the event. A service may copy a row's headers from a request.
+    if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
+        headers.tenant_id = FromColumn::Always;
+    }
     let outbox = build_outbox(&values, &route, &headers);
     let assumed = assumed(effective);
     let tracing = build_tracing(&values);
@@ -112,6 +115,7 @@ pub(super) fn build(effective: &Effective) -> Config {
         tracing,
         ignored,
         consumer_databases: values.urls("consumers.databases").iter().flat_map(|url| libpq::typed(url)).collect(),
+        deliver,
         labels: LabelOptions {
             event_type: values.bool("metrics.event_type"),
             tenant: values.bool("metrics.tenant"),
@@ -327,83 +331,5 @@ fn build_auth(values: &Values<'_>) -> Auth {
         (_, _, Some(seed), Some(jwt)) => Auth::Jwt { jwt, seed },
         (_, _, Some(seed), None) => Auth::NKey(seed),
         _ => Auth::None,
-    }
-}
-
-/// Returns checked values by path. Asking for the wrong type is a bug in this file. The test that builds a configuration from the defaults
-/// finds it.
-struct Values<'a>(&'a Effective);
-
-impl Values<'_> {
-    fn text_if(&self, path: &str) -> Option<String> {
-        match self.0.value(path)? {
-            Value::Text(text) if !text.is_empty() => Some(text.clone()),
-            _ => None,
-        }
-    }
-
-    fn text(&self, path: &str) -> String {
-        self.text_if(path).expect("the key has a default of this kind")
-    }
-
-    fn path(&self, path: &str) -> Option<PathBuf> {
-        self.text_if(path).map(PathBuf::from)
-    }
-
-    fn secret(&self, path: &str) -> Option<Secret> {
-        if let Some(file) = self.file(path) {
-            return Some(Secret::in_file(file));
-        }
-        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.expose().into()) } else { None }
-    }
-
-    /// The file that a secret comes from, which is read again at each connection.
-    fn file(&self, path: &str) -> Option<PathBuf> {
-        self.0.entry(path)?.secret_file.as_ref().map(PathBuf::from)
-    }
-
-    fn header(&self, path: &str) -> FromColumn {
-        match self.0.value(path) {
-            Some(Value::Bool(true)) => FromColumn::Always,
-            Some(Value::Text(_)) => FromColumn::Unclaimed,
-            _ => FromColumn::Never,
-        }
-    }
-
-    fn bool(&self, path: &str) -> bool {
-        matches!(self.0.value(path), Some(Value::Bool(true)))
-    }
-
-    fn number(&self, path: &str) -> u64 {
-        let (Some(Value::Integer(number)) | Some(Value::Bytes(number))) = self.0.value(path) else {
-            unreachable!("{path} has a default of this kind")
-        };
-        *number
-    }
-
-    fn size(&self, path: &str) -> usize {
-        usize::try_from(self.number(path)).unwrap_or(usize::MAX)
-    }
-
-    fn duration(&self, path: &str) -> Duration {
-        let Some(Value::Duration(duration)) = self.0.value(path) else {
-            unreachable!("{path} has a default of this kind")
-        };
-        *duration
-    }
-
-    fn share(&self, path: &str) -> f64 {
-        let Some(Value::Share(millionths)) = self.0.value(path) else {
-            unreachable!("{path} has a default of this kind")
-        };
-        f64::from(*millionths) / 1e6
-    }
-
-    fn list(&self, path: &str) -> Vec<String> {
-        if let Some(Value::List(items)) = self.0.value(path) { items.clone() } else { Vec::new() }
-    }
-
-    fn urls(&self, path: &str) -> Vec<String> {
-        if let Some(Value::Urls(urls)) = self.0.value(path) { urls.clone() } else { Vec::new() }
     }
 }

@@ -38,6 +38,8 @@ pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
         faults.extend(rules.order("nats.duplicate_window", "nats.max_age"));
     }
     faults.extend(rules.consumer_databases());
+    faults.extend(rules.order("deliver.retry_initial", "deliver.retry_max"));
+    faults.extend(super::deliver::check(effective));
     faults.extend(rules.admin_token());
     faults.extend(rules.log_level());
 }

@@ -2,9 +2,10 @@
 
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
+use waljet_deliver::HeaderSource;
 use waljet_fault::Fault;
 
-use super::key::Key;
+use super::key::{Key, Kind};
 use super::lookup::{is_list, is_section, nearest_section};
 use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
@@ -76,6 +77,10 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
                     }
                 }
             }
+            DeValue::Table(inner) if Key::find(&path).is_some_and(|key| matches!(key.kind, Kind::HeaderTable)) => {
+                let raw = headers(inner).map_or(Raw::Other("a table"), Raw::Headers);
+                given.push(Given { raw, origin: ValueOrigin::File { path: layer.path.to_owned(), line }, path });
+            }
             value => {
                 // The keys of a misspelt section are still read. Otherwise each would also be reported as missing.
                 let meant = nearest_section(&path).filter(|near| is_section(near) && !layer.has(near));
@@ -108,6 +113,15 @@ fn raw(value: &DeValue<'_>) -> Raw {
         DeValue::Datetime(_) => Raw::Other("a date"),
         DeValue::Table(_) => Raw::Other("a table"),
     }
+}
+
+/// Takes a table whose values are texts or `{ file = "path" }`.
+fn headers(table: &DeTable<'_>) -> Option<Vec<(String, HeaderSource)>> {
+    let source = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
+        DeValue::Table(inner) if inner.len() == 1 => Some(HeaderSource::File(item(inner.get("file")?)?.into())),
+        _ => item(value)?.parse().ok().map(HeaderSource::Value),
+    };
+    table.iter().map(|(name, value)| Some((name.get_ref().to_string(), source(value)?))).collect()
 }
 
 /// Takes an item of an array as text.

@@ -83,6 +83,12 @@ pub(crate) enum Kind {
     Pairs,
     /// HTTP headers as `name=value`, separated by commas, which are never printed.
     Headers,
+    /// HTTP headers as a table, whose values are texts or name files. They are never printed.
+    HeaderTable,
+    /// Networks or single addresses; may be empty.
+    Networks,
+    /// A number of requests in a time.
+    Rate,
     /// A text that is never printed.
     Secret,
 }
@@ -118,13 +124,16 @@ impl Kind {
             Self::Share => "a number from 0 to 1".to_owned(),
             Self::Pairs => "a list of texts such as \"name=value\"".to_owned(),
             Self::Headers => "HTTP headers such as \"name=value,other=value\", never printed".to_owned(),
+            Self::HeaderTable => "a table such as { X-Key = \"text\", Authorization = { file = \"path\" } }, without headers such as Content-Length".to_owned(),
+            Self::Networks => "a list of networks such as \"10.0.0.0/8\"".to_owned(),
+            Self::Rate => "a rate such as \"300/s\", \"20/m\" or \"100/h\"".to_owned(),
             Self::Secret => "a text that is never printed".to_owned(),
         }
     }
 
     /// Returns whether a value of this kind is itself a secret.
     pub(crate) fn is_secret(&self) -> bool {
-        matches!(self, Self::Secret | Self::Headers)
+        matches!(self, Self::Secret | Self::Headers | Self::HeaderTable)
     }
 }
 

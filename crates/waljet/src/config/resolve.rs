@@ -84,6 +84,7 @@ impl Effective {
             | Value::Bytes(_)
             | Value::Share(_)
             | Value::Urls(_)
+            | Value::Headers(_)
             | Value::Table(_) => None,
         }
     }
@@ -187,8 +188,9 @@ fn unknown_key(given: &Given) -> Fault {
 
 /// Takes the value of the highest layer that has one.
 fn choose(key: &Key, path: &str, given: &[Given], read: ReadFile<'_>) -> Result<Option<Entry>, Fault> {
-    let ours =
-        given.iter().filter(|given| given.path == path || twin_of(&given.path).is_some_and(|twin| twin.path == path));
+    let ours = given
+        .iter()
+        .filter(|given| given.path == path || key.has_file_twin() && given.path.strip_suffix("_file") == Some(path));
     let mut ours: Vec<&Given> = ours.collect();
     ours.sort_by(|a, b| b.origin.cmp(&a.origin));
     let Some(top) = ours.first() else { return Ok(None) };

@@ -4,7 +4,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use axum::http::HeaderName;
 use serde_json::json;
+use waljet_deliver::{HeaderSource, IpNet, Rate, check_header};
 
 use super::key::Kind;
 use super::otlp::{headers, is_endpoint, pair};
@@ -26,6 +28,8 @@ pub(crate) enum Raw {
     Decimal(f64),
     /// A TOML array of strings or integers, as text.
     List(Vec<String>),
+    /// A TOML table of headers.
+    Headers(Vec<(String, HeaderSource)>),
     /// The name of a TOML type that no key accepts.
     Other(&'static str),
 }
@@ -45,6 +49,7 @@ impl Raw {
             Self::Integer(value) => value.to_string(),
             Self::Decimal(value) => value.to_string(),
             Self::List(items) => format!("[{}]", items.iter().map(|item| quoted(item)).collect::<Vec<_>>().join(", ")),
+            Self::Headers(_) => "a table".to_owned(),
             Self::Other(name) => (*name).to_owned(),
         }
     }
@@ -58,7 +63,9 @@ impl Raw {
     fn text(&self) -> Option<&str> {
         match self {
             Self::Untyped(text) | Self::Text(text) => Some(text),
-            Self::Bool(_) | Self::Integer(_) | Self::Decimal(_) | Self::List(_) | Self::Other(_) => None,
+            Self::Bool(_) | Self::Integer(_) | Self::Decimal(_) | Self::List(_) | Self::Headers(_) | Self::Other(_) => {
+                None
+            }
         }
     }
 
@@ -96,6 +103,8 @@ pub(crate) enum Value {
     Table(Table),
     /// A text that is not printed.
     Secret(Secret),
+    /// Headers, which are not printed.
+    Headers(Vec<(HeaderName, HeaderSource)>),
 }
 
 /// A table by schema and name, exactly as the catalog has them.
@@ -189,6 +198,14 @@ impl Value {
             }
             Kind::Pairs => raw.items().filter(|items| items.iter().all(|item| pair(item).is_some())).map(Self::List),
             Kind::Headers => text().filter(|text| headers(text).is_some()).map(|text| Self::Secret(Secret::new(text))),
+            Kind::HeaderTable => header_table(raw).map(Self::Headers),
+            Kind::Networks if raw.is_blank() || matches!(raw, Raw::List(items) if items.is_empty()) => {
+                Some(Self::List(Vec::new()))
+            }
+            Kind::Networks => {
+                raw.items().filter(|items| items.iter().all(|item| network(item).is_some())).map(Self::List)
+            }
+            Kind::Rate => raw.items()?.join(",").parse::<Rate>().ok().map(|rate| Self::Text(rate.into())),
             Kind::Secret => text().map(|text| Self::Secret(Secret::new(text))),
         }
     }
@@ -200,7 +217,7 @@ impl Value {
             Self::Integer(value) => json!(value),
             Self::List(items) => json!(items.iter().map(|item| plain(item)).collect::<Vec<_>>()),
             Self::Urls(urls) => json!(shown(urls)),
-            Self::Secret(_) => json!(HIDDEN),
+            Self::Secret(_) | Self::Headers(_) => json!(HIDDEN),
             Self::Text(text) => json!(plain(text)),
             Self::Duration(duration) => json!(format_duration(*duration)),
             Self::Bytes(bytes) => json!(format_bytes(*bytes)),
@@ -225,7 +242,7 @@ impl fmt::Display for Value {
             Self::Bytes(bytes) => write!(f, "\"{}\"", format_bytes(*bytes)),
             Self::Share(millionths) => write!(f, "{}", f64::from(*millionths) / 1e6),
             Self::Table(table) => write!(f, "{:?}", table.to_string()),
-            Self::Secret(_) => f.write_str(HIDDEN),
+            Self::Secret(_) | Self::Headers(_) => f.write_str(HIDDEN),
             Self::Urls(urls) => f.write_str(&list(&shown(urls))),
             Self::List(items) => f.write_str(&list(&items.iter().map(|item| plain(item)).collect::<Vec<_>>())),
         }
@@ -245,6 +262,23 @@ impl fmt::Display for Table {
         };
         write!(f, "{}.{}", part(&self.schema), part(&self.name))
     }
+}
+
+/// Reads a table of headers. In the environment, it is written `name=value,other=value`.
+fn header_table(raw: &Raw) -> Option<Vec<(HeaderName, HeaderSource)>> {
+    let all = match raw {
+        Raw::Headers(all) => all.clone(),
+        _ => headers(raw.text()?)?
+            .iter()
+            .map(|(name, value)| (name.to_string(), HeaderSource::Value(value.clone())))
+            .collect(),
+    };
+    all.into_iter().map(|(name, source)| Some((check_header(&name).ok()?, source))).collect()
+}
+
+/// Reads a network, or a single address.
+pub(super) fn network(text: &str) -> Option<IpNet> {
+    text.trim().parse().ok().or_else(|| text.trim().parse::<IpAddr>().ok().map(IpNet::from))
 }
 
 /// Splits a list that is written as one text.

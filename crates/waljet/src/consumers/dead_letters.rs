@@ -1,15 +1,15 @@
-//! The waiting events of a consumer in the form of the relay's dead letters, so that the same commands work on both.
+//! The waiting events of a consumer or a target in the form of the relay's dead letters, so that the same commands work on all.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use waljet_event::{History, Lsn, Position, headers};
-use waljet_fault::Fault;
-use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, Edit, HistoryEntry, Scope};
+use waljet_fault::{Code, Fault};
+use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, Edit, HistoryEntry};
 use waljet_pipeline::{DeadLetter, RawEvent};
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, WaitingEvent};
+use waljet_postgres::consumers::WaitingEvent;
 
-use crate::error::{CONSUMER_HANDLER, DEAD_LETTER, halt};
+use crate::error::{DEAD_LETTER, halt};
 
 /// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so they stay.
 const EDITABLE: [(&str, &str); 3] = [
@@ -51,7 +51,7 @@ impl Head {
     }
 }
 
-pub(crate) fn record(waiting: WaitingEvent) -> DeadLetterRecord {
+pub(crate) fn record(waiting: WaitingEvent, code: Code) -> DeadLetterRecord {
     let head = Head::of(&waiting);
     let field = |name| head.header(name).map(Bytes::from);
     let event = RawEvent {
@@ -71,7 +71,7 @@ pub(crate) fn record(waiting: WaitingEvent) -> DeadLetterRecord {
         event,
         subject: Some(head.subject),
         state: waiting.state,
-        reason: CONSUMER_HANDLER.name().to_owned(),
+        reason: code.name().to_owned(),
         error: waiting.error.unwrap_or_else(|| "an earlier event of its aggregate has failed".to_owned()),
         attempts: waiting.attempts,
         at: waiting.stored_at,
@@ -81,20 +81,12 @@ pub(crate) fn record(waiting: WaitingEvent) -> DeadLetterRecord {
     DeadLetterRecord { number, letter, payload_bytes, last_at: changed_at, sequence, history }
 }
 
-/// Edits the consumer's copy of an event; the stream keeps the original. `false` if it is not a dead letter any more.
-pub(crate) async fn edit(
-    (tables, consumer): (&ConsumerTables, &ConsumerRow),
-    number: u64,
-    edit: &Edit,
-    mut entry: HistoryEntry,
-) -> Result<bool, Fault> {
-    let mut found = None;
-    tables.waiting(consumer, &Scope::These(vec![number]), |event| found = Some(event)).await?;
-    let Some(before) = found else { return Ok(false) };
-    let mut head = Head::of(&before);
+/// Returns the head of an edited copy, and adds the changes to the entry. The stream keeps the original.
+pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut HistoryEntry) -> Result<Vec<u8>, Fault> {
+    let mut head = Head::of(before);
     for (field, value) in &edit.fields {
         let Some((_, header)) = EDITABLE.iter().find(|(name, _)| name == field) else {
-            let fault = halt(DEAD_LETTER, format!("field {field} of a consumer's dead letter cannot be edited"));
+            let fault = halt(DEAD_LETTER, format!("field {field} of this dead letter cannot be edited"));
             return Err(fault.hint("you can edit the payload, the subject, event_type, tenant_id and schema_version"));
         };
         if value.as_ref().is_some_and(|value| value.contains(char::is_control)) {
@@ -106,12 +98,11 @@ pub(crate) async fn edit(
     }
     if let Some(subject) = &edit.subject {
         if subject.is_empty() {
-            return Err(halt(DEAD_LETTER, "--subject is empty, expected a subject: a consumer has no route"));
+            return Err(halt(DEAD_LETTER, "--subject is empty, expected a subject: only the relay has a route"));
         }
         let before = Some(std::mem::replace(&mut head.subject, subject.clone()));
         entry.changes.push(Change { field: "subject".to_owned(), before, after: Some(subject.clone()) });
     }
-    let payload = edit.payload.as_ref().map(|payload| payload.as_deref().unwrap_or_default());
     // A structure of texts always has a JSON form.
-    tables.edit(&before, &serde_json::to_vec(&head).unwrap_or_default(), payload, &entry).await
+    Ok(serde_json::to_vec(&head).unwrap_or_default())
 }

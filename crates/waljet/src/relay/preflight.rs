@@ -28,6 +28,8 @@ pub(crate) struct Preflight {
     pub(crate) postgres: Vec<Check>,
     /// The checks of the broker.
     pub(crate) nats: Vec<Check>,
+    /// The checks of webhooks, which a relay does not make.
+    pub(crate) deliver: Vec<Check>,
     /// Faults for `check` that are only warnings for `run`, because the relay works until the problem really occurs.
     strict: Vec<Check>,
 }
@@ -61,7 +63,7 @@ impl Preflight {
         hint_at_init(&mut postgres);
         gap::look(config, &mut postgres).await;
         let strict = soften(&mut postgres);
-        Self { postgres, nats, strict }
+        Self { postgres, nats, deliver: Vec::new(), strict }
     }
 
     /// Compares the slot with the stored checkpoint, for `waljet check`; a relay does so when it starts.
@@ -79,7 +81,9 @@ impl Preflight {
     /// Returns all checks, each with the name of its server.
     pub(crate) fn checks(&self) -> impl Iterator<Item = (&'static str, &Check)> {
         let postgres = self.postgres.iter().map(|check| ("postgres", check));
-        postgres.chain(self.nats.iter().map(|check| ("nats", check)))
+        postgres
+            .chain(self.nats.iter().map(|check| ("nats", check)))
+            .chain(self.deliver.iter().map(|check| ("deliver", check)))
     }
 
     /// Returns whether any check found a fault.
@@ -261,6 +265,7 @@ mod tests {
                 Check::fault("slot", fault("slot-active", Action::Retry, "slot \"w\" is in use").cause("PID 12")),
             ],
             nats: vec![Check::fault("stream", fault("stream-sealed", Action::Halt, "stream \"O\" is sealed"))],
+            deliver: Vec::new(),
             strict: Vec::new(),
         }
     }
@@ -286,7 +291,7 @@ FAULT  nats      stream      stream \"O\" is sealed [stream-sealed]
         let of = |codes: &[Code], hint: Option<&str>| {
             let postgres = codes.iter().map(|code| Check::fault("x", Fault::new(*code, "x"))).collect();
             let nats = hint.map(|hint| Check::warning("y", "y", hint)).into_iter().collect();
-            Preflight { postgres, nats, strict: Vec::new() }
+            Preflight { postgres, nats, deliver: Vec::new(), strict: Vec::new() }
         };
         assert_eq!(of(&[], None).summary(false), "\nno faults, no warnings; next: waljet run\n");
         assert_eq!(of(&[], Some("z")).summary(true), "\nno faults, 1 warning; next: waljet status\n");

@@ -1,4 +1,5 @@
-//! Traces: a span for each event, from its commit to its acknowledgement, sent to a collector by OTLP over HTTP.
+//! Traces: a span for each event, from its commit to its acknowledgement, and for each request of a webhook. They are sent
+//! to a collector by OTLP over HTTP.
 //!
 //! The pipeline reports each finished event to a [`Recorder`]. Sampled events go into a bounded queue. A separate thread makes spans of
 //! them (`record`) and sends these (`export`, `collector`). So the collector can never delay an event. If the queue is full, spans are
@@ -8,21 +9,23 @@ mod collector;
 mod context;
 mod export;
 mod record;
+mod request;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus::{IntCounter, IntCounterVec, Opts};
+use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
+use waljet_deliver::Ended;
 use waljet_fault::Fault;
 use waljet_pipeline::{Checkpoints, Delivery, Observer, Source};
 
 use self::collector::Collector;
 use self::context::TraceContext;
 use self::export::Exporter;
-use self::record::{Record, Requests};
-use crate::config::TracingOptions;
+use self::record::{Queued, Record, Requests};
+use crate::config::{Config, TracingOptions};
 use crate::error::{START, halt};
 use crate::relay::assemble::Relay;
 use crate::signal::Shutdown;
@@ -45,12 +48,21 @@ pub(crate) struct Traces {
 }
 
 impl Traces {
+    /// Starts the export of traces if it is configured. A problem with traces never stops the publishing of events.
+    pub(crate) fn of(config: &Config) -> Option<Self> {
+        for why in &config.ignored {
+            warn!("{why}");
+        }
+        let started = Self::start(config.tracing.as_ref()?);
+        started.inspect_err(|fault| warn!(code = %fault.code, error = fault.summary(), "traces are not exported")).ok()
+    }
+
     /// Starts the thread that sends them.
     ///
     /// # Errors
     ///
     /// The certificates cannot be read, or the thread cannot be started.
-    pub(crate) fn start(options: &TracingOptions) -> Result<Self, Fault> {
+    fn start(options: &TracingOptions) -> Result<Self, Fault> {
         let fault = |error: std::io::Error| halt(START, "start the thread that sends traces").cause(error);
         let metric = Opts::new("waljet_trace_spans_total", "Spans of traces, by whether the collector took them.");
         let spans =
@@ -82,10 +94,16 @@ impl Traces {
     ///
     /// The metric could not be registered.
     pub(crate) fn follow<S: Source, C: Checkpoints>(&self, relay: Relay<S, C>) -> Result<Relay<S, C>, Fault> {
-        let registered = relay.views.registry.register(Box::new(self.spans.clone()));
-        registered.map_err(|error| halt(START, "register the metrics").cause(error))?;
-        let recorder = Arc::<Recorder>::clone(&self.recorder);
+        let recorder = self.recorder(&relay.views.registry)?;
         Ok(Relay { pipeline: relay.pipeline.observed_by(recorder), ..relay })
+    }
+
+    /// Registers the metric, and returns what records spans.
+    pub(crate) fn recorder(&self, registry: &Registry) -> Result<Arc<Recorder>, Fault> {
+        registry
+            .register(Box::new(self.spans.clone()))
+            .map_err(|error| halt(START, "register the metrics").cause(error))?;
+        Ok(self.recorder.clone())
     }
 
     /// Sends the remaining spans, with a time limit.
@@ -102,10 +120,23 @@ impl Traces {
 
 /// Takes note of events that are sampled.
 #[derive(Debug)]
-struct Recorder {
+pub(crate) struct Recorder {
     sample_ratio: f64,
-    queue: mpsc::Sender<Record>,
+    queue: mpsc::Sender<Queued>,
     dropped: IntCounter,
+}
+
+impl Recorder {
+    /// Returns the `traceparent` for the request of a webhook, if its event is sampled.
+    pub(crate) fn begin_request(&self, traceparent: &str) -> Option<String> {
+        request::child(traceparent)
+    }
+
+    pub(crate) fn end_request(&self, ended: &Ended<'_>) {
+        if request::span(ended).is_some_and(|span| self.queue.try_send(Queued::Span(span)).is_err()) {
+            self.dropped.inc();
+        }
+    }
 }
 
 impl Observer for Recorder {
@@ -119,7 +150,7 @@ impl Observer for Recorder {
             return;
         }
         match self.queue.try_reserve() {
-            Ok(place) => place.send(Record::new(delivery, parent)),
+            Ok(place) => place.send(Queued::Event(Record::new(delivery, parent))),
             Err(_) => self.dropped.inc(),
         }
     }

@@ -2,6 +2,7 @@
 
 import { ask } from './ask.js';
 import { consumers } from './consumers.js';
+import { targets } from './targets.js';
 import { deadLetters, list } from './dead-letters.js';
 import { Plot } from './plot.js';
 import { at, between, bytes, clockTime, dated, duration, element, number, rate, set, timed } from './values.js';
@@ -251,6 +252,7 @@ function show(status) {
   acts(status);
   deadLetters(status.dead_letter_store, status.actions);
   consumers(status);
+  targets(status);
   changes(status.changes);
   set(at('version'), status.version ? `waljet ${status.version}` : '');
   set(at('beat'), `live, ${clockTime(new Date())}`);

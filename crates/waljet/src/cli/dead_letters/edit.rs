@@ -72,7 +72,7 @@ pub(super) async fn run(config: &Config, store: &Store, args: &EditDeadLetter) -
         return Err(halt(DEAD_LETTER, what).into());
     }
     let retry = store.hint(&format!("waljet dead-letters retry {}", args.number));
-    if let Store::Consumer(..) = store {
+    if let Store::Consumer(..) | Store::Target(..) = store {
         data(&format!("{}  is changed\n", args.number))?;
         note(&retry);
         return Ok(Exit::Done);

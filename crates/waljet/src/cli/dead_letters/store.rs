@@ -1,14 +1,17 @@
-//! Whose dead letters a command is about: the relay's, or those of a consumer.
+//! Whose dead letters a command is about: the relay's, or those of a consumer or a target.
 
 use bytes::Bytes;
+use waljet_deliver::error::REFUSED;
+use waljet_deliver::{TargetRow, Targets};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 
-use crate::consumers::dead_letters::{edit, record};
-use crate::error::{DEAD_LETTER, halt};
+use crate::consumers::dead_letters::{edited_head, record};
+use crate::error::{CONSUMER_HANDLER, DEAD_LETTER, halt};
 use crate::relay::dead_letters::{RelayDeadLetters, why_not};
+use crate::render::{plain_text, shell_word};
 
 /// Where the dead letters are.
 #[allow(clippy::large_enum_variant, reason = "a command has one")]
@@ -17,6 +20,8 @@ pub(super) enum Store {
     Relay(RelayDeadLetters),
     /// Events for which a consumer's handler fails.
     Consumer(ConsumerTables, ConsumerRow),
+    /// Events that a target of webhooks does not accept.
+    Target(Targets, TargetRow),
 }
 
 impl Store {
@@ -24,7 +29,10 @@ impl Store {
     pub(super) async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         match self {
             Self::Relay(store) => store.list(scope, each).await,
-            Self::Consumer(tables, consumer) => tables.waiting(consumer, scope, |event| each(record(event))).await,
+            Self::Consumer(tables, consumer) => {
+                tables.waiting(consumer, scope, |event| each(record(event, CONSUMER_HANDLER))).await
+            }
+            Self::Target(targets, target) => targets.events(target, scope, |event| each(record(event, REFUSED))).await,
         }
     }
 
@@ -40,6 +48,7 @@ impl Store {
         match self {
             Self::Relay(store) => store.payload(number).await,
             Self::Consumer(tables, consumer) => Ok(tables.payload(consumer, number).await?.map(Bytes::from)),
+            Self::Target(targets, _) => Ok(targets.payload(number).await?.map(Bytes::from)),
         }
     }
 
@@ -53,8 +62,12 @@ impl Store {
         let done = match self {
             Self::Relay(store) => return store.decide(record, decision, entry).await,
             Self::Consumer(tables, consumer) => tables.decide(consumer, record.number, decision, entry).await?,
+            Self::Target(targets, _) => targets.decide(record.number, decision, entry).await?,
         };
         let what = match (done, decision) {
+            (true, Decision::Retry) if matches!(self, Self::Target(..)) => {
+                "is sent again as soon as the deliverer runs".to_owned()
+            }
             (true, Decision::Retry) => "is retried as soon as the consumer runs".to_owned(),
             (true, Decision::Discard) => "is discarded".to_owned(),
             (false, _) => self.why_not(record),
@@ -63,18 +76,31 @@ impl Store {
     }
 
     /// Edits a dead letter. `false` if it is in another state by now.
-    pub(super) async fn edit(&self, number: u64, wanted: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
+    pub(super) async fn edit(&self, number: u64, wanted: &Edit, mut entry: HistoryEntry) -> Result<bool, Fault> {
+        let (scope, mut found) = (Scope::These(vec![number]), None);
+        let payload = wanted.payload.as_ref().map(|payload| payload.as_deref().unwrap_or_default());
         match self {
             Self::Relay(store) => store.edit(number, wanted, entry).await,
-            Self::Consumer(tables, consumer) => edit((tables, consumer), number, wanted, entry).await,
+            Self::Consumer(tables, consumer) => {
+                tables.waiting(consumer, &scope, |event| found = Some(event)).await?;
+                let Some(before) = found else { return Ok(false) };
+                tables.edit(&before, &edited_head(&before, wanted, &mut entry)?, payload, &entry).await
+            }
+            Self::Target(targets, target) => {
+                targets.events(target, &scope, |event| found = Some(event)).await?;
+                let Some(before) = found else { return Ok(false) };
+                targets.edit(&before, &edited_head(&before, wanted, &mut entry)?, payload, &entry).await
+            }
         }
     }
 
     /// Says why nothing can be decided about a dead letter.
     pub(super) fn why_not(&self, record: &DeadLetterRecord) -> String {
         match (self, record.letter.state) {
-            (Self::Consumer(..), DeadLetterState::Parked) => "waits for an earlier event of its aggregate".to_owned(),
-            (Self::Consumer(..), DeadLetterState::Discarded) => "was discarded".to_owned(),
+            (Self::Consumer(..) | Self::Target(..), DeadLetterState::Parked) => {
+                "waits for an earlier event of its aggregate".to_owned()
+            }
+            (Self::Consumer(..) | Self::Target(..), DeadLetterState::Discarded) => "was discarded".to_owned(),
             _ => why_not(record),
         }
     }
@@ -88,6 +114,7 @@ impl Store {
         match self {
             Self::Relay(_) => command.to_owned(),
             Self::Consumer(_, consumer) => format!("{command} --consumer {:?}", consumer.name),
+            Self::Target(_, target) => format!("{command} --target {}", plain_text(&shell_word(&target.name))),
         }
     }
 }

@@ -15,10 +15,10 @@ use crate::render::{Failure, data, note};
 /// The roles that get privileges.
 #[derive(Debug, Default, Args)]
 pub(super) struct Roles {
-    /// Grant this role the privileges that a relay with this configuration needs, and no others; with `--consumer`, those for its functions
+    /// Grant this role the privileges that a relay with this configuration needs, and no others; with `--consumer`, those for its functions; with `--deliver`, the deliverer's
     #[arg(long, value_name = "ROLE")]
     pub(super) grant_to: Option<String>,
-    /// Allow this role to insert events; use it for the role of your service
+    /// Allow this role to insert events, and to manage the targets of webhooks; use it for the role of your service
     #[arg(long, value_name = "ROLE")]
     pub(super) producer: Option<String>,
 }

@@ -12,7 +12,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::{Backoff, RetryOptions};
 
 use super::collector::{Collector, Refusal};
-use super::record::{Record, Requests};
+use super::record::{Queued, Requests};
 use crate::error::TRACE_EXPORT;
 
 /// Spans in one request.
@@ -29,7 +29,7 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(30);
 
 /// Takes spans from the queue until the queue is closed.
 pub(super) struct Exporter {
-    records: mpsc::Receiver<Record>,
+    records: mpsc::Receiver<Queued>,
     /// Fails once the process is about to end.
     open: watch::Receiver<()>,
     collector: Collector,
@@ -46,7 +46,7 @@ pub(super) struct Exporter {
 impl Exporter {
     /// Creates the exporter, with the counters of exported and dropped spans.
     pub(super) fn new(
-        records: mpsc::Receiver<Record>,
+        records: mpsc::Receiver<Queued>,
         open: watch::Receiver<()>,
         collector: Collector,
         requests: Requests,
@@ -70,7 +70,7 @@ impl Exporter {
     }
 
     /// Waits for spans. The batch is empty if the queue is closed.
-    async fn next_batch(&mut self) -> Vec<Record> {
+    async fn next_batch(&mut self) -> Vec<Queued> {
         let mut batch = Vec::new();
         self.records.recv_many(&mut batch, BATCH).await;
         let until = Instant::now() + LINGER;
@@ -85,7 +85,7 @@ impl Exporter {
     }
 
     /// Sends a batch, and retries while that may help. New spans wait in the queue meanwhile, or are dropped.
-    async fn export(&mut self, batch: Vec<Record>) {
+    async fn export(&mut self, batch: Vec<Queued>) {
         let count = batch.len() as u64;
         let body = Bytes::from(self.requests.make(batch).encode_to_vec());
         while let Err(refusal) = self.collector.send(body.clone()).await {

@@ -21,6 +21,13 @@ use crate::config::TracingOptions;
 /// The longest text of an event that is kept for its span: the queue is bounded by count, and events' ids are not.
 const LONGEST: usize = 1024;
 
+/// What waits for its export.
+#[derive(Debug)]
+pub(super) enum Queued {
+    Event(Record),
+    Span(Span),
+}
+
 /// The data of an event that its span needs. It does not keep the event's buffers, which are much larger.
 #[derive(Debug)]
 pub(super) struct Record {
@@ -136,8 +143,12 @@ impl Requests {
     }
 
     /// Makes a request.
-    pub(super) fn make(&mut self, records: Vec<Record>) -> ExportTraceServiceRequest {
-        let spans = records.into_iter().map(|record| record.span(&self.name, &mut self.ids)).collect();
+    pub(super) fn make(&mut self, records: Vec<Queued>) -> ExportTraceServiceRequest {
+        let span = |queued| match queued {
+            Queued::Event(record) => record.span(&self.name, &mut self.ids),
+            Queued::Span(span) => span,
+        };
+        let spans = records.into_iter().map(span).collect();
         let scope = InstrumentationScope {
             name: "waljet".to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -150,16 +161,16 @@ impl Requests {
     }
 }
 
-fn text(name: &str, value: impl Into<String>) -> KeyValue {
+pub(super) fn text(name: &str, value: impl Into<String>) -> KeyValue {
     attribute(name, Value::StringValue(value.into()))
 }
 
-fn attribute(name: &str, value: Value) -> KeyValue {
+pub(super) fn attribute(name: &str, value: Value) -> KeyValue {
     KeyValue { key: name.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
 }
 
 /// Returns a time as OTLP has it.
-fn nanos(time: Timestamp) -> u64 {
+pub(super) fn nanos(time: Timestamp) -> u64 {
     u64::try_from(time.unix_micros()).unwrap_or(0).saturating_mul(1000)
 }
 

@@ -1,0 +1,166 @@
+//! A target with everything that a request to it needs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
+use http_body_util::Full;
+use serde_json::json;
+use url::Url;
+use waljet_consumer::reader;
+
+use crate::attempts::Attempt;
+use crate::error::CLOCK;
+use crate::http::{Answer, Client, check_url};
+use crate::message::{Memory, Message};
+use crate::rules::{Failure, Reason, Time};
+use crate::signing::{MasterKey, Signer};
+use crate::store::TargetRow;
+
+/// For how long the previous secret signs, too.
+const OVERLAP: Duration = Duration::from_secs(24 * 3600);
+/// A difference of the clocks that is worth a warning. Receivers accept 5 minutes.
+const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
+/// How many characters of an answer are kept.
+const KEPT_OF_ANSWER: usize = 1024;
+
+/// A target that can get requests.
+#[derive(Debug)]
+pub struct Endpoint {
+    pub(crate) row: TargetRow,
+    /// The URL and the header `Host`, or what was expected of the URL.
+    address: Result<(Uri, HeaderValue), &'static str>,
+    client: Arc<Client>,
+    signer: Signer,
+    previous: Option<Box<(Signer, Time)>>,
+    has_warned_of_clock: AtomicBool,
+}
+
+/// What differs between the requests for one event.
+#[derive(Debug)]
+pub(crate) struct Try {
+    pub(crate) number: u32,
+    /// Replaces that of the event.
+    pub(crate) traceparent: Option<HeaderValue>,
+    /// Whether the answer is kept even if it is a success.
+    pub(crate) is_test: bool,
+}
+
+impl Endpoint {
+    pub(crate) fn new(row: TargetRow, key: &MasterKey, client: Arc<Client>) -> Self {
+        let url = row.options.url.as_deref().ok_or("expected this target in [[targets]] of the configuration");
+        let address = url.and_then(|url| check_url(url, &client.access)).and_then(|uri| {
+            let host = uri.authority().and_then(|host| host.as_str().parse().ok()).ok_or("expected a host")?;
+            Ok((uri, host))
+        });
+        let signer = |version| key.signer(row.options.signature, &row.name, version);
+        let previous =
+            row.previous_version.zip(row.rotated_at).map(|(version, at)| Box::new((signer(version), at + OVERLAP)));
+        Self { address, client, signer: signer(row.secret_version), previous, has_warned_of_clock: false.into(), row }
+    }
+
+    /// Sends an event of the type `waljet.test`.
+    pub async fn test(&self) -> Attempt {
+        let head =
+            json!({ "id": format!("test_{:032x}", fastrand::u128(..)), "subject": "test.waljet.test", "headers": [] });
+        let payload = json!({ "target": self.row.name }).to_string();
+        let event = reader::stored(head.to_string().as_bytes(), payload.into()).expect("the head is complete");
+        let message = Message::new(&event, (0, SystemTime::now().into()), &Memory::default());
+        self.send(&message, Try { number: 1, traceparent: None, is_test: true }).await.0
+    }
+
+    pub(crate) async fn send(&self, message: &Message, this: Try) -> (Attempt, Option<Failure>) {
+        let (now, started) = (SystemTime::now(), Instant::now());
+        let answer = match &self.address {
+            Ok(address) => self.client.send(self.request(address, message, this.traceparent, now)).await,
+            Err(expected) => Answer { body: expected.as_bytes().to_vec(), ..Reason::UrlNotAllowed.into() },
+        };
+        if let Some(difference) = answer.clock_difference.filter(|difference| *difference >= CLOCKS_DIFFER)
+            && !self.has_warned_of_clock.swap(true, Ordering::Relaxed)
+        {
+            let (name, seconds) = (&self.row.name, difference.as_secs());
+            tracing::warn!(code = %CLOCK, name, seconds, "the clock of a target differs from ours; it may refuse signatures");
+        }
+        let is_kept = !answer.body.is_empty() && (answer.failure.is_some() || this.is_test);
+        let attempt = Attempt {
+            at: now.into(),
+            event_id: message.summary.event_id.clone(),
+            event_type: message.summary.event_type.clone(),
+            attempt: this.number,
+            status: answer.status,
+            reason: answer.failure.map(|failure| failure.reason),
+            latency_ms: started.elapsed().as_micros() as f64 / 1000.0,
+            response: is_kept.then(|| self.without_secrets(&answer.body)),
+        };
+        (attempt, answer.failure)
+    }
+
+    /// Each try is signed anew: receivers refuse an old timestamp.
+    fn request(
+        &self,
+        (uri, host): &(Uri, HeaderValue),
+        message: &Message,
+        traceparent: Option<HeaderValue>,
+        now: SystemTime,
+    ) -> Request<Full<Bytes>> {
+        let (body, content_type) = message.body(self.row.options.body);
+        let timestamp = HeaderValue::from(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
+        let previous = self.previous.as_deref().filter(|(_, until)| Time::from(now) < *until).map(|(signer, _)| signer);
+        let mut signature = String::with_capacity(47);
+        for signer in [&self.signer].into_iter().chain(previous) {
+            signer.sign([message.id.as_bytes(), timestamp.as_bytes(), &body], &mut signature);
+        }
+        let mut headers = HeaderMap::with_capacity(10);
+        headers.insert(HOST, host.clone());
+        headers.insert(USER_AGENT, const { HeaderValue::from_static(concat!("waljet/", env!("CARGO_PKG_VERSION"))) });
+        headers.insert(CONTENT_TYPE, content_type);
+        headers.insert(CONTENT_LENGTH, body.len().into());
+        headers.insert(const { HeaderName::from_static("webhook-id") }, message.id.clone());
+        headers.insert(const { HeaderName::from_static("webhook-timestamp") }, timestamp);
+        headers.insert(
+            const { HeaderName::from_static("webhook-signature") },
+            signature.try_into().expect("it is visible ASCII"),
+        );
+        headers.insert(const { HeaderName::from_static("idempotency-key") }, message.id.clone());
+        for (name, value) in [
+            ("traceparent", traceparent.or_else(|| message.traceparent.clone())),
+            ("tracestate", message.tracestate.clone()),
+        ] {
+            if let Some(value) = value {
+                headers.insert(name, value);
+            }
+        }
+        let mut request = Request::new(Full::new(body));
+        (*request.method_mut(), *request.headers_mut()) = (Method::POST, headers);
+        *request.uri_mut() = uri.clone();
+        request
+    }
+
+    /// Error pages often repeat the path, and some repeat the headers.
+    fn without_secrets(&self, body: &[u8]) -> Box<str> {
+        let path = self.address.iter().filter_map(|(uri, _)| uri.path_and_query()).map(|path| path.as_str());
+        let values = self.client.headers.values().filter_map(|value| value.to_str().ok());
+        let mut text = String::from_utf8_lossy(body).into_owned();
+        for secret in path.chain(values).filter(|secret| secret.len() > 1) {
+            // The parts, too: a page may escape the slashes, or leave out the query or the word `Bearer`.
+            let parts = secret.split(['/', '?', '&', '=', ' ']).filter(|part| part.len() >= 6);
+            text = [secret].into_iter().chain(parts).fold(text, |text, part| text.replace(part, "***"));
+        }
+        text.chars().take(KEPT_OF_ANSWER).collect()
+    }
+}
+
+impl TargetRow {
+    pub(crate) fn wants_type(&self, event_type: &str) -> bool {
+        self.options.events.iter().any(|pattern| waljet_pipeline::fits(pattern, event_type))
+    }
+
+    /// Returns the only part of its URL that may be shown.
+    #[must_use]
+    pub fn host(&self) -> Option<String> {
+        Url::parse(self.options.url.as_deref()?).ok()?.host_str().map(str::to_owned)
+    }
+}

@@ -1,0 +1,71 @@
+//! The codes of the deliverer's faults.
+
+use waljet_fault::Code;
+
+/// A file or a value of the configuration cannot be used.
+pub const SETTINGS: Code = Code::halt("deliver-settings");
+/// The tables do not exist, or cannot be read.
+pub const TABLES: Code = Code::halt("deliver-tables");
+/// The stream cannot be read.
+pub const STREAM: Code = Code::retry("deliver-stream");
+/// The stream has lost events that the deliverer has not read.
+pub const GAP: Code = Code::gap("deliver-gap");
+/// The log of attempts cannot be used.
+pub const ATTEMPTS: Code = Code::retry("deliver-attempt-log");
+/// A command about a target cannot be done.
+pub const TARGET: Code = Code::halt("target");
+/// Nothing arrives at a target.
+pub const UNHEALTHY: Code = Code::retry("target-unhealthy");
+/// The deliverer has paused a target.
+pub const PAUSED: Code = Code::halt("target-paused");
+/// A target does not accept one event.
+pub const REFUSED: Code = Code::dead_letter("target-refused");
+/// Events of a target have left the stream.
+pub const EXPIRED: Code = Code::halt("target-events-expired");
+/// The clocks of the deliverer and of a target differ.
+pub const CLOCK: Code = Code::retry("target-clock");
+
+/// All codes of this crate, each with what it means and what to do.
+pub const CODES: &[(Code, &str)] = &[
+    (
+        SETTINGS,
+        "A file or a value of `[deliver]` or `[[targets]]` cannot be used. The message names it. A running deliverer keeps its earlier settings.",
+    ),
+    (
+        TABLES,
+        "The tables of webhooks do not exist, or have a row that this version cannot read. `waljet init --deliver` creates them.",
+    ),
+    (
+        STREAM,
+        "The deliverer cannot read the stream. If NATS is unavailable, it retries. It ends if the stream does not exist, or removes the messages that others have consumed: it needs `retention: limits`.",
+    ),
+    (
+        GAP,
+        "The stream was created again, has lost its newest messages, or has lost messages that the deliverer had not read. The deliverer ends with exit code 4. `waljet deliver --accept-gap` continues with what the stream has. If you publish the missing events with `waljet replay`, first add the name of that replay to `deliver.replays`.",
+    ),
+    (
+        ATTEMPTS,
+        "The stream `WALJET_ATTEMPTS` cannot be created or read. Events are delivered without it, but `waljet targets show` lists no attempts. Give the NATS user the permissions, or the account room for one more stream.",
+    ),
+    (TARGET, "A command about a target cannot be done, and nothing was changed. `waljet targets` lists the names."),
+    (
+        UNHEALTHY,
+        "Five requests in a row to a target have failed. Its events wait, and single requests probe it until one succeeds. `waljet targets show NAME` lists the last attempts.",
+    ),
+    (
+        PAUSED,
+        "The deliverer has paused a target, because it has answered with 410, or has failed for `deliver.max_outage`. Its events wait for as long as the stream keeps them. `waljet targets resume NAME` sends them, and `waljet targets remove NAME` drops them.",
+    ),
+    (
+        REFUSED,
+        "A target has failed for this event five times while it accepted others, or the deliverer has crashed three times in a row while it sent the event. `waljet dead-letters list --target NAME` lists such events. Retry, edit or discard them.",
+    ),
+    (
+        EXPIRED,
+        "Events have left the stream before a target got them. Its later events are delivered. To send the missing ones, add a name to `deliver.replays` and run `waljet replay` with that name. To avoid it, let the stream keep messages for longer than `deliver.max_outage`.",
+    ),
+    (
+        CLOCK,
+        "The header `Date` of a target's answer differs from the deliverer's clock by a minute or more. Receivers refuse signatures from 5 minutes on. If this is logged for many targets, correct the clock of the deliverer's machine.",
+    ),
+];

@@ -1,0 +1,92 @@
+//! Checks URLs and header names. An error says what was expected, and never repeats the text: it may be a secret.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http::{HeaderName, HeaderValue, Uri};
+use percent_encoding::percent_decode_str;
+use url::Url;
+
+use crate::options::Access;
+
+/// Returns a target's URL in its normal form, in which `0x7f.1` and `2130706433` are `127.0.0.1`.
+///
+/// # Errors
+///
+/// It is not a URL, or not allowed.
+pub fn check_url(text: &str, access: &Access) -> Result<Uri, &'static str> {
+    const EXPECTED: &str = "expected a URL such as https://example.com/hooks";
+    let url = Url::parse(text).map_err(|_| EXPECTED)?;
+    match url.scheme() {
+        "http" if !access.allow_http => return Err("expected https; allow_http = true allows http"),
+        "http" | "https" => {}
+        _ => return Err(EXPECTED),
+    }
+    if !url.username().is_empty() || url.password().is_some() {
+        return Err("expected a URL without user and password");
+    }
+    if !access.allow_low_ports && !matches!(url.port(), None | Some(80 | 443 | 1024..)) {
+        return Err("expected port 443, 80, or one above 1023");
+    }
+    url.as_str().parse().map_err(|_| EXPECTED)
+}
+
+/// Returns the address of a proxy, and the value of `Proxy-Authorization`.
+///
+/// # Errors
+///
+/// It is not the URL of an HTTP proxy.
+pub fn check_proxy(text: &str) -> Result<(Uri, Option<HeaderValue>), &'static str> {
+    const EXPECTED: &str = "expected a URL such as http://proxy.internal:3128";
+    let url = Url::parse(text).ok().filter(|url| url.scheme() == "http").ok_or(EXPECTED)?;
+    let login: Vec<u8> =
+        percent_decode_str(&format!("{}:{}", url.username(), url.password().unwrap_or_default())).collect();
+    let header =
+        HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(&login))).ok().filter(|_| login != b":");
+    Ok((url.origin().ascii_serialization().parse().map_err(|_| EXPECTED)?, header))
+}
+
+/// Returns the name of a further header.
+///
+/// # Errors
+///
+/// It is not a name, or the header would break the request or its signature.
+pub fn check_header(name: &str) -> Result<HeaderName, &'static str> {
+    const OURS: [&str; 9] = [
+        "webhook-id",
+        "webhook-timestamp",
+        "webhook-signature",
+        "connection",
+        "content-encoding",
+        "content-length",
+        "expect",
+        "transfer-encoding",
+        "upgrade",
+    ];
+    let name: HeaderName = name.parse().map_err(|_| "expected a header name of letters, digits and hyphens")?;
+    if OURS.contains(&name.as_str()) { Err("expected a header that waljet does not manage itself") } else { Ok(name) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_work_as_people_paste_them() {
+        let url = check_url(" HTTPS://B\u{fc}cher.example:443/a b?x=\u{e9}#top\n", &Access::default()).unwrap();
+        assert_eq!(url, "https://xn--bcher-kva.example/a%20b?x=%C3%A9");
+    }
+
+    #[test]
+    fn what_cannot_be_checked_or_is_not_https_is_refused() {
+        for url in [
+            "http://a.example",
+            "ftp://a.example",
+            "https://u:p@a.example",
+            "https://a.example:25",
+            "https://[fe80::1%25eth0]",
+            "https://[::1",
+            "https://",
+        ] {
+            assert!(check_url(url, &Access::default()).is_err(), "{url}");
+        }
+    }
+}

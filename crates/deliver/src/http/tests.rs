@@ -1,0 +1,119 @@
+//! The address filter at the moment of connecting. All names come from these tests' resolver, and all addresses are loopback.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use http::Request;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+use super::{Client, Resolver, check_url};
+use crate::options::Access;
+use crate::rules::Reason;
+
+/// Plays the part of a public address: only this one is allowed.
+const GOOD: &str = "127.0.0.2";
+const BAD: &str = "127.0.0.1";
+const DEAD: &str = "127.0.0.3";
+
+fn resolve(name: &str) -> io::Result<Vec<IpAddr>> {
+    static CHANGING: AtomicUsize = AtomicUsize::new(0);
+    static LATE: AtomicUsize = AtomicUsize::new(0);
+    let found: &[&str] = match name {
+        "changing.test" if CHANGING.fetch_add(1, SeqCst) == 0 => &[GOOD],
+        "changing.test" => &[BAD],
+        "late.test" if LATE.fetch_add(1, SeqCst) > 0 => &[GOOD],
+        "mixed.test" => &["::1", BAD, "::ffff:127.0.0.3", GOOD],
+        _ => return Err(io::ErrorKind::NotFound.into()),
+    };
+    Ok(found.iter().map(|address| address.parse().unwrap()).collect())
+}
+
+/// Two servers with the same port, and a client that may use one of them.
+struct Hosts {
+    port: u16,
+    client: Client,
+    /// The connections that the allowed and the other server have accepted.
+    accepted: [Arc<AtomicUsize>; 2],
+}
+
+impl Hosts {
+    async fn start() -> Self {
+        let bad = TcpListener::bind((BAD, 0)).await.unwrap();
+        let port = bad.local_addr().unwrap().port();
+        let accepted = [TcpListener::bind((GOOD, port)).await.unwrap(), bad].map(serve);
+        let allow_networks = vec!["127.0.0.2/31".parse().unwrap()];
+        let access = Access { allow_networks, allow_http: true, timeout: Duration::from_secs(60), ..Access::default() };
+        Self { port, client: Client::new(&access, Resolver(resolve)).unwrap(), accepted }
+    }
+
+    async fn failure(&self, host: &str) -> Option<Reason> {
+        let uri = check_url(&format!("http://{host}:{}/", self.port), &self.client.access).unwrap();
+        self.client.send(Request::post(uri).body("".into()).unwrap()).await.failure.map(|failure| failure.reason)
+    }
+
+    fn accepted(&self) -> [usize; 2] {
+        self.accepted.each_ref().map(|count| count.load(SeqCst))
+    }
+}
+
+fn serve(listener: TcpListener) -> Arc<AtomicUsize> {
+    let accepted = Arc::new(AtomicUsize::new(0));
+    let counted = accepted.clone();
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            counted.fetch_add(1, SeqCst);
+            assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+            socket.write_all(b"HTTP/1.1 204 \r\nconnection: close\r\n\r\n").await.unwrap();
+        }
+    });
+    accepted
+}
+
+#[tokio::test]
+async fn hd36_the_address_that_was_checked_is_the_one_that_is_used() {
+    let hosts = Hosts::start().await;
+    assert_eq!(hosts.failure("changing.test").await, None);
+    assert_eq!(hosts.failure("changing.test").await, Some(Reason::AddressNotAllowed));
+    assert_eq!(hosts.accepted(), [1, 0]);
+}
+
+#[tokio::test]
+async fn hd37_an_address_in_the_url_is_checked_in_every_spelling() {
+    let hosts = Hosts::start().await;
+    for host in [
+        BAD,
+        "[::1]",
+        "2130706433",
+        "0x7f.1",
+        "127.1",
+        "0177.0.0.1",
+        "127.0.0.1.",
+        "%31%32%37.0.0.1",
+        "0",
+        "[::ffff:7f00:1]",
+    ] {
+        assert_eq!(hosts.failure(host).await, Some(Reason::AddressNotAllowed), "{host}");
+    }
+    assert_eq!((hosts.failure("0x7f.2").await, hosts.accepted()), (None, [1, 0]));
+}
+
+#[tokio::test]
+async fn hd40_addresses_that_are_not_allowed_or_drop_packets_do_not_hide_a_good_one() {
+    let hosts = Hosts::start().await;
+    // A server whose queue of connections is full drops the packets of further ones.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((DEAD.parse::<IpAddr>().unwrap(), hosts.port).into()).unwrap();
+    let _full = (socket.listen(0).unwrap(), TcpStream::connect((DEAD, hosts.port)).await.unwrap());
+    assert_eq!((hosts.failure("mixed.test").await, hosts.accepted()), (None, [1, 0]));
+    assert_eq!(hosts.failure(DEAD).await, Some(Reason::ConnectTimeout));
+}
+
+#[tokio::test]
+async fn hd15_a_name_that_is_unknown_is_resolved_again_at_the_next_try() {
+    let hosts = Hosts::start().await;
+    assert_eq!([hosts.failure("late.test").await, hosts.failure("late.test").await], [Some(Reason::Dns), None]);
+}

@@ -1,0 +1,39 @@
+//! Webhooks: delivers the events of the stream to HTTP endpoints, signed and in order.
+//!
+//! This is a separate crate because the relay must not depend on anything that a customer's endpoint does. The path of an event:
+//!
+//! 1. `stream` reads it, with the reader of `waljet-consumer`.
+//! 2. `registry` finds the targets that want it, and `message` makes the body of the request, once for all of them.
+//! 3. `rules` decides when it is sent to each. It has no I/O, and runs in a simulation.
+//! 4. `endpoint` makes the request, `signing` signs it, and `http` sends it to an address that is allowed.
+//! 5. `store` saves what is unfinished, five times a second. `attempts` keeps a log in JetStream.
+//!
+//! [`Deliverer`] connects these parts. [`Targets`] is what operators can do.
+
+#![forbid(unsafe_code)]
+
+mod attempts;
+mod endpoint;
+pub mod error;
+mod http;
+mod message;
+mod options;
+mod registry;
+mod rules;
+mod service;
+mod signing;
+mod store;
+mod stream;
+
+pub use attempts::{ATTEMPTS_STREAM, Attempt, AttemptLog};
+pub use endpoint::Endpoint;
+pub use ipnet::IpNet;
+pub use options::{Access, BodyForm, ConfiguredTarget, HeaderSource, Options, Rate, TargetOptions};
+pub use registry::Prepared;
+pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
+pub use service::{Deliverer, Ended, Observer, OnGap, State};
+pub use signing::Signature;
+pub use store::{Overview, TargetRow, TargetStatus, Targets};
+pub use stream::Source;
+
+pub use crate::http::{check_header, check_proxy, check_url};

@@ -1,0 +1,187 @@
+//! The parts of a request that come from the event. They are made once, so the bytes that are signed are the bytes that are sent.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use http::HeaderValue;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::IgnoredAny;
+use waljet_consumer::{Event, reader};
+use waljet_event::{headers, original_id};
+
+use crate::options::BodyForm;
+use crate::rules::{Sequence, Summary, Time};
+
+/// What is percent-encoded in `webhook-id`. With a dot in the id, two different requests could have the same signed bytes.
+const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
+/// The most bytes of an id or a type in the database and in the log of attempts.
+const LONGEST_TEXT: usize = 200;
+/// The memory of a message besides its body, roughly.
+const OVERHEAD: usize = 512;
+const JSON: &str = "application/json";
+
+/// Counts the bytes of the messages that exist.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Memory(Arc<AtomicUsize>);
+
+impl Memory {
+    pub(crate) fn used(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) summary: Arc<Summary>,
+    pub(crate) id: HeaderValue,
+    pub(crate) traceparent: Option<HeaderValue>,
+    pub(crate) tracestate: Option<HeaderValue>,
+    envelope: Bytes,
+    payload: Bytes,
+    payload_type: HeaderValue,
+    memory: (Memory, usize),
+}
+
+/// Returns the type by which targets select an event: `order.created`.
+pub(crate) fn type_of(event: &Event) -> Cow<'_, str> {
+    match (event.aggregate_type(), event.event_type()) {
+        (Some(of), Some(what)) => {
+            let has_prefix = what
+                .split_at_checked(of.len())
+                .is_some_and(|(first, rest)| first.eq_ignore_ascii_case(&of) && rest.starts_with('.'));
+            if has_prefix { what } else { [&*of, ".", &*what].concat().into() }
+        }
+        _ => event.subject().split_once('.').map_or(event.subject(), |(_, rest)| rest).into(),
+    }
+}
+
+impl Message {
+    pub(crate) fn new(event: &Event, (sequence, stored_at): (Sequence, Time), memory: &Memory) -> Self {
+        let id = if event.replay().is_some() { original_id(event.id()) } else { event.id() };
+        let event_type = type_of(event);
+        let time = event.header(headers::COMMIT_TIME).unwrap_or_else(|| stored_at.to_string().into());
+        let (envelope, payload, found_type) = envelope(&event_type, &time, event.payload());
+        let header = |name| HeaderValue::from_str(&event.header(name)?).ok();
+        let size = OVERHEAD + envelope.len() + if found_type == JSON { 0 } else { payload.len() };
+        memory.0.fetch_add(size, Ordering::Relaxed);
+        Self {
+            summary: Arc::new(Summary {
+                sequence,
+                stored_at,
+                event_id: short(id),
+                event_type: short(&event_type),
+                key: reader::key(event),
+            }),
+            id: HeaderValue::from_str(&Cow::from(utf8_percent_encode(id, NOT_IN_ID))).expect("it is visible ASCII"),
+            traceparent: header("traceparent"),
+            tracestate: header("tracestate"),
+            envelope,
+            payload,
+            payload_type: header(headers::CONTENT_TYPE).unwrap_or(HeaderValue::from_static(found_type)),
+            memory: (memory.clone(), size),
+        }
+    }
+
+    /// Returns the body with its media type.
+    pub(crate) fn body(&self, form: BodyForm) -> (Bytes, HeaderValue) {
+        match form {
+            BodyForm::Envelope => (self.envelope.clone(), HeaderValue::from_static(JSON)),
+            BodyForm::Raw => (self.payload.clone(), self.payload_type.clone()),
+        }
+    }
+}
+
+impl Drop for Message {
+    fn drop(&mut self) {
+        let (Memory(used), size) = &self.memory;
+        used.fetch_sub(*size, Ordering::Relaxed);
+    }
+}
+
+fn short(text: &str) -> Box<str> {
+    let ascii = headers::encoded(text);
+    ascii.get(..LONGEST_TEXT).unwrap_or(&ascii).into()
+}
+
+/// Returns the envelope, the payload, and the media type that the payload seems to have.
+///
+/// The payload is copied: it is a part of the connection's buffer, which would stay in memory with it.
+fn envelope(event_type: &str, time: &str, payload: &[u8]) -> (Bytes, Bytes, &'static str) {
+    let mut json = Vec::with_capacity(40 + event_type.len() + time.len() + payload.len());
+    let member = |json: &mut Vec<u8>, name: &str, text: &str| {
+        json.extend_from_slice(name.as_bytes());
+        serde_json::to_writer(json, text).expect("a text can be written to memory");
+    };
+    member(&mut json, r#"{"type":"#, event_type);
+    member(&mut json, r#","timestamp":"#, time);
+    let media_type = match str::from_utf8(payload) {
+        // Only a whole JSON value is inserted as it is. Any other text could add members to the envelope.
+        Ok(text) if text.is_empty() || serde_json::from_str::<IgnoredAny>(text).is_ok() => {
+            json.extend_from_slice(br#","data":"#);
+            json.extend_from_slice(if text.is_empty() { b"null" } else { payload });
+            JSON
+        }
+        Ok(text) => {
+            member(&mut json, r#","data":"#, text);
+            "text/plain; charset=utf-8"
+        }
+        Err(_) => {
+            member(&mut json, r#","data_base64":"#, &BASE64_STANDARD.encode(payload));
+            "application/octet-stream"
+        }
+    };
+    let end = json.len();
+    json.push(b'}');
+    let json = Bytes::from(json);
+    let payload =
+        if media_type == JSON { json.slice(end - payload.len()..end) } else { Bytes::copy_from_slice(payload) };
+    (json, payload, media_type)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn event(id: &str, headers: &[(&str, &str)]) -> Event {
+        let head = json!({ "id": id, "subject": "outbox.user.left", "headers": headers });
+        reader::stored(head.to_string().as_bytes(), Vec::new()).unwrap()
+    }
+
+    #[test]
+    fn json_is_inserted_byte_for_byte_and_anything_else_as_a_text() {
+        for (payload, data) in [
+            (&b" {\"b\": 1.0,  \"a\": 1e400} "[..], r#""data": {"b": 1.0,  "a": 1e400} "#),
+            (b"", r#""data":null"#),
+            (br#"1,"type":"other""#, r#""data":"1,\"type\":\"other\"""#),
+            (b"\x00\xff\xfe", r#""data_base64":"AP/+""#),
+        ] {
+            let (json, raw, _) = envelope("a\"b", "T", payload);
+            assert_eq!(json, format!(r#"{{"type":"a\"b","timestamp":"T",{data}}}"#));
+            assert_eq!(raw, payload);
+        }
+    }
+
+    #[test]
+    fn the_type_names_the_aggregate_once() {
+        let of = |what| type_of(&event("1", &[("Aggregate-Type", "order"), ("Event-Type", what)])).into_owned();
+        assert_eq!(
+            ["paid", "order.paid", "ordered", "item.added"].map(of),
+            ["order.paid", "order.paid", "order.ordered", "order.item.added"]
+        );
+        assert_eq!(type_of(&event("1", &[])), "user.left");
+    }
+
+    #[test]
+    fn the_id_has_no_dot_and_a_replayed_copy_has_that_of_its_event() {
+        let memory = Memory::default();
+        let id = |event| Message::new(&event, (1, Time(0)), &memory).id.clone();
+        assert_eq!(id(event("a.1 %2E\u{eb}", &[])), "a%2E1%20%252E%C3%AB");
+        assert_eq!(id(event("orders:7:replay:x", &[("Waljet-Replay", "x")])), "orders:7");
+        assert_eq!(memory.used(), 0);
+    }
+}

@@ -1,0 +1,194 @@
+//! The settings of the deliverer, and of each target.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use http::{HeaderName, HeaderValue};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::rules::{Limits, Ordering};
+use crate::signing::Signature;
+
+/// `[deliver]` and `[[targets]]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// The file with the key from which all secrets are derived.
+    pub master_key_file: Option<PathBuf>,
+    /// How the targets in the table are reached.
+    pub access: Access,
+    /// The highest concurrency that a row can have.
+    pub max_concurrency: u32,
+    /// The highest rate that a row can have.
+    pub max_rate: Option<Rate>,
+    /// The runs of `waljet replay` whose copies are delivered.
+    pub replays: Vec<String>,
+    /// What all targets share.
+    pub limits: Limits,
+    /// How long a discarded dead letter is kept.
+    pub keep_discarded: Duration,
+    /// The targets of the configuration.
+    pub targets: Vec<ConfiguredTarget>,
+}
+
+impl Options {
+    /// Returns the files that these settings name.
+    #[must_use]
+    pub fn files(&self) -> Vec<&Path> {
+        let mut files: Vec<&PathBuf> = self.master_key_file.iter().collect();
+        for access in self.targets.iter().map(|target| &target.access).chain([&self.access]) {
+            files.extend(&access.authorities);
+            files.extend(access.identity.iter().flat_map(|(certificate, key)| [certificate, key]));
+            files.extend(access.headers.iter().filter_map(|(_, source)| match source {
+                HeaderSource::File(file) => Some(file),
+                HeaderSource::Value(_) => None,
+            }));
+        }
+        files.into_iter().map(PathBuf::as_path).collect()
+    }
+}
+
+/// One of `[[targets]]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfiguredTarget {
+    /// Its name.
+    pub name: String,
+    /// What a row could set, too.
+    pub options: TargetOptions,
+    /// What only the configuration can set.
+    pub access: Access,
+}
+
+/// Which events a target gets, and how.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetOptions {
+    /// Where they are sent. Never printed: for many services, the path is the password.
+    #[serde(skip_serializing)]
+    pub url: Option<String>,
+    /// Patterns for their types.
+    pub events: Vec<String>,
+    /// Their tenant; `None` for all.
+    pub tenant_id: Option<String>,
+    /// Which of them wait for each other.
+    pub order: Ordering,
+    /// The most requests in a time.
+    pub rate: Option<Rate>,
+    /// The most requests in flight.
+    pub concurrency: u32,
+    /// What the body of a request is.
+    pub body: BodyForm,
+    /// How it is signed.
+    pub signature: Signature,
+}
+
+impl fmt::Debug for TargetOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TargetOptions").field("events", &self.events).finish_non_exhaustive()
+    }
+}
+
+/// What the body of a request is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BodyForm {
+    /// JSON with type, time and payload.
+    Envelope,
+    /// The payload alone.
+    Raw,
+}
+
+/// Where requests may go, and how they get there.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Access {
+    /// Addresses that are allowed besides the public ones.
+    pub allow_networks: Vec<IpNet>,
+    /// Whether requests may be unencrypted.
+    pub allow_http: bool,
+    /// Whether the ports of other protocols, below 1024, are allowed.
+    pub allow_low_ports: bool,
+    /// The deadline of a whole request.
+    pub timeout: Duration,
+    /// The authorities of servers' certificates, instead of the machine's.
+    pub authorities: Option<PathBuf>,
+    /// The client's certificate and key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// The URL of an HTTP proxy. It may contain a password.
+    pub proxy: Option<String>,
+    /// Whether header names are sent as `Webhook-Id`.
+    pub title_case_headers: bool,
+    /// Further headers.
+    pub headers: Vec<(HeaderName, HeaderSource)>,
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Access").field("allow_networks", &self.allow_networks).finish_non_exhaustive()
+    }
+}
+
+/// Where the value of a header comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HeaderSource {
+    /// The configuration.
+    Value(HeaderValue),
+    /// A file.
+    File(PathBuf),
+}
+
+/// A number of requests in a second, a minute or an hour: `300/s`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Rate {
+    requests: u32,
+    seconds: u64,
+}
+
+const UNITS: [(&str, u64); 4] = [("s", 1), ("m", 60), ("min", 60), ("h", 3600)];
+
+impl Rate {
+    /// Returns the time between two requests, rounded up to the microseconds in which the rules count.
+    pub(crate) fn interval(self) -> Duration {
+        Duration::from_micros((self.seconds * 1_000_000).div_ceil(self.requests.into()))
+    }
+}
+
+impl FromStr for Rate {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (requests, unit) = text.split_once('/').unwrap_or((text, "s"));
+        let requests = requests.trim().parse().ok().filter(|requests| *requests > 0);
+        let rate = requests.zip(UNITS.iter().find(|(name, _)| *name == unit.trim()));
+        rate.map(|(requests, (_, seconds))| Self { requests, seconds: *seconds })
+            .ok_or("expected a rate such as 300/s, 20/m or 100/h")
+    }
+}
+
+impl TryFrom<String> for Rate {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<Rate> for String {
+    fn from(rate: Rate) -> Self {
+        let unit = UNITS.iter().find(|(_, seconds)| *seconds == rate.seconds).map_or("s", |(name, _)| name);
+        format!("{}/{unit}", rate.requests)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_a_positive_number_with_an_optional_unit() {
+        let micros = |text: &str| text.parse::<Rate>().ok().map(|rate| rate.interval().as_micros());
+        assert_eq!(["300/s", "50", "6 / min", "3600/h"].map(micros), [3334, 20_000, 10_000_000, 1_000_000].map(Some));
+        assert_eq!(["0/s", "-1", "1/d", "", "1.5/s"].map(micros), [None; 5]);
+    }
+}

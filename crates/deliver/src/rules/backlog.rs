@@ -1,0 +1,146 @@
+//! The events of a target that were not looked at yet.
+
+use std::cell::LazyCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Sequence, TargetId, Time};
+
+/// A message of the stream, and the targets that want it.
+pub(crate) struct Matched<B, F> {
+    pub(crate) sequence: Sequence,
+    pub(crate) stored_at: Time,
+    pub(crate) targets: Vec<TargetId>,
+    /// The bytes of all bodies in memory right now.
+    pub(crate) memory: usize,
+    /// Only built if a target has room for it.
+    pub(crate) arrival: LazyCell<Arrival<B>, F>,
+}
+
+/// An event in memory.
+#[derive(Clone, Debug)]
+pub(crate) struct Arrival<B> {
+    pub(crate) summary: Arc<Summary>,
+    /// What is sent. Without it, the event is read from the stream again.
+    pub(crate) body: Option<B>,
+}
+
+/// What the row of an event says about it. The texts are ASCII, so that every database can store them.
+#[derive(Debug)]
+pub(crate) struct Summary {
+    pub(crate) sequence: Sequence,
+    pub(crate) stored_at: Time,
+    pub(crate) event_id: Box<str>,
+    pub(crate) event_type: Box<str>,
+    /// Aggregate type and id.
+    pub(crate) key: Arc<str>,
+}
+
+/// The position of a target that does not follow the main reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Behind {
+    /// Its next events are after this sequence.
+    pub(super) after: Sequence,
+    /// None of them was stored before this time.
+    since: Option<Time>,
+    /// How many there are. This is only reported: no decision depends on it.
+    events: u64,
+    /// Up to where they were counted; `None` if the main reader counts them.
+    pub(super) counted_to: Option<Sequence>,
+}
+
+/// What a page of a scan still does for one target.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Visit {
+    takes: bool,
+    counts: bool,
+}
+
+/// The first events in memory, and the position of the others.
+#[derive(Debug)]
+pub(super) struct Backlog<B> {
+    pub(super) ahead: VecDeque<Arrival<B>>,
+    pub(super) behind: Option<Behind>,
+}
+
+impl<B> Backlog<B> {
+    pub(super) fn len(&self) -> u64 {
+        self.ahead.len() as u64 + self.behind.map_or(0, |behind| behind.events)
+    }
+
+    /// Returns the position for a process that has nothing in memory.
+    pub(super) fn position(&self) -> Option<Behind> {
+        let Some(Arrival { summary, .. }) = self.ahead.front() else { return self.behind };
+        let counted_to = self.behind.and_then(|behind| behind.counted_to);
+        Some(Behind { after: summary.sequence - 1, since: Some(summary.stored_at), events: self.len(), counted_to })
+    }
+
+    /// Leaves all but the first events to the stream.
+    pub(super) fn keep_only(&mut self, count: usize) {
+        let rest = Self { ahead: self.ahead.split_off(count.min(self.ahead.len())), behind: self.behind };
+        self.behind = rest.position();
+        self.ahead.shrink_to_fit();
+    }
+
+    /// Selects and counts the events again, at least those after a sequence.
+    pub(super) fn rewind(&mut self, after: Sequence, head: Sequence) {
+        self.keep_only(0);
+        let after = self.behind.map_or(after, |behind| behind.after.min(after));
+        self.behind = (after < head).then_some(Behind { after, since: None, events: 0, counted_to: Some(after) });
+    }
+
+    /// Leaves an event of the main reader to the stream.
+    pub(super) fn miss(&mut self, sequence: Sequence, stored_at: Time) {
+        let behind =
+            self.behind.get_or_insert(Behind { after: sequence - 1, since: None, events: 0, counted_to: None });
+        if behind.counted_to.is_none() {
+            behind.count(stored_at);
+        }
+    }
+
+    /// Returns what a page with all messages after one sequence and up to another can do.
+    pub(super) fn visit(&self, after: Sequence, to: Sequence) -> Option<Visit> {
+        let (behind, page) = (self.behind?, after..to);
+        let (takes, counts) =
+            (page.contains(&behind.after), behind.counted_to.is_some_and(|counted| page.contains(&counted)));
+        (takes || counts).then_some(Visit { takes, counts })
+    }
+
+    /// Looks at an event of a page. Returns whether the caller has to add it to those in memory.
+    pub(super) fn offer(&mut self, visit: &mut Visit, (sequence, stored_at): (Sequence, Time), room: usize) -> bool {
+        let Some(behind) = &mut self.behind else { return false };
+        if visit.counts && behind.counted_to.is_some_and(|counted| sequence > counted) {
+            behind.count(stored_at);
+        }
+        if !visit.takes || sequence <= behind.after {
+            return false;
+        }
+        (behind.after, behind.since) = (sequence - 1, Some(stored_at));
+        visit.takes = self.ahead.len() < room;
+        behind.events = behind.events.saturating_sub(visit.takes.into());
+        visit.takes
+    }
+
+    /// Ends a page. Returns how many events were counted and are not in the stream any more.
+    pub(super) fn leave(&mut self, visit: Visit, to: Sequence, head: Sequence) -> u64 {
+        let Some(behind) = &mut self.behind else { return 0 };
+        if visit.counts {
+            behind.counted_to = (to < head).then_some(to);
+        }
+        if visit.takes {
+            behind.after = to;
+        }
+        self.behind.take_if(|behind| behind.after >= head).map_or(0, |behind| behind.events)
+    }
+}
+
+impl Behind {
+    fn count(&mut self, stored_at: Time) {
+        if self.events == 0 {
+            self.since = Some(stored_at);
+        }
+        self.events += 1;
+    }
+}

@@ -1,0 +1,193 @@
+//! All targets together. `reading` gives them events, and `saving` describes them for the next process.
+
+mod reading;
+mod saving;
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use self::reading::{Demand, Reading};
+use self::saving::Saving;
+pub(crate) use self::saving::{Changes, Handover};
+use super::lanes::Stage;
+use super::outcome::{Notice, Outcome};
+use super::policy::{Limits, Policy};
+use super::slots::{Slots, Ticket};
+use super::target::{Request, Shared, Target};
+use super::{Sequence, TargetId, Time};
+
+/// What an operator wants of a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Instruction {
+    /// Forget its failures, and send now.
+    Resume,
+    /// Send its events after this sequence again.
+    Resend(Sequence),
+    /// Try this dead letter again.
+    Retry(Sequence),
+    /// Drop this event.
+    Discard(Sequence),
+}
+
+/// Decides about all requests. `B` is the body of a request.
+#[derive(Debug)]
+pub(crate) struct Dispatcher<B> {
+    targets: HashMap<TargetId, Box<Scheduled<B>>>,
+    shared: Shared,
+    slots: Slots,
+    timers: BTreeSet<(Time, TargetId)>,
+    reading: Reading,
+    saving: Saving<B>,
+    /// Requests that have waited for a save.
+    released: VecDeque<Request<B>>,
+}
+
+/// A target, and what it waits for.
+#[derive(Debug)]
+struct Scheduled<B> {
+    target: Target<B>,
+    ticket: Option<Ticket>,
+    timer: Option<Time>,
+    demand: Demand,
+    is_changed: bool,
+}
+
+impl<B: Clone> Dispatcher<B> {
+    /// Begins without targets. The main reader continues after `head`.
+    pub(crate) fn new(limits: Limits, head: Sequence, handover: Handover, seed: u64) -> Self {
+        let random = fastrand::Rng::with_seed(seed);
+        Self {
+            targets: HashMap::new(),
+            shared: Shared {
+                now: Time::default(),
+                limits,
+                random,
+                ahead: 0,
+                in_lanes: 0,
+                parked: 0,
+                notices: Vec::new(),
+            },
+            slots: Slots::new(limits.requests),
+            timers: BTreeSet::new(),
+            reading: Reading::new(head),
+            saving: Saving::new(handover),
+            released: VecDeque::new(),
+        }
+    }
+
+    /// Sets the time for the next calls.
+    pub(crate) fn advance(&mut self, now: Time) {
+        self.shared.now = now;
+        while let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
+            self.update(id, |_, _| ());
+        }
+    }
+
+    /// Returns when something has to be done even if nothing happens.
+    pub(crate) fn wake_at(&self) -> Option<Time> {
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(self.reader_waits_until()).min()
+    }
+
+    /// Changes a target, or adds one whose events are after `start_after`.
+    pub(crate) fn set_target(&mut self, id: TargetId, policy: Policy, start_after: Sequence) {
+        let head = self.reading.head;
+        if self.update(id, |target, _| target.set_policy(policy, head)).is_none() {
+            self.insert(id, Target::new(id, policy, None));
+            self.update(id, |target, _| target.backlog.rewind(start_after, head));
+        }
+    }
+
+    fn insert(&mut self, id: TargetId, target: Target<B>) {
+        let scheduled = Scheduled { target, ticket: None, timer: None, demand: Demand::default(), is_changed: false };
+        self.targets.insert(id, Box::new(scheduled));
+    }
+
+    /// Removes a target with its events.
+    pub(crate) fn remove_target(&mut self, id: TargetId) {
+        // An empty, paused target is in no queue and in no sum.
+        self.update(id, |target, shared| {
+            shared.notices.push((id, Notice::Removed(target.backlog.len() + target.lanes.len() as u64)));
+            *target = Target::new(id, Policy { paused: true, ..target.policy }, None);
+        });
+        self.targets.remove(&id);
+        self.saving.removed.push(id);
+    }
+
+    pub(crate) fn instruct(&mut self, id: TargetId, instruction: Instruction) {
+        let head = self.reading.head;
+        self.update(id, |target, _| match instruction {
+            Instruction::Resume => target.resume(),
+            Instruction::Resend(after) => target.backlog.rewind(after, head),
+            Instruction::Discard(sequence) => target.lanes.remove(sequence),
+            Instruction::Retry(sequence) => {
+                if let Some(entry) = target.lanes.get_mut(sequence).filter(|entry| entry.stage != Stage::Sending) {
+                    entry.tries.crashes = 0;
+                    target.lanes.release(sequence);
+                }
+            }
+        });
+    }
+
+    /// Returns the next request. Each one has to be passed to [`finished`](Self::finished).
+    pub(crate) fn start(&mut self) -> Option<Request<B>> {
+        if let Some(request) = self.released.pop_front() {
+            return Some(request);
+        }
+        loop {
+            let (id, class) = self.slots.next()?;
+            self.targets.get_mut(&id)?.ticket = None;
+            let Some(request) = self.update(id, |target, shared| target.start(class, shared))? else { continue };
+            self.slots.occupy(class);
+            if let Some(request) = self.saving.pass(request, self.shared.now) {
+                return Some(request);
+            }
+        }
+    }
+
+    pub(crate) fn finished(&mut self, request: &Request<B>, outcome: Outcome) {
+        self.slots.free(request.class);
+        self.update(request.target, |target, shared| target.finished(request, outcome, shared));
+    }
+
+    /// Returns how many events a target has accepted.
+    pub(crate) fn delivered(&self, id: TargetId) -> Option<u64> {
+        self.targets.get(&id).map(|scheduled| scheduled.target.health.delivered)
+    }
+
+    pub(crate) fn take_notices(&mut self) -> Vec<(TargetId, Notice)> {
+        std::mem::take(&mut self.shared.notices)
+    }
+
+    /// Changes a target, and then everything that depends on its state. Nothing else may change one.
+    fn update<T>(&mut self, id: TargetId, change: impl FnOnce(&mut Target<B>, &mut Shared) -> T) -> Option<T> {
+        let Scheduled { target, ticket, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
+        let shared = &mut self.shared;
+        let (ahead, in_lanes, parked) = (target.backlog.ahead.len(), target.lanes.len(), target.lanes.parked());
+        let result = change(target, shared);
+        target.park_blocked(shared);
+        shared.ahead = shared.ahead + target.backlog.ahead.len() - ahead;
+        shared.in_lanes = shared.in_lanes + target.lanes.len() - in_lanes;
+        shared.parked = shared.parked + target.lanes.parked() - parked;
+
+        let (class, wake) = match target.next_start(shared) {
+            Some((at, class)) if at <= shared.now => (Some(class), None),
+            Some((at, _)) => (None, Some(at)),
+            // Other targets may make room.
+            None => (None, target.is_blocked(shared).then_some(shared.now + shared.limits.first_pause)),
+        };
+        if let Some(outdated) = ticket.take_if(|ticket| Some(ticket.class) != class) {
+            self.slots.leave(outdated);
+        }
+        *ticket = ticket.or_else(|| class.map(|class| self.slots.join(id, class)));
+        if *timer != wake {
+            if let Some(outdated) = std::mem::replace(timer, wake) {
+                self.timers.remove(&(outdated, id));
+            }
+            self.timers.extend(wake.map(|at| (at, id)));
+        }
+        self.reading.update(id, demand, Demand::of(target, shared));
+        if !std::mem::replace(is_changed, true) {
+            self.saving.changed.push(id);
+        }
+        Some(result)
+    }
+}

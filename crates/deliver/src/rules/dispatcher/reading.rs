@@ -1,0 +1,194 @@
+//! Who reads which part of the stream.
+//!
+//! The main reader serves all targets that keep up. One that has no room falls behind, and delays nobody. When it has room again, a scan
+//! reads the stream for it, page by page. A page serves every target whose position is on it, so targets that are close share their scans.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::time::Duration;
+
+use super::Dispatcher;
+use crate::rules::backlog::{Arrival, Matched, Visit};
+use crate::rules::outcome::Notice;
+use crate::rules::target::{Shared, Target};
+use crate::rules::{Sequence, TargetId, Time};
+
+/// The main reader reads at least one page in this time. So slow targets fall behind, and their events are counted.
+const PATIENCE: Duration = Duration::from_millis(50);
+/// How many pages are read for one target before the next one gets its turn.
+const PAGES_IN_A_TURN: u32 = 32;
+/// A scan begins up to this many messages earlier, if other targets can then share it.
+const NEAR: Sequence = 2000;
+
+/// What a target needs from the stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Demand {
+    /// It follows the main reader, but cannot send.
+    #[default]
+    Nothing,
+    /// It follows the main reader, and could use more events.
+    More,
+    /// It follows the main reader, and has enough for now.
+    Enough,
+    /// It is behind, and has enough for now.
+    Later,
+    /// It is behind, and needs the messages after this sequence.
+    Scan(Sequence),
+}
+
+impl Demand {
+    pub(super) fn of<B: Clone>(target: &Target<B>, shared: &Shared) -> Self {
+        let (has, room) = (target.backlog.ahead.len(), target.room(shared));
+        let is_low = has < room.div_ceil(4);
+        match target.backlog.behind {
+            None if target.is_paused() || target.health.is_unhealthy() => Self::Nothing,
+            None if is_low => Self::More,
+            None => Self::Enough,
+            // It can take a long scan to fill a window. A target that is stuck needs only one event.
+            Some(behind) if is_low && (has == 0 || target.is_flowing(shared.now)) => Self::Scan(behind.after),
+            Some(behind) => behind.counted_to.map_or(Self::Later, Self::Scan),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reading {
+    /// The main reader has read everything up to this sequence.
+    pub(super) head: Sequence,
+    read_at: Time,
+    /// How many targets have these demands.
+    more: usize,
+    enough: usize,
+    behind: BTreeSet<TargetId>,
+    scans: BTreeMap<TargetId, Sequence>,
+    /// Whose turn it is, and for how many more pages.
+    turn: (TargetId, u32),
+}
+
+impl Reading {
+    pub(super) fn new(head: Sequence) -> Self {
+        Self { head, ..Self::default() }
+    }
+
+    pub(super) fn update(&mut self, id: TargetId, known: &mut Demand, demand: Demand) {
+        match std::mem::replace(known, demand) {
+            before if before == demand => return,
+            Demand::Nothing => {}
+            Demand::More => self.more -= 1,
+            Demand::Enough => self.enough -= 1,
+            Demand::Later | Demand::Scan(_) => {
+                self.behind.remove(&id);
+                self.scans.remove(&id);
+            }
+        }
+        match demand {
+            Demand::Nothing => {}
+            Demand::More => self.more += 1,
+            Demand::Enough => self.enough += 1,
+            Demand::Later => drop(self.behind.insert(id)),
+            Demand::Scan(after) => {
+                self.behind.insert(id);
+                self.scans.insert(id, after);
+            }
+        }
+    }
+}
+
+impl<B: Clone> Dispatcher<B> {
+    /// Returns until when the main reader should wait. Besides for a large save, it only waits if no target could use another event:
+    /// reading on would make fast targets fall behind, and their events would be read twice.
+    pub(crate) fn reader_waits_until(&self) -> Option<Time> {
+        let is_useless = self.reading.more == 0 && self.reading.enough > 0 || self.slots.are_all_used();
+        Some(self.reading.read_at + PATIENCE)
+            .filter(|until| (is_useless || self.has_large_save()) && *until > self.shared.now)
+    }
+
+    /// Takes the next messages of the main reader, which has now read everything up to `to`.
+    pub(crate) fn read<F: FnOnce() -> Arrival<B>>(
+        &mut self,
+        messages: impl Iterator<Item = Matched<B, F>>,
+        to: Sequence,
+    ) {
+        for message in messages {
+            for id in &message.targets {
+                self.update(*id, |target, shared| {
+                    if target.backlog.behind.is_none() && target.backlog.ahead.len() < target.room(shared) {
+                        target.push(&message.arrival, message.memory, shared);
+                    } else {
+                        target.backlog.miss(message.sequence, message.stored_at);
+                    }
+                });
+            }
+        }
+        (self.reading.head, self.reading.read_at) = (to, self.shared.now);
+    }
+
+    /// Returns after which sequence the next page of a scan should begin, if a target needs one.
+    pub(crate) fn next_scan(&mut self) -> Option<Sequence> {
+        if self.has_large_save() {
+            return None;
+        }
+        let Reading { scans, turn, .. } = &mut self.reading;
+        if turn.1 == 0 || !scans.contains_key(&turn.0) {
+            let (next, _) =
+                scans.range((Bound::Excluded(turn.0), Bound::Unbounded)).next().or(scans.first_key_value())?;
+            *turn = (*next, PAGES_IN_A_TURN);
+        }
+        turn.1 -= 1;
+        let after = *scans.get(&turn.0)?;
+        scans.values().copied().filter(|other| (after - NEAR..=after).contains(other)).min()
+    }
+
+    /// Takes a page of a scan: all messages after one sequence and up to another.
+    pub(crate) fn scanned<F: FnOnce() -> Arrival<B>>(
+        &mut self,
+        after: Sequence,
+        messages: impl Iterator<Item = Matched<B, F>>,
+        to: Sequence,
+    ) {
+        // What the main reader has not read yet comes from there.
+        let to = to.min(self.reading.head);
+        let mut visits = self.visits(after, to);
+        for message in messages.take_while(|message| message.sequence <= to) {
+            for id in &message.targets {
+                let Some(visit) = visits.get_mut(id) else { continue };
+                self.update(*id, |target, shared| {
+                    if target.backlog.offer(visit, (message.sequence, message.stored_at), target.room(shared)) {
+                        target.push(&message.arrival, message.memory, shared);
+                    }
+                });
+            }
+        }
+        self.end_visits(visits, to);
+    }
+
+    /// A scan has found that the stream has no messages up to this sequence any more.
+    pub(crate) fn expired(&mut self, to: Sequence) {
+        let to = to.min(self.reading.head);
+        let visits = self.visits(Sequence::MIN, to);
+        for id in visits.keys() {
+            // Events that were counted are reported when the target has caught up: only then is their number known.
+            self.update(*id, |target, shared| {
+                if target.backlog.behind.and_then(|behind| behind.counted_to).is_some_and(|counted| counted < to) {
+                    shared.notices.push((*id, Notice::MaybeExpired));
+                }
+            });
+        }
+        self.end_visits(visits, to);
+    }
+
+    fn visits(&self, after: Sequence, to: Sequence) -> BTreeMap<TargetId, Visit> {
+        let visit = |id: &TargetId| Some((*id, self.targets.get(id)?.target.backlog.visit(after, to)?));
+        self.reading.behind.iter().filter_map(visit).collect()
+    }
+
+    fn end_visits(&mut self, visits: BTreeMap<TargetId, Visit>, to: Sequence) {
+        let head = self.reading.head;
+        for (id, visit) in visits {
+            self.update(id, |target, shared| {
+                let missing = target.backlog.leave(visit, to, head);
+                target.expire(missing, shared);
+            });
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! The unfinished events of a target, one after the other for each aggregate.
+//!
+//! Memory has all of them, most without their bodies. The rows in the database are a copy for the next process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::backlog::{Arrival, Summary};
+use super::health::Tries;
+use super::policy::{AfterDeadLetter, Ordering};
+use super::{Sequence, TargetId, Time};
+
+/// What happens to an event next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Stage {
+    /// It is sent when it is the first of its aggregate.
+    Waiting,
+    Sending,
+    /// It is tried again when it is due.
+    Retry,
+    Dead,
+}
+
+/// The row of an event.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct EventRecord {
+    pub(crate) target: TargetId,
+    pub(crate) sequence: Sequence,
+    pub(super) stored_at: Time,
+    pub(super) state: Stage,
+    pub(super) due: Option<Time>,
+    #[serde(flatten)]
+    pub(super) tries: Tries,
+    /// These three never change, so they are empty after the first save.
+    pub(super) key: String,
+    event_id: String,
+    event_type: String,
+}
+
+impl EventRecord {
+    pub(crate) fn is_dead(&self) -> bool {
+        self.state == Stage::Dead
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Entry<B> {
+    /// A digest. If two aggregates have the same one, their events only wait for each other unnecessarily.
+    key: u64,
+    pub(super) stored_at: Time,
+    pub(super) stage: Stage,
+    due: Time,
+    pub(super) tries: Tries,
+    pub(super) body: Option<B>,
+    /// Set until it has a row.
+    summary: Option<Arc<Summary>>,
+    /// Whether it has failed or waits for one that has. Then it has no body, and leaves the window to other events.
+    parked: bool,
+}
+
+impl<B> Entry<B> {
+    fn has_failed(&self) -> bool {
+        self.tries.reason.is_some()
+    }
+}
+
+/// Which events may be next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Among {
+    All,
+    Untried,
+}
+
+#[derive(Debug)]
+pub(super) struct Lanes<B> {
+    ordering: Ordering,
+    entries: BTreeMap<Sequence, Box<Entry<B>>>,
+    /// The events that later ones of their key wait for.
+    by_key: BTreeSet<(u64, Sequence)>,
+    /// Contains every waiting event that can be sent, and maybe others. The flag says whether it has failed before.
+    ready: BTreeSet<(bool, Sequence)>,
+    retries: BTreeSet<(Time, Sequence)>,
+    /// Events whose rows are outdated.
+    changed: BTreeSet<Sequence>,
+    parked: usize,
+}
+
+fn digest(key: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
+}
+
+impl<B> Lanes<B> {
+    pub(super) fn new(ordering: Ordering) -> Self {
+        let (entries, by_key, ready, retries, changed) = Default::default();
+        Self { ordering, entries, by_key, ready, retries, changed, parked: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn parked(&self) -> usize {
+        self.parked
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Time> {
+        self.retries.first().map(|(due, _)| *due)
+    }
+
+    pub(super) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut Entry<B>> {
+        self.entries.get_mut(&sequence).map(Box::as_mut)
+    }
+
+    pub(super) fn set_ordering(&mut self, ordering: Ordering) {
+        if std::mem::replace(&mut self.ordering, ordering) != ordering {
+            self.ready = self.entries.iter().map(|(sequence, entry)| (entry.has_failed(), *sequence)).collect();
+        }
+    }
+
+    /// Adds an event, unless it is here already because the target reads the stream again.
+    pub(super) fn add(&mut self, Arrival { summary, body }: Arrival<B>) {
+        let (sequence, stored_at) = (summary.sequence, summary.stored_at);
+        if self.entries.contains_key(&sequence) {
+            return;
+        }
+        let (key, parked) = (digest(&summary.key), self.is_blocked(&summary.key));
+        // An event that is sent again may still have the row of its first delivery.
+        let summary = self.changed.insert(sequence).then_some(summary);
+        let (body, tries) = (body.filter(|_| !parked), Tries::default());
+        self.insert(
+            sequence,
+            Entry { key, stored_at, stage: Stage::Waiting, due: Time::default(), tries, body, summary, parked },
+        );
+    }
+
+    /// Adds an event from its row.
+    pub(super) fn restore(&mut self, record: &EventRecord, after_dead_letter: AfterDeadLetter) {
+        let EventRecord { sequence, stored_at, state: stage, due, tries, .. } = *record;
+        let (key, due) = (digest(&record.key), due.unwrap_or_default());
+        self.insert(sequence, Entry { key, stored_at, stage, due, tries, body: None, summary: None, parked: true });
+        match stage {
+            Stage::Retry => drop(self.retries.insert((due, sequence))),
+            Stage::Dead if after_dead_letter == AfterDeadLetter::Pass => self.leave_lane(key, sequence),
+            _ => {}
+        }
+    }
+
+    fn insert(&mut self, sequence: Sequence, entry: Entry<B>) {
+        self.parked += usize::from(entry.parked);
+        self.by_key.insert((entry.key, sequence));
+        if entry.stage == Stage::Waiting && self.is_first(entry.key, sequence) {
+            self.ready.insert((entry.has_failed(), sequence));
+        }
+        self.entries.insert(sequence, Box::new(entry));
+    }
+
+    /// Returns whether a new event of this key would wait for one that has failed.
+    pub(super) fn is_blocked(&self, key: &str) -> bool {
+        if self.parked == 0 || self.ordering == Ordering::None {
+            return false;
+        }
+        let first = self.lane(digest(key)).next().and_then(|first| self.entries.get(&first));
+        first.is_some_and(|first| first.has_failed())
+    }
+
+    fn lane(&self, key: u64) -> impl Iterator<Item = Sequence> {
+        self.by_key.range((key, Sequence::MIN)..=(key, Sequence::MAX)).map(|(_, sequence)| *sequence)
+    }
+
+    fn is_first(&self, key: u64, sequence: Sequence) -> bool {
+        self.ordering == Ordering::None || self.lane(key).next() == Some(sequence)
+    }
+
+    /// Returns the oldest event that can be sent now.
+    pub(super) fn pop_ready(&mut self, among: Among, now: Time) -> Option<Sequence> {
+        while let Some((_, sequence)) = self.retries.first().copied().filter(|(due, _)| *due <= now) {
+            self.release(sequence);
+        }
+        loop {
+            let failed = self.ready.range((true, Sequence::MIN)..).next();
+            let oldest =
+                self.ready.first().into_iter().chain(failed).filter(|(failed, _)| among == Among::All || !failed);
+            let (failed, sequence) = *oldest.min_by_key(|(_, sequence)| *sequence)?;
+            self.ready.remove(&(failed, sequence));
+            let can_start = |entry: &Entry<B>| entry.stage == Stage::Waiting && self.is_first(entry.key, sequence);
+            if self.entries.get(&sequence).is_some_and(|entry| can_start(entry)) {
+                return Some(sequence);
+            }
+        }
+    }
+
+    /// Returns the next event after a sequence that is the first of its aggregate, whether it is due or not.
+    pub(super) fn next_key(&self, after: Sequence) -> Option<Sequence> {
+        let mut later =
+            self.entries.range(after + 1..).filter(|(_, entry)| matches!(entry.stage, Stage::Waiting | Stage::Retry));
+        later.find(|(sequence, entry)| self.is_first(entry.key, **sequence)).map(|(sequence, _)| *sequence)
+    }
+
+    /// Ends the pauses of the events whose tries meet a condition.
+    pub(super) fn release_if(&mut self, condition: impl Fn(&Tries) -> bool) {
+        for (_, sequence) in self.retries.clone() {
+            if self.entries.get(&sequence).is_some_and(|entry| condition(&entry.tries)) {
+                self.release(sequence);
+            }
+        }
+    }
+
+    /// Lets an event be sent as soon as it is the first of its aggregate.
+    pub(super) fn release(&mut self, sequence: Sequence) {
+        let Some(key) = self.set_stage(sequence, Stage::Waiting).map(|entry| entry.key) else { return };
+        self.by_key.insert((key, sequence));
+        self.mark_ready(sequence);
+    }
+
+    pub(super) fn set_stage(&mut self, sequence: Sequence, stage: Stage) -> Option<&mut Entry<B>> {
+        let entry = self.entries.get_mut(&sequence)?;
+        if std::mem::replace(&mut entry.stage, stage) == Stage::Retry {
+            self.retries.remove(&(entry.due, sequence));
+        }
+        self.ready.remove(&(entry.has_failed(), sequence));
+        self.changed.insert(sequence);
+        Some(entry)
+    }
+
+    pub(super) fn retry_at(&mut self, sequence: Sequence, due: Time) {
+        let Some(entry) = self.set_stage(sequence, Stage::Retry) else { return };
+        entry.due = due;
+        let key = entry.key;
+        self.retries.insert((due, sequence));
+        self.park(key, sequence);
+    }
+
+    pub(super) fn make_dead_letter(&mut self, sequence: Sequence, after: AfterDeadLetter) {
+        let Some(entry) = self.set_stage(sequence, Stage::Dead) else { return };
+        entry.tries.was_dead = true;
+        let key = entry.key;
+        self.park(key, sequence);
+        if after == AfterDeadLetter::Pass {
+            self.leave_lane(key, sequence);
+        }
+    }
+
+    fn park(&mut self, key: u64, sequence: Sequence) {
+        let last = if self.ordering == Ordering::None { sequence } else { Sequence::MAX };
+        for (_, waiting) in self.by_key.range((key, sequence)..=(key, last)) {
+            if let Some(entry) = self.entries.get_mut(waiting).filter(|entry| !entry.parked) {
+                (entry.parked, entry.body) = (true, None);
+                self.parked += 1;
+            }
+        }
+    }
+
+    pub(super) fn drop_bodies(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.body = None);
+    }
+
+    /// Removes an event that was delivered, was discarded or has expired.
+    pub(super) fn remove(&mut self, sequence: Sequence) {
+        let Some(entry) = self.entries.remove(&sequence) else { return };
+        self.parked -= usize::from(entry.parked);
+        self.retries.remove(&(entry.due, sequence));
+        self.leave_lane(entry.key, sequence);
+        // Most events are delivered before they get a row.
+        if entry.summary.is_some() {
+            self.changed.remove(&sequence);
+        } else {
+            self.changed.insert(sequence);
+        }
+    }
+
+    fn leave_lane(&mut self, key: u64, sequence: Sequence) {
+        self.by_key.remove(&(key, sequence));
+        let next = self.lane(key).next().filter(|_| self.ordering == Ordering::Aggregate);
+        if let Some(next) = next {
+            self.mark_ready(next);
+        }
+    }
+
+    fn mark_ready(&mut self, sequence: Sequence) {
+        self.ready.extend(self.entries.get(&sequence).map(|entry| (entry.has_failed(), sequence)));
+    }
+
+    /// Collects the rows to write and those to delete.
+    pub(super) fn take_changes(
+        &mut self,
+        target: TargetId,
+        written: &mut Vec<EventRecord>,
+        deleted: &mut Vec<(TargetId, Sequence)>,
+    ) {
+        for sequence in std::mem::take(&mut self.changed) {
+            let Some(entry) = self.entries.get_mut(&sequence) else {
+                deleted.push((target, sequence));
+                continue;
+            };
+            let texts =
+                entry.summary.take().map(|of| (of.key.to_string(), of.event_id.to_string(), of.event_type.to_string()));
+            let (key, event_id, event_type) = texts.unwrap_or_default();
+            let (state, due) = (entry.stage, (entry.stage == Stage::Retry).then_some(entry.due));
+            written.push(EventRecord {
+                target,
+                sequence,
+                stored_at: entry.stored_at,
+                state,
+                due,
+                tries: entry.tries,
+                key,
+                event_id,
+                event_type,
+            });
+        }
+        // An empty tree keeps its last node, which adds up over thousands of idle targets.
+        if self.entries.is_empty() {
+            *self = Self::new(self.ordering);
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The settings that the rules depend on.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The settings of one target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Policy {
+    pub(crate) ordering: Ordering,
+    /// The most requests in flight.
+    pub(crate) concurrency: u32,
+    /// The average time between two requests; zero for no limit.
+    pub(crate) interval: Duration,
+    pub(crate) paused: bool,
+    /// A digest of the conditions that select its events. If it changes, the waiting events are selected and counted again.
+    pub(crate) filter: i64,
+}
+
+/// Which events of a target wait for each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Ordering {
+    /// Those of one aggregate.
+    Aggregate,
+    /// None.
+    None,
+}
+
+/// What happens to the later events of a dead letter's aggregate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterDeadLetter {
+    /// They wait until it is delivered or discarded.
+    Park,
+    /// They are delivered.
+    Pass,
+}
+
+/// The settings that all targets share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The most requests in flight, of all targets together.
+    pub requests: usize,
+    /// The first pause before a retry or a probe.
+    pub first_pause: Duration,
+    /// The longest one.
+    pub longest_pause: Duration,
+    /// A target that has failed for this long is paused.
+    pub longest_outage: Duration,
+    /// What happens after a dead letter.
+    pub after_dead_letter: AfterDeadLetter,
+    /// The most events of a target that are read ahead.
+    pub window: usize,
+    /// The most events of a target that have failed or wait for one that has.
+    pub failed_events: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            requests: 512,
+            first_pause: Duration::from_secs(5),
+            longest_pause: Duration::from_secs(300),
+            longest_outage: Duration::from_secs(7 * 24 * 3600),
+            after_dead_letter: AfterDeadLetter::Park,
+            window: 1024,
+            failed_events: 100_000,
+        }
+    }
+}
+
+impl Limits {
+    /// Returns the first pause, multiplied `steps` times by `factor`. A random part of up to a half separates what has failed together.
+    pub(super) fn pause(&self, factor: u32, steps: u32, random: &mut fastrand::Rng) -> Duration {
+        // The longest pause needs its random part, too.
+        let most = (self.longest_pause * 2 / 3).max(self.first_pause);
+        let pause = self.first_pause.saturating_mul(factor.saturating_pow(steps)).min(most);
+        pause.mul_f64(1.0 + random.f64() / 2.0).min(self.longest_pause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hd09_pauses_grow_up_to_the_limit_without_an_overflow() {
+        let (limits, mut random) = (Limits::default(), fastrand::Rng::with_seed(1));
+        assert!((20..30).contains(&limits.pause(2, 2, &mut random).as_secs()));
+        for steps in [6, 20, 40, u32::MAX] {
+            assert!((200..=300).contains(&limits.pause(2, steps, &mut random).as_secs()));
+        }
+    }
+
+    #[test]
+    fn hd10_what_has_failed_together_is_spread_over_half_of_the_pause() {
+        let (limits, mut random) = (Limits::default(), fastrand::Rng::with_seed(1));
+        let mut half_seconds = [0; 15];
+        for _ in 0..1000 {
+            half_seconds[limits.pause(3, 0, &mut random).as_millis() as usize / 500] += 1;
+        }
+        assert_eq!(half_seconds[..10], [0; 10]);
+        assert!(half_seconds[10..].iter().all(|count| (150..250).contains(count)), "{half_seconds:?}");
+    }
+}

@@ -1,0 +1,7 @@
+//! Runs the rules with a stream, a database and endpoints that exist only in memory.
+//!
+//! `WALJET_SIM_SEEDS` sets the number of random runs, and `WALJET_SEED` repeats one.
+
+mod cases;
+mod random;
+mod world;

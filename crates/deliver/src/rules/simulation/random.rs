@@ -1,0 +1,125 @@
+//! Random answers, crashes and operators. In the end, everything has to arrive.
+
+use std::time::Duration;
+
+use super::world::{Answer, POLICY, World};
+use crate::rules::{AfterDeadLetter, Instruction, Limits, Ordering, Policy, TargetId};
+
+#[test]
+fn every_event_arrives_in_order_whatever_targets_and_operators_do() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let seeds = number("WALJET_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(100), |seed| seed..seed + 1);
+    for seed in seeds {
+        let result = std::panic::catch_unwind(|| assert_eq!(repaired(disturbed(seed, |_| ())).missing(), []));
+        assert!(result.is_ok(), "repeat it with WALJET_SEED={seed}");
+    }
+}
+
+#[test]
+fn a_successor_that_does_not_read_the_rows_or_the_positions_is_found() {
+    let flaws: [fn(&mut World); 2] = [
+        |world| world.database.events.clear(),
+        |world| world.database.targets.values_mut().for_each(|record| record.behind = None),
+    ];
+    for flaw in flaws {
+        let passes =
+            |seed| std::panic::catch_unwind(|| repaired(disturbed(seed, flaw)).missing().is_empty()).unwrap_or(false);
+        assert!(!(0..20).all(passes));
+    }
+}
+
+/// Runs a minute with faults. The limits are small, so that they are reached.
+fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
+    let mut random = fastrand::Rng::with_seed(!seed);
+    let limits = Limits {
+        requests: random.usize(1..20),
+        first_pause: Duration::from_millis(100),
+        longest_pause: Duration::from_secs(2),
+        longest_outage: Duration::from_secs(random.u64(10..100)),
+        after_dead_letter: if random.u8(..4) == 0 { AfterDeadLetter::Pass } else { AfterDeadLetter::Park },
+        window: random.usize(1..30),
+        failed_events: random.usize(5..100),
+    };
+    let (mut world, keys, mut targets) = (World::new(seed, limits), random.u32(1..30), 0);
+    let mut answers = random.fork();
+    world.endpoint = Box::new(move |target, sequence| match (target % 5, answers.u8(..100)) {
+        (1, _) if sequence % 17 == 0 => Answer::Status(400),
+        (2, 0) => Answer::Status(410),
+        (2, 1) | (4, _) => Answer::Never,
+        (2, 2..5) => Answer::RetryAfter(Duration::from_secs(1)),
+        (2, 5..40) | (3, _) => Answer::Status(500),
+        _ => Answer::Status(200),
+    });
+    for _ in 0..1200 {
+        if targets < 2 || targets < 8 && random.u8(..100) == 0 {
+            let ordering = if random.u8(..4) == 0 { Ordering::None } else { Ordering::Aggregate };
+            let interval = Duration::from_millis(random.u64(..2) * 60);
+            world.add_target(targets, Policy { ordering, interval, concurrency: random.u32(1..6), ..POLICY });
+            targets += 1;
+        }
+        let id = random.i64(0..targets);
+        match random.u32(..1000) {
+            0..60 => {
+                for _ in 0..random.u8(1..10) {
+                    let wanted: Vec<TargetId> = (0..targets).filter(|_| random.bool()).collect();
+                    world.publish(random.u32(..keys), &wanted);
+                }
+            }
+            60..68 => {
+                world.crash();
+                after_crash(&mut world);
+            }
+            68..70 => world.policy(id).paused = true,
+            70..80 => world.instruct(id, Instruction::Resume),
+            80 => world.instruct(id, Instruction::Resend(random.i64(0..=world.database.head))),
+            81..84 => world.policy(id).filter += 1,
+            84..94 => {
+                if let Some((id, sequence)) = random.choice(world.dead_letters()) {
+                    world.instruct(
+                        id,
+                        if random.bool() { Instruction::Retry(sequence) } else { Instruction::Discard(sequence) },
+                    );
+                }
+            }
+            _ => {}
+        }
+        world.step();
+    }
+    for (id, sequence) in world.dead_letters() {
+        let is_from_crashes = world.database.events[&(id, sequence)].tries.crashes == 3;
+        assert!(
+            is_from_crashes || id % 5 == 2 || id % 5 == 1 && sequence % 17 == 0,
+            "{sequence} of target {id} is not at fault"
+        );
+    }
+    world
+}
+
+/// Lets all endpoints work. An operator resumes what is paused and retries dead letters; all else has to recover by itself.
+fn repaired(mut world: World) -> World {
+    world.endpoint = Box::new(|_, _| Answer::Status(200));
+    for _ in 0..200 {
+        world.run(5);
+        let is_idle =
+            world.database.events.is_empty() && world.database.targets.values().all(|record| record.behind.is_none());
+        if is_idle && world.missing().is_empty() {
+            assert!(
+                world.database.targets.values().all(|record| record.expired == 0),
+                "waiting events were counted wrongly"
+            );
+            return world;
+        }
+        for (id, _) in world.database.rows.clone().into_iter().filter(|(_, (policy, _))| policy.paused) {
+            world.instruct(id, Instruction::Resume);
+        }
+        for (id, sequence) in world.dead_letters() {
+            world.instruct(id, Instruction::Retry(sequence));
+        }
+    }
+    panic!(
+        "missing: {:?}\nstill stored: {:?}\n{:?}",
+        world.missing(),
+        world.database.events.keys(),
+        world.database.targets
+    );
+}

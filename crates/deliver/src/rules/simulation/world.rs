@@ -1,0 +1,340 @@
+//! The servers around a deliverer, and what must be true whatever they do.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::rules::lanes::Stage;
+use crate::rules::{
+    AfterDeadLetter, Arrival, Changes, Dispatcher, EventRecord, Failure, Handover, Instruction, Limits, Matched,
+    Ordering, Outcome, Policy, Reason, Request, Sequence, Summary, TargetId, TargetRecord, Time,
+};
+
+const STEP: Duration = Duration::from_millis(50);
+const SAVE_EVERY: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(super) const POLICY: Policy =
+    Policy { ordering: Ordering::Aggregate, concurrency: 10, interval: Duration::ZERO, paused: false, filter: 0 };
+
+/// What an endpoint does with a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    Status(u16),
+    RetryAfter(Duration),
+    Never,
+    /// The answer makes the deliverer crash.
+    Crash,
+}
+
+pub(super) type Endpoint = Box<dyn FnMut(TargetId, Sequence) -> Answer>;
+
+/// A request as its endpoint has seen it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Seen {
+    pub(super) sequence: Sequence,
+    pub(super) at: Time,
+}
+
+#[derive(Default)]
+pub(super) struct Database {
+    pub(super) head: Sequence,
+    /// Each target, with the sequence after which it begins.
+    pub(super) rows: BTreeMap<TargetId, (Policy, Sequence)>,
+    pub(super) targets: BTreeMap<TargetId, TargetRecord>,
+    pub(super) events: BTreeMap<(TargetId, Sequence), EventRecord>,
+    instructions: Vec<(TargetId, Instruction)>,
+}
+
+/// A save on its way to the database.
+struct Save {
+    head: Sequence,
+    changes: Changes,
+    instructions: usize,
+    delivered: Vec<(TargetId, Sequence)>,
+}
+
+struct Process {
+    dispatcher: Dispatcher<()>,
+    head: Sequence,
+    in_flight: Vec<(Time, Request<()>, Answer)>,
+    scan: Option<Sequence>,
+    save: Option<Save>,
+    saved_at: Time,
+    instructions: usize,
+    delivered: Vec<(TargetId, Sequence)>,
+}
+
+pub(super) struct World {
+    pub(super) now: Time,
+    pub(super) random: fastrand::Rng,
+    limits: Limits,
+    /// The key and the targets of each message. The first one has sequence 1.
+    stream: Vec<(u32, Vec<TargetId>)>,
+    pub(super) expired_to: Sequence,
+    pub(super) database: Database,
+    process: Option<Process>,
+    handover: Handover,
+    pub(super) endpoint: Endpoint,
+    pub(super) seen: Vec<Seen>,
+    pub(super) arrived: BTreeSet<(TargetId, Sequence)>,
+    /// Deliveries that a save has recorded. They are never repeated.
+    recorded: BTreeSet<(TargetId, Sequence)>,
+    /// Events that later ones do not have to wait for.
+    discarded: BTreeSet<(TargetId, Sequence)>,
+    resent: BTreeSet<TargetId>,
+    pub(super) crashes: u32,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, limits: Limits) -> Self {
+        let (stream, database, seen, arrived, recorded, discarded, resent) = Default::default();
+        Self {
+            now: Time(1 << 40),
+            random: fastrand::Rng::with_seed(seed),
+            limits,
+            stream,
+            expired_to: 0,
+            database,
+            process: None,
+            handover: Handover::Clean,
+            endpoint: Box::new(|_, _| Answer::Status(200)),
+            seen,
+            arrived,
+            recorded,
+            discarded,
+            resent,
+            crashes: 0,
+        }
+    }
+
+    pub(super) fn add_target(&mut self, id: TargetId, policy: Policy) {
+        self.database.rows.insert(id, (policy, self.database.head));
+    }
+
+    pub(super) fn publish(&mut self, key: u32, targets: &[TargetId]) {
+        self.stream.push((key, targets.to_vec()));
+    }
+
+    pub(super) fn policy(&mut self, id: TargetId) -> &mut Policy {
+        &mut self.database.rows.get_mut(&id).unwrap().0
+    }
+
+    pub(super) fn instruct(&mut self, id: TargetId, instruction: Instruction) {
+        match instruction {
+            Instruction::Resume => self.policy(id).paused = false,
+            Instruction::Resend(_) => drop(self.resent.insert(id)),
+            Instruction::Discard(sequence) => drop(self.discarded.insert((id, sequence))),
+            Instruction::Retry(_) => {}
+        }
+        self.database.instructions.push((id, instruction));
+    }
+
+    /// Ends the process. Its last save may still reach the database before another process takes over.
+    pub(super) fn crash(&mut self) {
+        if let Some(save) = self.process.take().and_then(|process| process.save).filter(|_| self.random.bool()) {
+            self.commit(save);
+        }
+        self.handover = Handover::Crash;
+        self.crashes += 1;
+    }
+
+    pub(super) fn run(&mut self, seconds: u64) {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end {
+            self.step();
+        }
+    }
+
+    pub(super) fn step(&mut self) {
+        self.now = self.now + STEP;
+        let mut process = self.process.take().unwrap_or_else(|| self.take_over());
+        process.dispatcher.advance(self.now);
+        let survives = self.answer(&mut process);
+        if survives {
+            self.read(&mut process);
+            self.save(&mut process);
+            while let Some(request) = process.dispatcher.start() {
+                self.send(&mut process, request);
+            }
+        }
+        self.process = Some(process);
+        if !survives {
+            self.crash();
+        }
+    }
+
+    fn take_over(&mut self) -> Process {
+        let head = self.database.head;
+        let mut dispatcher = Dispatcher::new(self.limits, head, self.handover, self.random.u64(..));
+        dispatcher.advance(self.now);
+        for (id, (policy, start_after)) in &self.database.rows {
+            match self.database.targets.get(id) {
+                Some(record) => dispatcher.restore_target(*policy, record),
+                None => dispatcher.set_target(*id, *policy, *start_after),
+            }
+        }
+        self.database.events.values().for_each(|record| dispatcher.restore_event(record.clone()));
+        let (in_flight, scan, save, instructions, delivered) = Default::default();
+        let mut process =
+            Process { dispatcher, head, in_flight, scan, save, saved_at: self.now, instructions, delivered };
+        self.follow_rows(&mut process);
+        process
+    }
+
+    fn page(&mut self, after: Sequence) -> (Vec<Matched<(), impl FnOnce() -> Arrival<()> + use<>>>, Sequence) {
+        let to = (after + self.random.i64(1..=self.limits.window.min(256) as i64 * 2)).min(self.stream.len() as i64);
+        let message = |sequence: Sequence| {
+            let ((key, targets), stored_at) = (self.stream[sequence as usize - 1].clone(), Time(sequence));
+            let arrival = LazyCell::new(move || {
+                let summary = Summary {
+                    sequence,
+                    stored_at,
+                    event_id: "".into(),
+                    event_type: "".into(),
+                    key: key.to_string().into(),
+                };
+                Arrival { summary: Arc::new(summary), body: Some(()) }
+            });
+            Matched { sequence, stored_at, targets, memory: 0, arrival }
+        };
+        ((after + 1..=to).map(message).collect(), to)
+    }
+
+    fn read(&mut self, process: &mut Process) {
+        if process.dispatcher.reader_waits_until().is_none() && self.random.bool() {
+            let (messages, to) = self.page(process.head);
+            process.dispatcher.read(messages.into_iter(), to);
+            process.head = to;
+        }
+        match process.scan.take() {
+            Some(after) if after < self.expired_to => process.dispatcher.expired(self.expired_to),
+            Some(after) => {
+                let (messages, to) = self.page(after);
+                process.dispatcher.scanned(after, messages.into_iter(), to);
+            }
+            None => {}
+        }
+        process.scan = process.dispatcher.next_scan();
+        assert!(process.scan.is_none_or(|after| after < process.head), "a scan would wait for ever");
+    }
+
+    fn save(&mut self, process: &mut Process) {
+        if let Some(save) = process.save.take() {
+            self.commit(save);
+            process.dispatcher.saved();
+            self.follow_rows(process);
+        }
+        if process.dispatcher.needs_save() || self.now.since(process.saved_at) >= SAVE_EVERY {
+            let (changes, delivered) = (process.dispatcher.take_changes(), std::mem::take(&mut process.delivered));
+            process.save = Some(Save { head: process.head, changes, instructions: process.instructions, delivered });
+            process.saved_at = self.now;
+        }
+    }
+
+    fn follow_rows(&self, process: &mut Process) {
+        for (id, (policy, start_after)) in &self.database.rows {
+            process.dispatcher.set_target(*id, *policy, *start_after);
+        }
+        for (id, instruction) in &self.database.instructions {
+            process.dispatcher.instruct(*id, *instruction);
+        }
+        process.instructions = self.database.instructions.len();
+    }
+
+    fn commit(&mut self, Save { head, changes, instructions, delivered }: Save) {
+        let database = &mut self.database;
+        database.head = head;
+        database.instructions.drain(..instructions);
+        database.targets.extend(changes.targets.into_iter().map(|record| (record.target, record)));
+        for mut record in changes.events {
+            let at = (record.target, record.sequence);
+            record.key = database.events.remove(&at).map_or(record.key, |before| before.key);
+            assert!(!record.key.is_empty(), "a new row needs its key");
+            database.events.insert(at, record);
+        }
+        for at in changes.finished {
+            assert!(database.events.remove(&at).is_some());
+        }
+        for id in changes.paused {
+            if !self.database.instructions.contains(&(id, Instruction::Resume)) {
+                self.policy(id).paused = true;
+            }
+        }
+        self.recorded.extend(delivered);
+    }
+
+    fn send(&mut self, process: &mut Process, request: Request<()>) {
+        let Request { target, sequence, .. } = request;
+        if request.body.is_none() && sequence <= self.expired_to {
+            return process.dispatcher.finished(&request, Outcome::Expired);
+        }
+        let policy = *self.policy(target);
+        let others = process.in_flight.iter().filter(|(_, other, _)| other.target == target).count();
+        assert!(
+            others < policy.concurrency as usize && process.in_flight.len() < self.limits.requests,
+            "too many requests"
+        );
+        assert!(
+            !self.recorded.contains(&(target, sequence)) || self.resent.contains(&target),
+            "{request:?} is repeated"
+        );
+        if policy.ordering == Ordering::Aggregate && self.limits.after_dead_letter == AfterDeadLetter::Park {
+            let key = self.stream[sequence as usize - 1].0;
+            let earlier = (1..sequence).rev().find(|earlier| {
+                let (other, targets) = &self.stream[*earlier as usize - 1];
+                *other == key && targets.contains(&target)
+            });
+            assert!(
+                earlier.is_none_or(|earlier| self.is_settled(target, earlier)),
+                "{request:?} overtakes {earlier:?}"
+            );
+        }
+        self.seen.push(Seen { sequence, at: self.now });
+        let answer = (self.endpoint)(target, sequence);
+        if answer == Answer::Status(200) {
+            self.arrived.insert((target, sequence));
+        }
+        let takes = if answer == Answer::Never { TIMEOUT } else { STEP * self.random.u32(1..=2) };
+        process.in_flight.push((self.now + takes, request, answer));
+    }
+
+    /// Returns false if an answer has crashed the process.
+    fn answer(&self, process: &mut Process) -> bool {
+        for (_, request, answer) in process.in_flight.extract_if(.., |(at, ..)| *at <= self.now) {
+            let failed = |status, retry_after| {
+                Outcome::Failed(Failure { reason: Reason::Status, status: Some(status), retry_after })
+            };
+            let outcome = match answer {
+                Answer::Status(200) => {
+                    process.delivered.push((request.target, request.sequence));
+                    Outcome::Delivered
+                }
+                Answer::Status(status) => failed(status, None),
+                Answer::RetryAfter(pause) => failed(429, Some(pause)),
+                Answer::Never => Outcome::Failed(Reason::Timeout.into()),
+                Answer::Crash => return false,
+            };
+            process.dispatcher.finished(&request, outcome);
+        }
+        true
+    }
+
+    fn is_settled(&self, target: TargetId, sequence: Sequence) -> bool {
+        self.arrived.contains(&(target, sequence))
+            || self.discarded.contains(&(target, sequence))
+            || sequence <= self.expired_to
+    }
+
+    /// Returns the events that have neither arrived nor been discarded.
+    pub(super) fn missing(&self) -> Vec<(TargetId, Sequence)> {
+        let all =
+            (1..).zip(&self.stream).flat_map(|(sequence, (_, targets))| targets.iter().map(move |id| (*id, sequence)));
+        all.filter(|(target, sequence)| !self.is_settled(*target, *sequence)).collect()
+    }
+
+    pub(super) fn dead_letters(&self) -> Vec<(TargetId, Sequence)> {
+        self.database.events.iter().filter(|(_, record)| record.state == Stage::Dead).map(|(at, _)| *at).collect()
+    }
+}

@@ -1,0 +1,98 @@
+//! The owner's work that no delivery waits for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+use waljet_consumer::reader::Position;
+use waljet_fault::Fault;
+
+use super::sender::Sender;
+use crate::attempts::{AttemptLog, Unpublished};
+use crate::registry::Prepared;
+
+/// How often the tables and the log's stream are looked at, if nothing asks for it earlier.
+const EVERY: Duration = Duration::from_secs(30);
+/// How often attempts are published.
+const PUBLISH_EVERY: Duration = Duration::from_secs(1);
+
+/// Its tasks end when it is dropped.
+pub(super) struct Chores {
+    pub(super) attempts: Unpublished,
+    publish_at: Instant,
+    to_log: mpsc::Sender<Unpublished>,
+    wake: Arc<Notify>,
+    tasks: JoinSet<()>,
+}
+
+impl Chores {
+    pub(super) fn start(sender: Arc<Sender>, log: AttemptLog, settings: watch::Receiver<Arc<Prepared>>) -> Self {
+        let ((to_log, attempts), wake, mut tasks) = (mpsc::channel(1), Arc::new(Notify::new()), JoinSet::new());
+        tasks.spawn(write_log(log, attempts));
+        tasks.spawn(maintain(sender, settings, wake.clone()));
+        Self { attempts: Unpublished::default(), publish_at: Instant::now(), to_log, wake, tasks }
+    }
+
+    /// There is a new dead letter, or a target of the configuration may have no row.
+    pub(super) fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    pub(super) fn publish_attempts(&mut self, now: Instant) {
+        if now >= self.publish_at
+            && !self.attempts.is_empty()
+            && let Ok(place) = self.to_log.try_reserve()
+        {
+            place.send(std::mem::take(&mut self.attempts));
+            self.publish_at = now + PUBLISH_EVERY;
+        }
+    }
+
+    /// Publishes the last attempts, if that is possible soon.
+    pub(super) async fn finish(self) {
+        let Self { attempts, to_log, mut tasks, .. } = self;
+        let _ = to_log.try_send(attempts);
+        drop(to_log);
+        let _ = timeout(PUBLISH_EVERY / 2, tasks.join_next()).await;
+    }
+}
+
+async fn write_log(log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished>) {
+    let (mut check_at, mut has_failed) = (Instant::now(), false);
+    let mut next = Some(Unpublished::default());
+    while let Some(batch) = next {
+        if Instant::now() >= check_at {
+            report(log.create().await, &mut has_failed, "attempts are not logged; events are still delivered");
+            check_at = Instant::now() + EVERY;
+        }
+        log.publish(batch).await;
+        next = attempts.recv().await;
+    }
+}
+
+async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<Prepared>>, wake: Arc<Notify>) {
+    let (Sender { database, stream, .. }, mut has_failed) = (&*sender, false);
+    loop {
+        let prepared = settings.borrow().clone();
+        let done = async {
+            let registered = database.register(&prepared.options).await;
+            while let Some((number, sequence, stored_at)) = database.without_copy().await? {
+                let event = stream.event(Position { sequence, stored_at: stored_at.0 }).await?;
+                database.store_copy(number, event.as_ref()).await?;
+            }
+            database.forget_discarded(prepared.options.keep_discarded).await.and(registered)
+        };
+        report(done.await, &mut has_failed, "the tables of webhooks cannot be maintained; retrying");
+        let _ = timeout(if has_failed { PUBLISH_EVERY } else { EVERY }, wake.notified()).await;
+    }
+}
+
+/// Logs the first failure of a series.
+fn report(result: Result<(), Fault>, has_failed: &mut bool, consequence: &str) {
+    if let (false, Err(fault)) = (std::mem::replace(has_failed, result.is_err()), result) {
+        warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "{consequence}");
+    }
+}

@@ -1,0 +1,43 @@
+//! The lines of the log about targets.
+
+use std::collections::BTreeMap;
+
+use tracing::{error, info, warn};
+
+use crate::error::{EXPIRED, PAUSED, REFUSED, UNHEALTHY};
+use crate::registry::Registry;
+use crate::rules::{Notice, PauseCause, TargetId};
+
+pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry) {
+    let mut expired = BTreeMap::<&str, u64>::new();
+    for (id, notice) in notices {
+        let Some(endpoint) = registry.get(id) else { continue };
+        let (name, host) = (endpoint.row.name.as_str(), endpoint.row.host());
+        match notice {
+            Notice::Unhealthy(failure) => {
+                warn!(code = %UNHEALTHY, name, host, error = failure.reason.explain(failure.status), "a target is unhealthy; its events wait");
+            }
+            Notice::Healthy => info!(name, host, "a target is healthy again"),
+            Notice::Paused(cause) => {
+                let error = if cause == PauseCause::Gone {
+                    "it has answered with 410"
+                } else {
+                    "it has failed for deliver.max_outage"
+                };
+                error!(code = %PAUSED, name, host, error, hint = "waljet targets resume NAME", "a target is paused; its events wait");
+            }
+            Notice::DeadLetter(sequence, failure) => {
+                let (error, hint) = (failure.reason.explain(failure.status), "waljet dead-letters list --target NAME");
+                error!(code = %REFUSED, name, host, sequence, error, hint, "an event is a dead letter of a target");
+            }
+            Notice::Expired(events) => *expired.entry(name).or_default() += events,
+            Notice::MaybeExpired => {
+                error!(code = %EXPIRED, name, "messages have left the stream that may have been for a target");
+            }
+            Notice::Removed(dropped_events) => info!(name, dropped_events, "a target was removed"),
+        }
+    }
+    for (name, events) in expired {
+        error!(code = %EXPIRED, name, events, "events have left the stream before a target got them");
+    }
+}

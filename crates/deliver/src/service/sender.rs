@@ -1,0 +1,83 @@
+//! Performs one request that the rules have decided on.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use waljet_consumer::Event;
+use waljet_consumer::reader::{Position, Stream};
+use waljet_fault::Fault;
+
+use super::observer::{Ended, Observer, State};
+use crate::attempts::Attempt;
+use crate::endpoint::{Endpoint, Try};
+use crate::message::{Memory, Message, type_of};
+use crate::rules::{Outcome, Request};
+use crate::store::{Database, TargetRow};
+use crate::stream::stream_fault;
+
+/// For how long a failed read is reported. The next try has failed by then, if the fault lasts.
+const FAULT_LASTS: Duration = Duration::from_secs(10);
+
+/// A request that has ended. It has no attempt if nothing was sent.
+pub(super) type Finished = (Request<Arc<Message>>, Outcome, Option<(Attempt, Arc<Endpoint>)>);
+
+pub(super) struct Sender {
+    pub(super) stream: Stream,
+    /// Not the connection of the saves: large payloads must not delay the renewal of the lease.
+    pub(super) database: Database,
+    pub(super) memory: Memory,
+    observer: Arc<dyn Observer>,
+    /// Why an event could last not be read, and when.
+    unreadable: Mutex<Option<(State, Instant)>>,
+}
+
+impl Sender {
+    pub(super) fn new(stream: Stream, database: Database, observer: Arc<dyn Observer>) -> Self {
+        Self { stream, database, memory: Memory::default(), observer, unreadable: Mutex::default() }
+    }
+
+    pub(super) fn recent_fault(&self) -> Option<State> {
+        let unreadable = self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
+        unreadable.as_ref().filter(|(_, at)| at.elapsed() < FAULT_LASTS).map(|(state, _)| state.clone())
+    }
+
+    pub(super) async fn send(self: Arc<Self>, endpoint: Arc<Endpoint>, mut request: Request<Arc<Message>>) -> Finished {
+        let message = match request.body.take() {
+            Some(message) => message,
+            None => match Box::pin(self.read_again(&request)).await {
+                Ok(Some(event)) if is_wanted(&endpoint.row, &event) => {
+                    Arc::new(Message::new(&event, (request.sequence, request.stored_at), &self.memory))
+                }
+                Ok(Some(_)) => return (request, Outcome::Unwanted, None),
+                Ok(None) => return (request, Outcome::Expired, None),
+                Err(fault) => {
+                    *self.unreadable.lock().unwrap_or_else(PoisonError::into_inner) =
+                        Some((State::from(&fault), Instant::now()));
+                    return (request, Outcome::NotSent, None);
+                }
+            },
+        };
+        let parent = message.traceparent.as_ref().and_then(|parent| parent.to_str().ok());
+        let own = parent.and_then(|parent| self.observer.trace(parent));
+        let this =
+            Try { number: request.attempt, traceparent: own.as_ref().and_then(|own| own.parse().ok()), is_test: false };
+        let (attempt, failure) = endpoint.send(&message, this).await;
+        self.observer.ended(&Ended { target: &endpoint.row, attempt: &attempt, trace: parent.zip(own.as_deref()) });
+        (request, failure.map_or(Outcome::Delivered, Outcome::Failed), Some((attempt, endpoint)))
+    }
+
+    async fn read_again(&self, request: &Request<Arc<Message>>) -> Result<Option<Event>, Fault> {
+        let Request { target, sequence, stored_at, was_dead, .. } = *request;
+        let mut event = if was_dead { self.database.copy(target, sequence).await? } else { None };
+        if let (None, Ok(sequence)) = (&event, sequence.try_into()) {
+            event = self.stream.event(Position { sequence, stored_at: stored_at.0 }).await.map_err(stream_fault)?;
+        }
+        Ok(event)
+    }
+}
+
+/// A row may have been corrected while the event was waiting. Then it must not reach the wrong tenant.
+fn is_wanted(target: &TargetRow, event: &Event) -> bool {
+    let tenant = target.options.tenant_id.as_deref();
+    (tenant.is_none() || tenant == event.tenant_id().as_deref()) && target.wants_type(&type_of(event))
+}

@@ -1,0 +1,254 @@
+//! One process as the owner: one task that passes everything that happens to the rules, and does what they decide.
+
+mod intake;
+mod targets;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use waljet_consumer::reader::{Gap, Position, Stream};
+use waljet_fault::Fault;
+
+use self::intake::Scanner;
+use super::chores::Chores;
+use super::observer::State;
+use super::saver::{Saved, Saver};
+use super::sender::{Finished, Sender};
+use super::{Deliverer, notices};
+use crate::attempts::AttemptLog;
+use crate::endpoint::Endpoint;
+use crate::error::STREAM;
+use crate::message::Message;
+use crate::registry::Registry;
+use crate::rules::{Dispatcher, Outcome, Sequence, Time};
+use crate::store::{Database, Lease, Next, Recent, Save};
+use crate::stream::follow;
+
+/// How often the state is reported and the log is written.
+const REPORT_EVERY: Duration = Duration::from_millis(200);
+/// How long the last save may take.
+const LAST_SAVE: Duration = Duration::from_secs(3);
+
+/// Why an ownership has ended.
+#[derive(Debug)]
+pub(super) enum End {
+    Stopped,
+    LeaseLost,
+    Gap(Gap),
+}
+
+pub(super) struct Session {
+    dispatcher: Dispatcher<Arc<Message>>,
+    registry: Registry,
+    /// The same moment on the database's clock and on this process's, which never jumps.
+    clock: (Time, Instant),
+    head: Position,
+    began_after: Sequence,
+    scanner: Scanner,
+    sender: Arc<Sender>,
+    requests: JoinSet<Finished>,
+    saver: Saver,
+    recent: Recent,
+    /// The changes of targets that the next save removes.
+    applied: Vec<i64>,
+    chores: Chores,
+    /// The last report, and when the next one is due.
+    reported: (State, Instant),
+}
+
+impl Session {
+    /// Reads what the last owner has saved.
+    pub(super) async fn load(
+        deliverer: &mut Deliverer,
+        database: &Database,
+        stream: Stream,
+        (lease, taken): (Lease, Instant),
+    ) -> Result<Self, Fault> {
+        let (prepared, head) = (deliverer.settings.borrow_and_update().clone(), lease.head());
+        let sender = Arc::new(Sender::new(stream, Database::new(&deliverer.database), deliverer.observer.clone()));
+        let log = AttemptLog::new(&deliverer.source, &lease.installation);
+        let mut session = Self {
+            dispatcher: Dispatcher::new(
+                prepared.options.limits,
+                head.sequence.cast_signed(),
+                lease.handover(),
+                fastrand::u64(..),
+            ),
+            registry: Registry::new(prepared),
+            clock: (lease.now, taken),
+            head,
+            began_after: lease.began_after,
+            scanner: Scanner::default(),
+            chores: Chores::start(sender.clone(), log, deliverer.settings.clone()),
+            sender,
+            requests: JoinSet::new(),
+            saver: Saver::new(database.clone(), lease.clone()),
+            recent: Recent::default(),
+            applied: Vec::new(),
+            reported: (State::Delivering, taken),
+        };
+        session.restore(database, &lease).await?;
+        Ok(session)
+    }
+
+    pub(super) async fn run(mut self, deliverer: &mut Deliverer) -> Result<End, Fault> {
+        let mut pages = follow(&self.sender.stream, self.head).await;
+        let (mut stop, mut timer) = (deliverer.stop.clone(), pin!(sleep_until(Instant::now())));
+        let mut stopped = pin!(async move { drop(stop.wait_for(|stop| *stop).await) });
+        let end = loop {
+            let now = self.advance();
+            if now >= self.reported.1 {
+                self.report(deliverer, now);
+                self.follow_settings(&mut deliverer.settings);
+            }
+            self.act(now);
+            let of_rules = self.dispatcher.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
+            let wake = of_rules.into_iter().chain(self.saver.due()).fold(self.reported.1, Instant::min);
+            if wake < timer.deadline() || timer.is_elapsed() {
+                timer.as_mut().reset(wake);
+            }
+            // In random order: each of these can always be ready, and must not keep the others waiting.
+            tokio::select! {
+                Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
+                Some(page) = pages.next(), if self.dispatcher.reader_waits_until().is_none() => match page {
+                    Ok(page) => self.read(&page),
+                    Err(gap) => break End::Gap(gap),
+                },
+                page = self.scanner.page() => if let Err(gap) = self.scanned(page) {
+                    break End::Gap(gap);
+                },
+                saved = self.saver.answer() => if !self.saved(saved) {
+                    return Ok(End::LeaseLost);
+                },
+                () = &mut timer => {}
+                () = &mut stopped => break End::Stopped,
+            }
+        };
+        drop(pages);
+        let saved = self.stop(deliverer.drain_timeout).await;
+        if matches!(end, End::Gap(_)) { Ok(end) } else { saved.map(|()| end) }
+    }
+
+    /// Tells the rules the time.
+    fn advance(&mut self) -> Instant {
+        let now = Instant::now();
+        self.dispatcher.advance(self.clock.0 + (now - self.clock.1));
+        now
+    }
+
+    /// Starts the requests, the scan and the save that are due.
+    fn act(&mut self, now: Instant) {
+        while self.saver.may_send(now)
+            && let Some(request) = self.dispatcher.start()
+        {
+            // Looked up for each try, so that a retry uses the current URL and secret.
+            match self.registry.get(request.target) {
+                Some(endpoint) => drop(self.requests.spawn(self.sender.clone().send(endpoint.clone(), request))),
+                None => self.dispatcher.finished(&request, Outcome::NotSent),
+            }
+        }
+        self.scan();
+        if self.saver.due().is_some_and(|due| due <= now || self.dispatcher.needs_save()) {
+            self.save(Next::Continue);
+        }
+    }
+
+    /// Takes this result and all others that are there. A task has none only if it was cancelled: a panic ends the process.
+    fn finish_all(&mut self, mut next: Option<Finished>) {
+        self.advance();
+        while let Some((request, outcome, attempt)) = next {
+            // A 410 from the earlier URL must not pause the new one.
+            let has_moved = |(_, used): &(_, Arc<Endpoint>)| {
+                self.registry.get(request.target).is_some_and(|now| now.row.options.url != used.row.options.url)
+            };
+            let is_outdated = outcome != Outcome::Delivered && attempt.as_ref().is_some_and(has_moved);
+            self.dispatcher.finished(&request, if is_outdated { Outcome::NotSent } else { outcome });
+            if let Some(((attempt, _), delivered)) = attempt.zip(self.dispatcher.delivered(request.target)) {
+                if outcome == Outcome::Delivered {
+                    self.recent.push(request.target, delivered, &attempt);
+                }
+                self.chores.attempts.push(request.target, attempt);
+            }
+            next = self.requests.try_join_next().and_then(Result::ok);
+        }
+    }
+
+    fn save(&mut self, next: Next) {
+        let (changes, recent, applied) =
+            (self.dispatcher.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));
+        self.saver.begin(Save { number: self.saver.next_number(), head: self.head, changes, recent, applied, next });
+    }
+
+    /// Returns false if this process is not the owner any more.
+    fn saved(&mut self, saved: Saved) -> bool {
+        let Saved::Done { changes, has_dead_letters } = saved else { return matches!(saved, Saved::Failed) };
+        self.dispatcher.saved();
+        changes.into_iter().for_each(|change| self.apply(change));
+        if has_dead_letters {
+            self.chores.wake();
+        }
+        true
+    }
+
+    fn report(&mut self, deliverer: &Deliverer, now: Instant) {
+        let state = match &self.saver.fault {
+            Some(fault) => fault.into(),
+            None if self.saver.is_overdue(now) => {
+                State::Waiting { code: waljet_postgres::error::SILENT, reason: "PostgreSQL does not answer".to_owned() }
+            }
+            None if !deliverer.source.is_connected() => {
+                State::Waiting { code: STREAM, reason: "the connection to NATS is lost".to_owned() }
+            }
+            None => self.sender.recent_fault().unwrap_or(State::Delivering),
+        };
+        if state != self.reported.0 {
+            state.log();
+        }
+        deliverer.observer.state(&state);
+        self.reported = (state, now + REPORT_EVERY);
+        notices::log(self.dispatcher.take_notices(), &self.registry);
+        self.chores.publish_attempts(now);
+        self.scanner.close_unused();
+    }
+
+    /// Waits for the requests in flight, saves, and gives up the lease. The next owner repeats only those that have not ended.
+    async fn stop(mut self, drain_timeout: Duration) -> Result<(), Fault> {
+        let deadline = Instant::now() + drain_timeout;
+        let drained = async {
+            while !self.requests.is_empty() {
+                let due = self.saver.due();
+                tokio::select! {
+                    Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
+                    () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => self.save(Next::Continue),
+                    saved = self.saver.answer() => if !self.saved(saved) {
+                        break;
+                    },
+                }
+            }
+        };
+        if timeout_at(deadline, drained).await.is_err() {
+            tracing::info!(
+                requests = self.requests.len(),
+                "stopping without the last answers; these events are sent again"
+            );
+        }
+        self.requests.abort_all();
+        notices::log(self.dispatcher.take_notices(), &self.registry);
+        let saved = async {
+            self.saver.settle().await;
+            self.save(Next::Stop);
+            self.saver.settle().await;
+        };
+        let saved = timeout(LAST_SAVE, saved).await;
+        self.chores.finish().await;
+        saved.map_err(|_| {
+            let fault =
+                Fault::new(waljet_postgres::error::SILENT, "stopped before PostgreSQL had saved the last deliveries");
+            fault.hint("nothing is lost: the next deliverer sends these events again, with the same ids")
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! Passes the pages of the stream to the rules.
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use waljet_consumer::reader::{Gap, Page};
+
+use super::Session;
+use crate::message::{Memory, Message};
+use crate::registry::Registry;
+use crate::rules::{Arrival, Matched, Time};
+use crate::stream::Scans;
+
+type Scanned = Result<Arc<Page>, Gap>;
+
+/// Reads one page at a time for the targets that are behind.
+#[derive(Default)]
+pub(super) struct Scanner {
+    /// Empty while a page is being read: the future has them.
+    scans: Scans,
+    under_way: Option<BoxFuture<'static, (Scans, Scanned)>>,
+}
+
+impl Scanner {
+    /// Waits for the page, or for ever if none is being read.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be cancelled and called again.
+    pub(super) async fn page(&mut self) -> Scanned {
+        let Some(under_way) = &mut self.under_way else { return std::future::pending().await };
+        let (scans, page) = under_way.await;
+        *self = Self { scans, under_way: None };
+        page
+    }
+
+    pub(super) fn close_unused(&mut self) {
+        self.scans.close_unused();
+    }
+}
+
+impl Session {
+    pub(super) fn read(&mut self, page: &Page) {
+        self.dispatcher.read(matched(page, &mut self.registry, &self.sender.memory), page.to.sequence.cast_signed());
+        self.head = page.to;
+    }
+
+    /// Begins to read the page that the rules want next.
+    pub(super) fn scan(&mut self) {
+        if self.scanner.under_way.is_none()
+            && let Some(after) = self.dispatcher.next_scan()
+        {
+            let (mut scans, sender) = (std::mem::take(&mut self.scanner.scans), self.sender.clone());
+            self.scanner.under_way = Some(Box::pin(async move {
+                let page = scans.page(&sender.stream, after.cast_unsigned()).await;
+                (scans, page)
+            }));
+        }
+    }
+
+    /// Old messages that have expired concern only the targets that are behind. Any other gap concerns all.
+    pub(super) fn scanned(&mut self, page: Scanned) -> Result<(), Gap> {
+        match page {
+            Ok(page) => {
+                let messages = matched(&page, &mut self.registry, &self.sender.memory);
+                self.dispatcher.scanned(page.after.cast_signed(), messages, page.to.sequence.cast_signed());
+            }
+            Err(Gap::Expired { to, .. }) => self.dispatcher.expired(to.cast_signed()),
+            Err(gap) => return Err(gap),
+        }
+        Ok(())
+    }
+}
+
+fn matched<'a>(
+    page: &'a Page,
+    registry: &mut Registry,
+    memory: &'a Memory,
+) -> impl Iterator<Item = Matched<Arc<Message>, impl FnOnce() -> Arrival<Arc<Message>> + use<'a>>> {
+    page.events.iter().map(move |(position, event)| {
+        let (sequence, stored_at) = (position.sequence.cast_signed(), Time(position.stored_at));
+        let arrival = LazyCell::new(move || {
+            let message = Message::new(event, (sequence, stored_at), memory);
+            Arrival { summary: message.summary.clone(), body: Some(Arc::new(message)) }
+        });
+        Matched { sequence, stored_at, targets: registry.matching(event, stored_at), memory: memory.used(), arrival }
+    })
+}

@@ -1,0 +1,87 @@
+//! Keeps the targets in memory as the database and the configuration have them.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use waljet_fault::Fault;
+
+use super::Session;
+use crate::error::SETTINGS;
+use crate::registry::{Prepared, Registry};
+use crate::rules::Instruction;
+use crate::service::notices;
+use crate::store::{Change, Database, Lease, TargetRow};
+
+impl Session {
+    /// Reads all targets and their events, page by page. This may take longer than a lease.
+    pub(super) async fn restore(&mut self, database: &Database, lease: &Lease) -> Result<(), Fault> {
+        let mut after = Some(-1);
+        while let Some(id) = after.take() {
+            self.advance();
+            for (row, record) in database.targets_after(id).await? {
+                after = Some(row.id);
+                match record {
+                    Some(record) => self.dispatcher.restore_target(self.registry.set(row), &record),
+                    None => self.set_target(row),
+                }
+            }
+            lease.renew(database).await?;
+        }
+        let mut after = Some((-1, 0));
+        while let Some(last) = after.take() {
+            self.advance();
+            for record in database.events_after(last).await? {
+                after = Some((record.target, record.sequence));
+                self.dispatcher.restore_event(record);
+            }
+            lease.renew(database).await?;
+        }
+        self.warn_of_unknown_targets();
+        Ok(())
+    }
+
+    fn set_target(&mut self, row: TargetRow) {
+        let (id, start_after) = (row.id, row.start_after.max(self.began_after));
+        self.dispatcher.set_target(id, self.registry.set(row), start_after);
+    }
+
+    pub(super) fn apply(&mut self, change: Change) {
+        let (id, instruction) = (change.target, change.instruction());
+        self.applied.push(change.number);
+        let Some(row) = change.current else {
+            self.dispatcher.remove_target(id);
+            notices::log(self.dispatcher.take_notices(), &self.registry);
+            self.registry.remove(id);
+            self.recent.forget(id);
+            // If it is a target of the configuration, it gets a new row.
+            return self.chores.wake();
+        };
+        self.set_target(row);
+        if let Some(instruction) = instruction {
+            self.dispatcher.instruct(id, instruction);
+        }
+    }
+
+    /// Prepares all targets again if the configuration or one of its files has changed.
+    pub(super) fn follow_settings(&mut self, settings: &mut watch::Receiver<Arc<Prepared>>) {
+        if !settings.has_changed().unwrap_or(false) {
+            return;
+        }
+        let before = std::mem::replace(&mut self.registry, Registry::new(settings.borrow_and_update().clone()));
+        for row in before.rows() {
+            self.set_target(row.clone());
+            if !row.paused && self.registry.get(row.id).is_some_and(|now| now.row.options.url != row.options.url) {
+                self.dispatcher.instruct(row.id, Instruction::Resume);
+            }
+        }
+        self.warn_of_unknown_targets();
+        self.chores.wake();
+    }
+
+    fn warn_of_unknown_targets(&self) {
+        for TargetRow { name, .. } in self.registry.rows().filter(|row| row.options.url.is_none()) {
+            let hint = "add it again, or drop its events: waljet targets remove NAME";
+            tracing::warn!(code = %SETTINGS, name, hint, "a target is not in [[targets]] any more; its events wait");
+        }
+    }
+}

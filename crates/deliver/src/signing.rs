@@ -1,0 +1,151 @@
+//! Signatures as Standard Webhooks defines them, and the secrets for them.
+//!
+//! ```text
+//! secret    = HMAC-SHA256(master key, "hmac" or "ed25519" + ":" + version + ":" + name of the target)
+//! signature = "v1," + base64(HMAC-SHA256(secret, id + "." + timestamp + "." + body))      or "v1a," and Ed25519 with the secret as seed
+//! ```
+//!
+//! Customers have stored their secrets, so the first line can never change.
+
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use ring::hmac::{self, HMAC_SHA256};
+use ring::signature::{Ed25519KeyPair, KeyPair};
+use serde::{Deserialize, Serialize};
+use waljet_fault::Fault;
+
+use crate::error::SETTINGS;
+
+/// The fewest bytes of a master key. Each customer could try to guess it from their own secret.
+const SHORTEST: usize = 24;
+
+/// How requests are signed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Signature {
+    /// With a secret that the receiver knows, too.
+    Hmac,
+    /// With a key of which the receiver knows only the public half.
+    Ed25519,
+}
+
+/// The key from which all secrets are derived.
+#[derive(Debug)]
+pub(crate) struct MasterKey(hmac::Key);
+
+impl MasterKey {
+    /// Reads a text without the white space around it, or else any bytes. So an editor that saves the file does not change all secrets.
+    pub(crate) fn read(file: Option<&Path>) -> Result<Self, Fault> {
+        let Some(file) = file else {
+            let fault = Fault::new(SETTINGS, "deliver.master_key_file is not set: requests cannot be signed");
+            return Err(fault.hint(
+                "run `openssl rand -hex 32 > webhooks.key`, and set master_key_file = \"webhooks.key\" in [deliver]",
+            ));
+        };
+        let fault = |what: &str| {
+            Fault::new(SETTINGS, format!("deliver.master_key_file: file {file:?} {what}"))
+                .hint(format!("if no target has its secret yet, create a key: openssl rand -hex 32 > {file:?}"))
+        };
+        let key =
+            waljet_tls::read_text(file).map(|text| text.trim().as_bytes().to_vec()).or_else(|_| std::fs::read(file));
+        let key = key.map_err(|error| fault("cannot be read").cause(error))?;
+        if key.len() < SHORTEST {
+            return Err(fault(&format!("has {} bytes, expected at least {SHORTEST}", key.len())));
+        }
+        Ok(Self(hmac::Key::new(HMAC_SHA256, &key)))
+    }
+
+    fn secret(&self, signature: Signature, name: &str, version: i32) -> hmac::Tag {
+        let kind = if signature == Signature::Hmac { "hmac" } else { "ed25519" };
+        hmac::sign(&self.0, format!("{kind}:{version}:{name}").as_bytes())
+    }
+
+    pub(crate) fn signer(&self, signature: Signature, name: &str, version: i32) -> Signer {
+        Signer::new(signature, self.secret(signature, name, version).as_ref())
+    }
+
+    /// Returns what the receiver needs to verify requests.
+    pub(crate) fn for_receiver(&self, signature: Signature, name: &str, version: i32) -> String {
+        match self.signer(signature, name, version) {
+            Signer::Hmac(_) => format!("whsec_{}", BASE64_STANDARD.encode(self.secret(signature, name, version))),
+            Signer::Ed25519(pair) => format!("whpk_{}", BASE64_STANDARD.encode(pair.public_key())),
+        }
+    }
+}
+
+/// One version of a target's key.
+#[derive(Debug)]
+pub(crate) enum Signer {
+    Hmac(hmac::Key),
+    Ed25519(Ed25519KeyPair),
+}
+
+impl Signer {
+    fn new(signature: Signature, secret: &[u8]) -> Self {
+        match signature {
+            Signature::Hmac => Self::Hmac(hmac::Key::new(HMAC_SHA256, secret)),
+            Signature::Ed25519 => {
+                Self::Ed25519(Ed25519KeyPair::from_seed_unchecked(secret).expect("any 32 bytes are a seed"))
+            }
+        }
+    }
+
+    /// Adds an entry to the value of `webhook-signature`.
+    pub(crate) fn sign(&self, [id, timestamp, body]: [&[u8]; 3], header: &mut String) {
+        let parts = [id, b".", timestamp, b".", body];
+        if !header.is_empty() {
+            header.push(' ');
+        }
+        match self {
+            Self::Hmac(key) => {
+                let mut context = hmac::Context::with_key(key);
+                parts.iter().for_each(|part| context.update(part));
+                header.push_str("v1,");
+                BASE64_STANDARD.encode_string(context.sign(), header);
+            }
+            Self::Ed25519(pair) => {
+                header.push_str("v1a,");
+                BASE64_STANDARD.encode_string(pair.sign(&parts.concat()), header);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The keys and results are published with the reference libraries of Standard Webhooks.
+    #[test]
+    fn signatures_are_those_of_the_reference_libraries() {
+        let signed: [&[u8]; 3] = [b"msg_p5jXN8AQM9LWM0D4loKWxJek", b"1614265330", br#"{"test": 2432232314}"#];
+        let secret = BASE64_STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
+        let pair = BASE64_STANDARD
+            .decode("6Xb/dCcHpPea21PS1N9VY/NZW723CEc77N4rJCubMbfVKIDij2HKpMKkioLlX0dRqSKJp4AJ6p9lMicMFs6Kvg==")
+            .unwrap();
+        let mut header = String::new();
+        Signer::new(Signature::Hmac, &secret).sign(signed, &mut header);
+        Signer::new(Signature::Ed25519, &pair[..32]).sign(signed, &mut header);
+        assert_eq!(
+            header,
+            "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE= \
+             v1a,hnO3f9T8Ytu9HwrXslvumlUpqtNVqkhqw/enGzPCXe5BdqzCInXqYXFymVJaA7AZdpXwVLPo3mNl8EM+m7TBAg=="
+        );
+    }
+
+    /// The expected value is from Python's `hmac`.
+    #[test]
+    fn a_secret_stays_the_same_however_the_file_of_the_key_is_saved() {
+        let file = std::env::temp_dir().join(format!("waljet-master-key-{}", std::process::id()));
+        let secret = |text: &str| {
+            std::fs::write(&file, text.replace("KEY", &"k".repeat(32))).unwrap();
+            MasterKey::read(Some(&file)).map(|key| key.for_receiver(Signature::Hmac, "acme", 1))
+        };
+        for text in ["KEY", "KEY\n", "\u{feff}KEY \r\n"] {
+            assert_eq!(secret(text).unwrap(), "whsec_UXIhtnX2zsDvbMZzH1asioi8GurE17qvgB3rHQgNejI=");
+        }
+        assert!(secret("short").unwrap_err().message.contains("has 5 bytes"));
+        std::fs::remove_file(file).unwrap();
+    }
+}

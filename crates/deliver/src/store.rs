@@ -1,0 +1,19 @@
+//! The tables of `migrations/0008_deliver.up.sql`.
+//!
+//! Each change is one statement in one message. So a process that freezes never holds a lock that its successor needs.
+
+mod database;
+mod dead_letters;
+mod lease;
+mod recent;
+mod rows;
+mod save;
+mod targets;
+
+pub(crate) use database::Database;
+pub(crate) use lease::{LEASE, Lease};
+pub(crate) use recent::Recent;
+pub(crate) use rows::Change;
+pub use rows::TargetRow;
+pub(crate) use save::{Next, Save};
+pub use targets::{Overview, TargetStatus, Targets};

@@ -1,0 +1,86 @@
+//! A connection that is opened again after a fault, and JSON in both directions.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use tokio::sync::Mutex;
+use waljet_fault::{Action, Fault};
+use waljet_postgres::sql::quote_literal;
+use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
+
+use crate::error::TABLES;
+
+/// SQLSTATEs.
+const MISSING: [&str; 2] = ["42P01", "3F000"];
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+/// Clones share the connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Database(Arc<(ConnectOptions, Mutex<Option<SqlSession>>)>);
+
+impl Database {
+    pub(crate) fn new(options: &ConnectOptions) -> Self {
+        Self(Arc::new((options.clone(), Mutex::new(None))))
+    }
+
+    /// Runs a statement whose rows have one column of JSON. `context` is a verb and its object.
+    pub(super) async fn rows<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Vec<T>, Fault> {
+        let (options, kept) = &*self.0;
+        let mut kept = kept.lock().await;
+        let session = match kept.take() {
+            Some(session) => session,
+            None => SqlSession::connect(options).await?,
+        };
+        let rows = session.first_column(context, sql).await.map_err(|fault| explained(fault, options.user()))?;
+        *kept = Some(session);
+        let rows: Result<_, _> = rows.iter().map(|row| serde_json::from_str(row)).collect();
+        rows.map_err(|error| {
+            Fault::new(TABLES, format!("could not {context}: a row has an unexpected value")).cause(error)
+        })
+    }
+
+    /// Runs a query, and returns its rows by the names of their columns.
+    pub(super) async fn select<T: DeserializeOwned>(&self, context: &str, query: &str) -> Result<Vec<T>, Fault> {
+        // The planner overestimates the views, and compiling them would take longer than running them.
+        self.rows(context, &format!("SET LOCAL jit = off; SELECT to_json(found) FROM ({query}) found")).await
+    }
+
+    /// Runs a statement, and returns whether it has returned a row.
+    pub(super) async fn run(&self, context: &str, sql: &str) -> Result<bool, Fault> {
+        Ok(!self.rows::<IgnoredAny>(context, sql).await?.is_empty())
+    }
+}
+
+fn explained(fault: Fault, role: &str) -> Fault {
+    if MISSING.iter().any(|state| ServerError::is_behind(&fault, state)) {
+        return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
+            .hint("waljet init --deliver");
+    }
+    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
+        return fault.hint(format!("as the owner of the tables: waljet init --deliver --grant-to {role}"));
+    }
+    // During a failover, the address may lead to a standby for a while.
+    if fault.code == waljet_postgres::error::STANDBY { Fault { action: Action::Retry, ..fault } } else { fault }
+}
+
+/// Writes a value as a literal of JSON.
+pub(super) fn json(value: &impl Serialize) -> String {
+    quote_literal(&serde_json::to_string(value).expect("records have only numbers and texts"))
+}
+
+/// Writes numbers as an array.
+pub(super) fn numbers(numbers: impl IntoIterator<Item = i64>) -> String {
+    format!("'{{{}}}'::bigint[]", numbers.into_iter().map(|number| number.to_string()).collect::<Vec<_>>().join(","))
+}
+
+/// Writes bytes as an expression.
+pub(super) fn bytes(bytes: &[u8]) -> String {
+    format!("decode('{}', 'base64')", BASE64_STANDARD.encode(bytes))
+}
+
+/// Reads the result of `encode(…, 'base64')`, which has line breaks.
+pub(super) fn decoded(text: &str) -> Vec<u8> {
+    BASE64_STANDARD.decode(text.replace('\n', "")).unwrap_or_default()
+}

@@ -1,0 +1,177 @@
+//! The dead letters of targets: their copies, and what operators decide about them.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::json;
+use waljet_consumer::{Event, reader};
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
+use waljet_postgres::consumers::WaitingEvent;
+
+use super::database::{Database, bytes, decoded, numbers};
+use super::rows::{PAGE, TargetRow};
+use super::targets::Targets;
+use crate::rules::{Reason, Sequence, TargetId, Time};
+
+/// A row of `waljet.target_event`, without its payload.
+#[derive(Debug, Deserialize)]
+struct Row {
+    number: u64,
+    sequence: Sequence,
+    key: String,
+    event_id: String,
+    event_type: String,
+    state: String,
+    attempts: u32,
+    reason: Option<Reason>,
+    status: Option<u16>,
+    changed_at: Time,
+    head: Option<String>,
+    payload_bytes: Option<u64>,
+    history: String,
+}
+
+impl Row {
+    /// Returns it in the form of a consumer's event, so that the same commands work on both.
+    fn into_event(self) -> WaitingEvent {
+        let (aggregate_type, aggregate_id) = self.key.split_once('/').unwrap_or_default();
+        let event_type = self.event_type.strip_prefix(&format!("{aggregate_type}.")).unwrap_or(&self.event_type);
+        let known = [
+            (headers::AGGREGATE_TYPE, aggregate_type),
+            (headers::AGGREGATE_ID, aggregate_id),
+            (headers::EVENT_TYPE, event_type),
+        ];
+        let without_copy =
+            || json!({ "id": headers::decoded(&self.event_id), "subject": "", "headers": known }).to_string().into();
+        let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
+        let unsettled = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
+        WaitingEvent {
+            number: self.number,
+            state: DeadLetterState::named(&self.state).unwrap_or(unsettled),
+            sequence: self.sequence.try_into().ok(),
+            head: self.head.as_deref().filter(|head| !head.is_empty()).map_or_else(without_copy, decoded),
+            payload_bytes: self.payload_bytes,
+            attempts: self.attempts,
+            error: self.reason.map(|reason| reason.explain(self.status)),
+            stored_at: Timestamp(self.changed_at.0),
+            changed_at: Timestamp(self.changed_at.0),
+            history: HistoryEntry::history(&format!("[{history}]")),
+        }
+    }
+}
+
+/// Each method fails with any fault of the connection or of its statement.
+impl Targets {
+    /// Reads the events of a target that have failed or wait for an earlier one, in the order of their numbers.
+    pub async fn events(
+        &self,
+        TargetRow { id, .. }: &TargetRow,
+        scope: &Scope,
+        mut each: impl FnMut(WaitingEvent),
+    ) -> Result<(), Fault> {
+        let wanted = match scope {
+            Scope::These(these) => {
+                format!("number = ANY ({})", numbers(these.iter().map(|number| number.cast_signed())))
+            }
+            Scope::Open => "state <> 'discarded'".to_owned(),
+            Scope::All => "true".to_owned(),
+        };
+        let mut after = 0;
+        loop {
+            let query = format!(
+                "SELECT number, sequence, key, event_id, event_type, state, attempts, reason, status, changed_at, encode(head, 'base64') AS head,
+                    length(payload) AS payload_bytes, encode(history, 'base64') AS history
+                FROM waljet.target_event WHERE target = {id} AND number > {after} AND {wanted} AND (state <> 'sending' OR reason IS NOT NULL)
+                ORDER BY number LIMIT {PAGE}"
+            );
+            let page: Vec<Row> = self.0.select("read the dead letters", &query).await?;
+            let last = page.get(PAGE - 1).map(|row| row.number);
+            page.into_iter().map(Row::into_event).for_each(&mut each);
+            let Some(last) = last else { return Ok(()) };
+            after = last;
+        }
+    }
+
+    /// Reads the payload of a dead letter.
+    pub async fn payload(&self, number: u64) -> Result<Option<Vec<u8>>, Fault> {
+        let sql = format!("SELECT to_json(encode(payload, 'base64')) FROM waljet.target_event WHERE number = {number}");
+        Ok(self.0.rows::<String>("read the payload", &sql).await?.pop().as_deref().map(decoded))
+    }
+
+    /// Retries or discards an event. `false` if its state does not allow that any more.
+    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
+        let (change, allowed) = match decision {
+            Decision::Retry => ("state = 'retry', crashes = 0", "state = 'dead'"),
+            Decision::Discard => ("state = 'discarded', payload = NULL", "state <> 'discarded'"),
+        };
+        let sql = format!(
+            "WITH decided AS (UPDATE waljet.target_event SET {change}, {} WHERE number = {number} AND {allowed} RETURNING target, sequence)
+            INSERT INTO waljet.target_change (target, kind, sequence) SELECT target, '{}', sequence FROM decided RETURNING 1",
+            noted(entry),
+            decision.name()
+        );
+        self.0.run(&format!("{} dead letter {number}", decision.name()), &sql).await
+    }
+
+    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was read.
+    pub async fn edit(
+        &self,
+        before: &WaitingEvent,
+        head: &[u8],
+        payload: Option<&[u8]>,
+        entry: &HistoryEntry,
+    ) -> Result<bool, Fault> {
+        let sql = format!(
+            "UPDATE waljet.target_event SET head = {}, payload = {}, {} WHERE number = {} AND head = {} AND state = 'dead' RETURNING 1",
+            bytes(head),
+            payload.map_or_else(|| "payload".to_owned(), bytes),
+            noted(entry),
+            before.number,
+            bytes(&before.head)
+        );
+        self.0.run(&format!("edit dead letter {}", before.number), &sql).await
+    }
+}
+
+/// The history is stored as bytes, since the encoding of the database may lack characters.
+fn noted(entry: &HistoryEntry) -> String {
+    format!("changed_at = now(), history = history || {}", bytes(format!("{}\n", entry.to_json()).as_bytes()))
+}
+
+impl Database {
+    /// Returns number, sequence and time of a dead letter that has no copy yet.
+    pub(crate) async fn without_copy(&self) -> Result<Option<(i64, u64, Time)>, Fault> {
+        let sql = "SELECT json_build_array(number, sequence, stored_at) FROM waljet.target_event WHERE state = 'dead' AND head IS NULL LIMIT 1";
+        Ok(self.rows("look for new dead letters", sql).await?.pop())
+    }
+
+    /// Stores the copy of a dead letter. An empty head says that the stream did not have it any more.
+    pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
+        let copy = event.map(|event| format!("{}, {}", bytes(&reader::head(event)), bytes(event.payload())));
+        let copy = copy.as_deref().unwrap_or("'', NULL");
+        let sql = format!(
+            "UPDATE waljet.target_event SET (head, payload) = ({copy}) WHERE number = {number} AND state = 'dead' AND head IS NULL"
+        );
+        self.run("copy a dead letter", &sql).await.map(drop)
+    }
+
+    pub(crate) async fn copy(&self, target: TargetId, sequence: Sequence) -> Result<Option<Event>, Fault> {
+        let sql = format!(
+            "SELECT json_build_array(encode(head, 'base64'), encode(payload, 'base64')) FROM waljet.target_event
+            WHERE target = {target} AND sequence = {sequence} AND state <> 'discarded' AND payload IS NOT NULL"
+        );
+        let found = self.rows::<(String, String)>("read a dead letter", &sql).await?.pop();
+        Ok(found.and_then(|(head, payload)| reader::stored(&decoded(&head), decoded(&payload)).ok()))
+    }
+
+    pub(crate) async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {
+        let sql = format!(
+            "DELETE FROM waljet.target_event WHERE state = 'discarded' AND changed_at < now() - interval '{} s'",
+            keep.as_secs()
+        );
+        self.run("remove old dead letters", &sql).await.map(drop)
+    }
+}

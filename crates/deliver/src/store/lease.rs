@@ -1,0 +1,115 @@
+//! Who delivers. The others stand by.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use waljet_consumer::reader::Position;
+use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
+
+use super::database::Database;
+use crate::rules::{Handover, Sequence, Time};
+
+/// Another process takes over when the owner has not saved for this long.
+pub(crate) const LEASE: Duration = Duration::from_secs(5);
+
+/// The right to deliver, and where the last owner has stopped.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct Lease {
+    pub(crate) installation: String,
+    token: String,
+    crashed: bool,
+    /// The database's time at the takeover. All owners count by its clock.
+    pub(crate) now: Time,
+    /// `None` before the first start.
+    pub(crate) stream_created: Option<Time>,
+    /// Nothing up to this sequence was ever read.
+    pub(crate) began_after: Sequence,
+    head: u64,
+    head_stored_at: Option<Time>,
+    /// When the oldest target was created.
+    pub(crate) first_target_at: Option<Time>,
+}
+
+impl Lease {
+    /// Becomes the owner, unless there is one.
+    pub(crate) async fn take(database: &Database, owner: &str) -> Result<Option<Self>, Fault> {
+        // The row is created here: a copy of the schema alone does not have it. A lease far in the future is from a clock that was set back.
+        let sql = format!(
+            "INSERT INTO waljet.delivery SELECT WHERE NOT EXISTS (SELECT FROM waljet.delivery) ON CONFLICT DO NOTHING;
+            WITH taken AS (
+                UPDATE waljet.delivery d SET owner = {}, token = gen_random_uuid(), saves = 0, {}
+                WHERE lease_until NOT BETWEEN now() AND now() + interval '1 min'
+                RETURNING d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL FROM waljet.delivery) AS crashed,
+                    (SELECT min(created_at) FROM waljet.target) AS first_target_at)
+            SELECT to_json(taken) FROM taken",
+            quote_literal(owner),
+            renewal()
+        );
+        Ok(database.rows("take over the delivery", &sql).await?.pop())
+    }
+
+    pub(crate) fn handover(&self) -> Handover {
+        if self.crashed { Handover::Crash } else { Handover::Clean }
+    }
+
+    pub(crate) fn head(&self) -> Position {
+        Position { sequence: self.head, stored_at: self.head_stored_at.unwrap_or_default().0 }
+    }
+
+    /// Returns the condition under which the row is still this owner's.
+    pub(super) fn is_mine(&self) -> String {
+        format!("token = {}", quote_literal(&self.token))
+    }
+
+    /// Extends the lease. If it is lost, the first save finds that out.
+    pub(crate) async fn renew(&self, database: &Database) -> Result<(), Fault> {
+        database
+            .run("renew the lease", &format!("UPDATE waljet.delivery SET {} WHERE {}", renewal(), self.is_mine()))
+            .await
+            .map(drop)
+    }
+
+    /// Gives up a lease under which nothing was sent.
+    pub(crate) async fn give_up(&self, database: &Database) -> Result<(), Fault> {
+        let ended = if self.crashed { "lease_until = '-infinity'" } else { RELEASE };
+        database
+            .run("give up the lease", &format!("UPDATE waljet.delivery SET {ended} WHERE {}", self.is_mine()))
+            .await
+            .map(drop)
+    }
+
+    /// Sets the position, at the first start and after a gap. The sequences after it may belong to other events now.
+    ///
+    /// So their rows are deleted, except dead letters with a copy: these get sequences before all others. A changed `filter` makes each
+    /// target count its waiting events again.
+    pub(crate) async fn begin_at(
+        &mut self,
+        database: &Database,
+        created: Time,
+        position: Position,
+    ) -> Result<(), Fault> {
+        let (head, stored_at) = (position.sequence.cast_signed(), Time(position.stored_at));
+        self.began_after = if self.stream_created.is_some() { self.began_after.min(head) } else { head };
+        (self.stream_created, self.head, self.head_stored_at) = (Some(created), position.sequence, Some(stored_at));
+        let sql = format!(
+            "WITH mine AS (
+                UPDATE waljet.delivery SET stream_created = '{created}', began_after = {}, head = {head}, head_stored_at = '{stored_at}'
+                WHERE {} RETURNING 1),
+            kept AS (UPDATE waljet.target_event SET sequence = number - (1::bigint << 62) FROM mine WHERE sequence > {head} AND payload IS NOT NULL),
+            lost AS (DELETE FROM waljet.target_event USING mine WHERE sequence > {head} AND payload IS NULL AND state <> 'discarded')
+            UPDATE waljet.target_state SET filter = 0 FROM mine",
+            self.began_after,
+            self.is_mine()
+        );
+        database.run("store the position in the stream", &sql).await.map(drop)
+    }
+}
+
+/// The assignments that end a lease.
+pub(super) const RELEASE: &str = "owner = NULL, lease_until = '-infinity'";
+
+/// Returns the assignment that extends a lease.
+pub(super) fn renewal() -> String {
+    format!("lease_until = clock_timestamp() + interval '{} s'", LEASE.as_secs())
+}

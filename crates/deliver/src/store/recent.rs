@@ -1,0 +1,57 @@
+//! The last deliveries of each target, for a page that a service shows to its customer. Their cost is limited, whatever the load.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::attempts::Attempt;
+use crate::rules::{TargetId, Time};
+
+/// How many deliveries of a target the table has.
+const KEPT: u64 = 10;
+/// The most rows in one save, and the most that wait for one.
+const IN_A_SAVE: usize = 100;
+const UNSAVED: usize = 20_000;
+
+/// A row of `waljet.target_recent`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Delivered {
+    target: TargetId,
+    place: u64,
+    event_id: Box<str>,
+    event_type: Box<str>,
+    at: Time,
+    attempts: u32,
+    status: Option<u16>,
+}
+
+/// Rows that are not saved yet.
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    unsaved: BTreeMap<(TargetId, u64), Delivered>,
+    /// The targets take turns. The next save begins here.
+    next: (TargetId, u64),
+}
+
+impl Recent {
+    /// Adds the delivery that has this number among those of its target.
+    pub(crate) fn push(&mut self, target: TargetId, number: u64, attempt: &Attempt) {
+        let place = number % KEPT;
+        if self.unsaved.len() < UNSAVED {
+            let Attempt { event_id, event_type, at, attempt: attempts, status, .. } = attempt.clone();
+            self.unsaved
+                .insert((target, place), Delivered { target, place, event_id, event_type, at, attempts, status });
+        }
+    }
+
+    pub(crate) fn forget(&mut self, target: TargetId) {
+        (0..KEPT).for_each(|place| drop(self.unsaved.remove(&(target, place))));
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<Delivered> {
+        let in_turn = self.unsaved.range(self.next..).chain(self.unsaved.range(..self.next));
+        let places: Vec<_> = in_turn.take(IN_A_SAVE).map(|(place, _)| *place).collect();
+        self.next = places.last().map_or(self.next, |(target, place)| (*target, place + 1));
+        places.iter().filter_map(|place| self.unsaved.remove(place)).collect()
+    }
+}

@@ -1,0 +1,129 @@
+//! What the owner reads: everything at its start, and then the changes.
+
+use serde::Deserialize;
+use waljet_fault::Fault;
+
+use super::database::{Database, json};
+use crate::error::SETTINGS;
+use crate::options::{Options, TargetOptions};
+use crate::rules::{EventRecord, Instruction, Sequence, TargetId, TargetRecord, Time};
+
+/// How many rows are read at once.
+pub(super) const PAGE: usize = 2000;
+
+/// The query for [`TargetRow`].
+pub(super) const TARGETS: &str = r#"
+    SELECT id, name, url, events, tenant_id, "order", rate, concurrency, body, signature, paused, configured, secret_version,
+        previous_version, rotated_at, created_at, created_lsn - '0/0' AS created_lsn, start_after
+    FROM waljet.target"#;
+
+/// A row of `waljet.target`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct TargetRow {
+    /// Its number.
+    pub id: i64,
+    /// Its name.
+    pub name: String,
+    /// Its settings.
+    #[serde(flatten)]
+    pub options: TargetOptions,
+    /// Whether its events wait.
+    pub paused: bool,
+    /// Whether its settings are in the configuration.
+    pub configured: bool,
+    /// The version of its secret.
+    pub secret_version: i32,
+    pub(crate) previous_version: Option<i32>,
+    pub(crate) rotated_at: Option<Time>,
+    /// When it was inserted.
+    pub created_at: Time,
+    pub(crate) created_lsn: u64,
+    pub(crate) start_after: Sequence,
+}
+
+impl TargetRow {
+    /// Gives a target of the configuration its settings. If it is missing there, it has no URL and all events wait for it.
+    #[must_use]
+    pub fn with(mut self, options: &Options) -> Self {
+        if self.configured {
+            self.options = match options.targets.iter().find(|target| target.name == self.name) {
+                Some(target) => target.options.clone(),
+                None => TargetOptions { url: None, events: vec!["*".to_owned()], tenant_id: None, ..self.options },
+            };
+        }
+        self
+    }
+}
+
+/// A row of `waljet.target_change`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Change {
+    pub(crate) number: i64,
+    pub(crate) target: TargetId,
+    kind: String,
+    sequence: Sequence,
+    /// The target as it is now; `None` if it was deleted.
+    pub(crate) current: Option<TargetRow>,
+}
+
+impl Change {
+    pub(crate) fn instruction(&self) -> Option<Instruction> {
+        match self.kind.as_str() {
+            "resume" => Some(Instruction::Resume),
+            "resend" => Some(Instruction::Resend(self.sequence)),
+            "retry" => Some(Instruction::Retry(self.sequence)),
+            "discard" => Some(Instruction::Discard(self.sequence)),
+            _ => None,
+        }
+    }
+}
+
+impl Database {
+    /// Reads the next targets with their state.
+    pub(crate) async fn targets_after(&self, id: TargetId) -> Result<Vec<(TargetRow, Option<TargetRecord>)>, Fault> {
+        let sql = format!(
+            "SELECT json_build_array(t, s) FROM ({TARGETS} WHERE id > {id} ORDER BY id LIMIT {PAGE}) t
+            LEFT JOIN waljet.target_state s ON s.target = t.id ORDER BY t.id"
+        );
+        self.rows("read the targets", &sql).await
+    }
+
+    /// Reads the next unfinished events.
+    pub(crate) async fn events_after(
+        &self,
+        (target, sequence): (TargetId, Sequence),
+    ) -> Result<Vec<EventRecord>, Fault> {
+        let query = format!(
+            "SELECT target, sequence, stored_at, state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead, key,
+                '' AS event_id, '' AS event_type
+            FROM waljet.target_event WHERE state <> 'discarded' AND (target, sequence) > ({target}, {sequence})
+            ORDER BY target, sequence LIMIT {PAGE}"
+        );
+        self.select("read the waiting events", &query).await
+    }
+
+    pub(crate) async fn changes(&self) -> Result<Vec<Change>, Fault> {
+        let query = format!(
+            "SELECT c.*, (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current FROM waljet.target_change c ORDER BY number LIMIT {PAGE}"
+        );
+        self.select("read the changes of targets", &query).await
+    }
+
+    /// Gives each target of the configuration a row. From then on, its events wait for it.
+    pub(crate) async fn register(&self, options: &Options) -> Result<(), Fault> {
+        let names = json(&options.targets.iter().map(|target| &target.name).collect::<Vec<_>>());
+        let sql = format!(
+            "WITH wanted AS (SELECT json_array_elements_text({names}) AS name),
+            added AS (
+                INSERT INTO waljet.target (name, configured) SELECT name, true FROM wanted
+                WHERE NOT EXISTS (SELECT FROM waljet.target t WHERE t.name = wanted.name) ON CONFLICT DO NOTHING)
+            SELECT to_json(name) FROM waljet.target JOIN wanted USING (name) WHERE NOT configured"
+        );
+        let Some(name) = self.rows::<String>("add the targets of the configuration", &sql).await?.pop() else {
+            return Ok(());
+        };
+        let what =
+            format!("target {name:?} is in [[targets]], but a row of waljet.target with its own URL has this name");
+        Err(Fault::new(SETTINGS, what).hint("give the target in the configuration another name"))
+    }
+}

@@ -1,0 +1,153 @@
+//! One statement saves the position and everything that has changed, and renews the lease.
+
+use serde::Serialize;
+use waljet_consumer::reader::Position;
+use waljet_fault::Fault;
+
+use super::database::{Database, json, numbers};
+use super::lease::{Lease, RELEASE, renewal};
+use super::recent::Delivered;
+use super::rows::Change;
+use crate::rules::{Changes, Time};
+
+/// A table, and how its rows are written.
+struct Table {
+    name: &'static str,
+    conflict: &'static str,
+    /// The columns that are only set in a new row, and the others.
+    fixed: &'static str,
+    changing: &'static str,
+    also: &'static str,
+}
+
+const STATE: Table = Table {
+    name: "target_state",
+    conflict: "(target)",
+    fixed: "target",
+    changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, not_before, last_success_at, \
+               last_failure_at, last_reason, last_status, pause_cause",
+    also: "",
+};
+const EVENT: Table = Table {
+    name: "target_event",
+    conflict: "(target, sequence) WHERE state <> 'discarded'",
+    fixed: "target, sequence, stored_at, key, event_id, event_type",
+    changing: "state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead",
+    also: ", changed_at = now()",
+};
+const RECENT: Table = Table {
+    name: "target_recent",
+    conflict: "(target, place)",
+    fixed: "target, place",
+    changing: "event_id, event_type, at, attempts, status",
+    also: "",
+};
+
+impl Table {
+    fn write(&self, rows: &[impl Serialize]) -> Option<String> {
+        let Self { name, conflict, fixed, changing, also } = self;
+        (!rows.is_empty()).then(|| {
+            format!(
+                "INSERT INTO waljet.{name} ({fixed}, {changing}) SELECT {fixed}, {changing} FROM mine, json_populate_recordset(NULL::waljet.{name}, {})
+                ON CONFLICT {conflict} DO UPDATE SET ({changing}) = (excluded.{}){also}",
+                json(&rows),
+                changing.replace(", ", ", excluded.")
+            )
+        })
+    }
+}
+
+/// What the owner does after a save.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    Continue,
+    Stop,
+}
+
+/// Running it twice has the same result as running it once, so it is repeated if its answer is lost.
+#[derive(Debug)]
+pub(crate) struct Save {
+    /// 1 for the first save of an owner.
+    pub(crate) number: u64,
+    pub(crate) head: Position,
+    pub(crate) changes: Changes,
+    pub(crate) recent: Vec<Delivered>,
+    /// The rows of `waljet.target_change` whose effects are in `changes`.
+    pub(crate) applied: Vec<i64>,
+    pub(crate) next: Next,
+}
+
+impl Save {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.targets.is_empty()
+            && self.changes.removed.is_empty()
+            && self.recent.is_empty()
+            && self.applied.is_empty()
+    }
+
+    /// Saves, and reads what others have changed.
+    ///
+    /// Returns `None` if another process has taken over, or if the database has lost an earlier save, as in a failover. A save contains only
+    /// differences, so the owner then has to begin again from what the database has.
+    pub(crate) async fn run(&self, database: &Database, lease: &Lease) -> Result<Option<Vec<Change>>, Fault> {
+        match database.rows("save the state of the deliveries", &self.statement(lease)).await?.pop() {
+            None => Ok(None),
+            Some(false) => Ok(Some(Vec::new())),
+            Some(true) => database.changes().await.map(Some),
+        }
+    }
+
+    fn statement(&self, lease: &Lease) -> String {
+        let Self { number, head, .. } = self;
+        let mut sql = format!(
+            "WITH mine AS (UPDATE waljet.delivery SET saves = {number}, head = {}, head_stored_at = '{}', {}
+                WHERE {} AND saves IN ({number} - 1, {number}) RETURNING 1)",
+            head.sequence,
+            Time(head.stored_at),
+            if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
+            lease.is_mine(),
+        );
+        for (index, step) in self.steps().iter().enumerate() {
+            sql.extend([&format!(", step{index} AS ("), step, ")"]);
+        }
+        sql + " SELECT to_json(EXISTS (SELECT FROM waljet.target_change)) FROM mine"
+    }
+
+    /// Each step joins `mine`, which has no row if the lease is lost.
+    fn steps(&self) -> Vec<String> {
+        let Changes { targets, events, finished, removed, paused } = &self.changes;
+        let mut steps: Vec<String> =
+            [STATE.write(targets), EVENT.write(events), RECENT.write(&self.recent)].into_iter().flatten().collect();
+        let applied = numbers(self.applied.iter().copied());
+        if !self.applied.is_empty() {
+            steps.push(format!("DELETE FROM waljet.target_change USING mine WHERE number = ANY ({applied})"));
+        }
+        if !finished.is_empty() {
+            steps.push(format!(
+                "DELETE FROM waljet.target_event e USING mine, unnest({}, {}) f (target, sequence)
+                WHERE e.target = f.target AND e.sequence = f.sequence AND e.state <> 'discarded'",
+                numbers(finished.iter().map(|(target, _)| *target)),
+                numbers(finished.iter().map(|(_, sequence)| *sequence))
+            ));
+        }
+        if !removed.is_empty() {
+            let removed = numbers(removed.iter().copied());
+            // Discarded events are not in the index, and are removed when they are old.
+            for (table, only) in [(STATE, ""), (EVENT, " AND state <> 'discarded'"), (RECENT, "")] {
+                steps
+                    .push(format!("DELETE FROM waljet.{} USING mine WHERE target = ANY ({removed}){only}", table.name));
+            }
+        }
+        if !paused.is_empty() {
+            // A transaction of the service may have locked the row, or has just resumed the target.
+            steps.push(format!(
+                "UPDATE waljet.target SET paused = true FROM mine WHERE id IN (
+                    SELECT id FROM waljet.target t WHERE id = ANY ({}) AND NOT paused
+                        AND NOT EXISTS (SELECT FROM waljet.target_change WHERE target = t.id AND kind = 'resume')
+                    FOR NO KEY UPDATE SKIP LOCKED)",
+                numbers(paused.iter().copied())
+            ));
+        }
+        steps
+    }
+}

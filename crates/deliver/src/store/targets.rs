@@ -1,0 +1,140 @@
+//! What an operator reads and changes. The deliverer acts on a change within a second, or at its next start.
+
+use serde::{Deserialize, Serialize};
+use waljet_fault::Fault;
+use waljet_postgres::ConnectOptions;
+use waljet_postgres::sql::quote_literal;
+
+use super::database::Database;
+use super::rows::{PAGE, TARGETS, TargetRow};
+use crate::error::TARGET;
+use crate::options::Options;
+use crate::rules::{PauseCause, Reason, Time};
+
+/// A row of the view `waljet.target_status`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "docs/webhooks.md describes the columns")]
+pub struct TargetStatus {
+    pub name: String,
+    pub state: String,
+    pub pause_cause: Option<PauseCause>,
+    pub delivered: u64,
+    pub failed_attempts: u64,
+    pub waiting: u64,
+    pub dead_letters: u64,
+    pub expired: u64,
+    pub waiting_since: Option<Time>,
+    pub next_request_at: Option<Time>,
+    pub last_success_at: Option<Time>,
+    pub last_failure_at: Option<Time>,
+    pub last_reason: Option<Reason>,
+    pub last_status: Option<u16>,
+}
+
+/// The deliverer as the database knows it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Overview {
+    /// Host and process id of the process that delivers now.
+    pub owner: Option<String>,
+    /// How many targets there are.
+    pub target_count: u64,
+    /// The name of the log of attempts; `None` before the first start.
+    #[serde(skip_serializing)]
+    pub installation: Option<String>,
+}
+
+/// The targets of a database. It connects when it is first used, and again after a fault.
+#[derive(Clone, Debug)]
+pub struct Targets(pub(super) Database);
+
+/// Each method fails with any fault of the connection or of its statement.
+impl Targets {
+    /// Names the database.
+    #[must_use]
+    pub fn new(options: &ConnectOptions) -> Self {
+        Self(Database::new(options))
+    }
+
+    /// Gives each target of the configuration a row.
+    pub async fn register(&self, options: &Options) -> Result<(), Fault> {
+        if options.targets.is_empty() { Ok(()) } else { self.0.register(options).await }
+    }
+
+    /// Reads who delivers.
+    pub async fn overview(&self) -> Result<Overview, Fault> {
+        let query = "SELECT (SELECT owner FROM waljet.delivery WHERE lease_until >= now()), (SELECT installation FROM waljet.delivery),
+            (SELECT count(*) FROM waljet.target) AS target_count";
+        Ok(self.0.select("read the state of the deliverer", query).await?.pop().unwrap_or_default())
+    }
+
+    /// Reads all targets, in the order of their names.
+    pub async fn each(&self, mut each: impl FnMut(TargetRow, TargetStatus)) -> Result<(), Fault> {
+        let mut after = String::new();
+        loop {
+            let page = self.read(&format!("name > {} ORDER BY name LIMIT {PAGE}", quote_literal(&after))).await?;
+            let last = page.get(PAGE - 1).map(|(row, _)| row.name.clone());
+            page.into_iter().for_each(|(row, status)| each(row, status));
+            let Some(last) = last else { return Ok(()) };
+            after = last;
+        }
+    }
+
+    /// Reads the targets that need attention most.
+    pub async fn worst(&self, count: usize) -> Result<Vec<TargetStatus>, Fault> {
+        let query = format!(
+            "SELECT * FROM waljet.target_status ORDER BY state = 'healthy', dead_letters DESC, name LIMIT {count}"
+        );
+        self.0.select("read the targets", &query).await
+    }
+
+    /// Reads one target; it is a fault if there is none.
+    pub async fn named(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
+        let found = self.read(&format!("name = {}", quote_literal(name))).await?.pop();
+        found.ok_or_else(|| Fault::new(TARGET, format!("there is no target {name:?}")).hint("waljet targets list"))
+    }
+
+    async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
+        let sql = format!(
+            "SET LOCAL jit = off; SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) FROM ({TARGETS} WHERE {condition}) t"
+        );
+        self.0.rows("read the targets", &sql).await
+    }
+
+    /// Lets the events of a target wait.
+    pub async fn pause(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
+        self.0
+            .run("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}"))
+            .await
+            .map(drop)
+    }
+
+    /// Ends a pause, and the wait for the next probe.
+    pub async fn resume(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
+        let sql = format!(
+            "UPDATE waljet.target SET paused = false WHERE id = {id}; INSERT INTO waljet.target_change (target, kind) VALUES ({id}, 'resume')"
+        );
+        self.0.run("resume the target", &sql).await.map(drop)
+    }
+
+    /// Gives a target the next version of its secret.
+    pub async fn rotate(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
+        self.0
+            .run(
+                "change the secret",
+                &format!("UPDATE waljet.target SET secret_version = secret_version + 1 WHERE id = {id}"),
+            )
+            .await
+            .map(drop)
+    }
+
+    /// Lets a target get its events after a sequence again.
+    pub async fn resend(&self, TargetRow { id, .. }: &TargetRow, after: u64) -> Result<(), Fault> {
+        let sql = format!("INSERT INTO waljet.target_change (target, kind, sequence) VALUES ({id}, 'resend', {after})");
+        self.0.run("send the events again", &sql).await.map(drop)
+    }
+
+    /// Removes a target with its waiting events and dead letters.
+    pub async fn remove(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
+        self.0.run("remove the target", &format!("DELETE FROM waljet.target WHERE id = {id}")).await.map(drop)
+    }
+}

@@ -1,0 +1,148 @@
+//! Reading the stream: once for all targets that keep up, and in scans for those that are behind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::{self, Context};
+use futures_util::StreamExt;
+use futures_util::stream::{BoxStream, unfold};
+use tokio::time::Instant;
+use waljet_consumer::reader::{Gap, Page, Pages, Position, Stream};
+use waljet_fault::{Action, Fault};
+
+use crate::error::{GAP, STREAM};
+
+/// How often the stream is looked at while no event arrives.
+const IDLE: Duration = Duration::from_secs(2);
+/// The same for a scan. It waits only if the last messages have other subjects, and other scans wait for it.
+const SCAN_IDLE: Duration = Duration::from_millis(100);
+/// How many scans stay open, and for how long. Each has a consumer on the server.
+const OPEN_SCANS: usize = 4;
+const SCAN_LIFE: Duration = Duration::from_secs(5);
+/// Reading over this many messages is faster than opening a scan.
+const SKIPPED: u64 = 1000;
+
+/// Where the events are.
+#[derive(Clone, Debug)]
+pub struct Source {
+    pub(crate) context: Context,
+    stream: String,
+    subjects: String,
+}
+
+impl Source {
+    /// Names a stream and the subjects of events. `api_prefix` is usually `$JS.API`.
+    #[must_use]
+    pub fn new(client: async_nats::Client, api_prefix: &str, (stream, subjects): (&str, &str)) -> Self {
+        Self {
+            context: jetstream::with_prefix(client, api_prefix),
+            stream: stream.to_owned(),
+            subjects: subjects.to_owned(),
+        }
+    }
+
+    pub(crate) async fn open(&self) -> Result<Stream, Fault> {
+        Stream::open(self.context.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.context.client().connection_state() == async_nats::connection::State::Connected
+    }
+
+    /// Checks that the stream can be read by position.
+    ///
+    /// # Errors
+    ///
+    /// It cannot.
+    pub async fn check(&self) -> Result<(), Fault> {
+        self.open().await.map(drop)
+    }
+
+    /// Returns how long the stream keeps a message, if that is limited. If it is nearly full, this is the age of its oldest message.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the request.
+    pub async fn keeps_for(&self) -> Result<Option<Duration>, Fault> {
+        let failed =
+            |error| Fault::new(STREAM, format!("could not read the limits of stream {:?}", self.stream)).cause(error);
+        let stream = self.context.get_stream(&self.stream).await.map_err(failed)?;
+        let jetstream::stream::Info { config, state, .. } = stream.cached_info();
+        let is_near = |used: u64, limit: i64| limit > 0 && used >= limit.unsigned_abs() / 10 * 9;
+        let is_full = is_near(state.bytes, config.max_bytes) || is_near(state.messages, config.max_messages);
+        let removes_old = is_full && config.discard == jetstream::stream::DiscardPolicy::Old;
+        let oldest = std::time::SystemTime::from(state.first_timestamp).elapsed().ok().filter(|_| removes_old);
+        Ok(oldest.or(Some(config.max_age).filter(|age| !age.is_zero())))
+    }
+
+    pub(crate) fn gap_fault(&self, gap: Gap) -> Fault {
+        let what = match gap {
+            Gap::Recreated => "was deleted, or is not the one that the deliverer has read".to_owned(),
+            Gap::WentBack => "has lost its newest messages".to_owned(),
+            Gap::Expired { from, to } => format!("has lost messages {from} to {to} before the deliverer has read them"),
+        };
+        Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
+            .hint("to continue with what the stream has: waljet deliver --accept-gap")
+    }
+}
+
+/// Gives a fault of the reader the deliverer's code.
+pub(crate) fn stream_fault(fault: Fault) -> Fault {
+    let action = if fault.code == waljet_consumer::error::STREAM { Action::Halt } else { Action::Retry };
+    Fault { code: STREAM, action, ..fault }
+}
+
+/// Returns the pages of the main reader. Waiting for the next one is cancel safe.
+pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'static, Result<Page, Gap>> {
+    unfold(stream.pages(after, IDLE).await, |mut pages| async move { Some((pages.next().await, pages)) }).boxed()
+}
+
+/// The open scans, the last one that was used at the end.
+#[derive(Debug, Default)]
+pub(crate) struct Scans(Vec<Scan>);
+
+#[derive(Debug)]
+struct Scan {
+    pages: Pages,
+    /// Kept, since a target often has room for only a part of it.
+    page: Arc<Page>,
+    used: Instant,
+}
+
+impl Scans {
+    /// Returns the page on which the message after a sequence is.
+    pub(crate) async fn page(&mut self, stream: &Stream, after: u64) -> Result<Arc<Page>, Gap> {
+        let near = self
+            .0
+            .iter()
+            .enumerate()
+            .filter(|(_, scan)| (scan.page.after..scan.page.to.sequence + SKIPPED).contains(&after));
+        let mut scan = match near.max_by_key(|(_, scan)| scan.page.after) {
+            Some((index, _)) => self.0.remove(index),
+            None => {
+                self.0.drain(..self.0.len().saturating_sub(OPEN_SCANS - 1));
+                let page = empty_page(after);
+                Scan { pages: stream.pages(page.to, SCAN_IDLE).await, page, used: Instant::now() }
+            }
+        };
+        let mut page = Ok(scan.page.clone());
+        while scan.page.to.sequence <= after {
+            page = scan.pages.next().await.map(Arc::new);
+            scan.page = match &page {
+                Ok(page) => page.clone(),
+                Err(Gap::Expired { to, .. }) => empty_page(*to),
+                Err(gap) => return Err(*gap),
+            };
+        }
+        self.0.push(Scan { used: Instant::now(), ..scan });
+        page
+    }
+
+    pub(crate) fn close_unused(&mut self) {
+        self.0.retain(|scan| scan.used.elapsed() < SCAN_LIFE);
+    }
+}
+
+fn empty_page(after: u64) -> Arc<Page> {
+    Arc::new(Page { after, events: Vec::new(), to: Position { sequence: after, stored_at: 0 } })
+}

@@ -1,0 +1,34 @@
+//! `waljet init --deliver`: the tables of webhooks. `waljet init` creates them, too, if the configuration has webhooks.
+
+use waljet_deliver::Targets;
+use waljet_postgres::{DELIVER_SQL, Grantee, Outcome, deliverer_grants, init_deliver, target_grants};
+
+use super::roles::{Roles, grant_missing, statements};
+use crate::config::Config;
+use crate::render::Failure;
+
+fn grantees(roles: &Roles) -> Vec<Grantee<'_>> {
+    let wanted = [(&roles.grant_to, deliverer_grants()), (&roles.producer, target_grants())];
+    wanted
+        .into_iter()
+        .filter_map(|(role, grants)| Some(Grantee { role: role.as_deref()?, is_relay: false, grants }))
+        .collect()
+}
+
+/// Returns the statements.
+pub(super) fn sql(config: &Config, roles: &Roles) -> String {
+    let grants: String =
+        grantees(roles).iter().map(|grantee| statements(grantee, config.source.connect.dbname())).collect();
+    format!("{DELIVER_SQL}\n{grants}")
+}
+
+/// Creates what is missing.
+pub(super) async fn create(config: &Config, roles: &Roles) -> Result<(), Failure> {
+    let (connect, grantees) = (&config.source.connect, grantees(roles));
+    let done = init_deliver(connect, &grantees).await?;
+    super::print_step(done.outcome == Outcome::Created, &done.what)?;
+    for grantee in &grantees {
+        grant_missing(connect, grantee).await?;
+    }
+    Ok(Targets::new(connect).register(&config.deliver.options).await?)
+}

@@ -1,0 +1,93 @@
+//! Reads checked values by their types.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use waljet_jetstream::Secret;
+use waljet_pipeline::FromColumn;
+
+use super::resolve::Effective;
+use super::value::Value;
+
+/// Returns checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the defaults
+/// finds it.
+pub(super) struct Values<'a>(pub(super) &'a Effective);
+
+impl Values<'_> {
+    pub(super) fn text_if(&self, path: &str) -> Option<String> {
+        match self.0.value(path)? {
+            Value::Text(text) if !text.is_empty() => Some(text.clone()),
+            _ => None,
+        }
+    }
+
+    pub(super) fn text(&self, path: &str) -> String {
+        self.text_if(path).expect("the key has a default of this kind")
+    }
+
+    pub(super) fn path(&self, path: &str) -> Option<PathBuf> {
+        self.text_if(path).map(PathBuf::from)
+    }
+
+    pub(super) fn secret(&self, path: &str) -> Option<Secret> {
+        if let Some(file) = self.file(path) {
+            return Some(Secret::in_file(file));
+        }
+        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.expose().into()) } else { None }
+    }
+
+    /// The text of a secret, as it was when the configuration was read.
+    pub(super) fn exposed(&self, path: &str) -> Option<String> {
+        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.expose().to_owned()) } else { None }
+    }
+
+    /// The file that a secret comes from, which is read again at each connection.
+    pub(super) fn file(&self, path: &str) -> Option<PathBuf> {
+        self.0.entry(path)?.secret_file.as_ref().map(PathBuf::from)
+    }
+
+    pub(super) fn header(&self, path: &str) -> FromColumn {
+        match self.0.value(path) {
+            Some(Value::Bool(true)) => FromColumn::Always,
+            Some(Value::Text(_)) => FromColumn::Unclaimed,
+            _ => FromColumn::Never,
+        }
+    }
+
+    pub(super) fn bool(&self, path: &str) -> bool {
+        matches!(self.0.value(path), Some(Value::Bool(true)))
+    }
+
+    pub(super) fn number(&self, path: &str) -> u64 {
+        let (Some(Value::Integer(number)) | Some(Value::Bytes(number))) = self.0.value(path) else {
+            unreachable!("{path} has a default of this kind")
+        };
+        *number
+    }
+
+    pub(super) fn size(&self, path: &str) -> usize {
+        usize::try_from(self.number(path)).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn duration(&self, path: &str) -> Duration {
+        let Some(Value::Duration(duration)) = self.0.value(path) else {
+            unreachable!("{path} has a default of this kind")
+        };
+        *duration
+    }
+
+    pub(super) fn share(&self, path: &str) -> f64 {
+        let Some(Value::Share(millionths)) = self.0.value(path) else {
+            unreachable!("{path} has a default of this kind")
+        };
+        f64::from(*millionths) / 1e6
+    }
+
+    pub(super) fn list(&self, path: &str) -> Vec<String> {
+        if let Some(Value::List(items)) = self.0.value(path) { items.clone() } else { Vec::new() }
+    }
+
+    pub(super) fn urls(&self, path: &str) -> Vec<String> {
+        if let Some(Value::Urls(urls)) = self.0.value(path) { urls.clone() } else { Vec::new() }
+    }
+}

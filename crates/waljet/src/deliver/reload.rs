@@ -1,0 +1,58 @@
+//! Reads the targets of the configuration again when one of their files changes.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tracing::{info, warn};
+use waljet_deliver::Prepared;
+use waljet_fault::Fault;
+
+use crate::config::{DEFAULT_FILE, Deliver, Inputs, load};
+
+/// A file is read when it has been the same twice, so that half of a file is not taken for the whole.
+const EVERY: Duration = Duration::from_millis(200);
+
+/// Runs until it is dropped. Wrong settings are logged, and the earlier ones stay.
+pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<Prepared>>) {
+    let mut read = stamps(&inputs, &current);
+    let mut seen = read.clone();
+    loop {
+        tokio::time::sleep(EVERY).await;
+        let before = std::mem::replace(&mut seen, stamps(&inputs, &current));
+        if seen != before || seen == read {
+            continue;
+        }
+        read = before;
+        match prepare(&inputs, &mut current) {
+            Ok(prepared) => {
+                info!(targets = prepared.options.targets.len(), "the configuration was read again");
+                if prepared.options.limits != settings.borrow().options.limits {
+                    warn!("the limits of [deliver] for requests, retries and outages change only with a restart");
+                }
+                settings.send_replace(Arc::new(prepared));
+            }
+            Err(faults) => faults.iter().for_each(|fault| {
+                warn!(code = %fault.code, error = fault.summary(), hint = fault.hint, "the changed configuration is not used");
+            }),
+        }
+    }
+}
+
+fn prepare(inputs: &Inputs, current: &mut Deliver) -> Result<Prepared, Vec<Fault>> {
+    // Even if a file is missing: it is watched from now on.
+    *current = load(inputs)?.deliver;
+    Prepared::new(current.options.clone()).map_err(|fault| vec![fault])
+}
+
+/// Returns something for each file that changes when it is written or replaced.
+fn stamps(inputs: &Inputs, deliver: &Deliver) -> Vec<Option<(u64, u64, i64, i64)>> {
+    let file = inputs.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
+    let files =
+        deliver.options.files().into_iter().chain(deliver.secret_files.iter().map(PathBuf::as_path)).chain([file]);
+    files
+        .map(|file| file.metadata().ok().map(|found| (found.ino(), found.len(), found.ctime(), found.ctime_nsec())))
+        .collect()
+}

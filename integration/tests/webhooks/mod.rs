@@ -1,0 +1,15 @@
+//! `waljet deliver` between real servers and a receiver that misbehaves. `README.md` explains the numbers in the names.
+
+mod answers;
+mod commands;
+mod connections;
+mod crashes;
+mod examples;
+mod failures;
+mod many;
+mod monitoring;
+mod requests;
+mod targets;
+mod world;
+
+pub(crate) use monitoring::with_problems;
