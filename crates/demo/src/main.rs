@@ -8,6 +8,7 @@
 mod progress;
 mod report;
 mod run;
+mod webhooks;
 
 use std::process::ExitCode;
 use std::time::Duration;

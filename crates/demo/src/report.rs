@@ -6,11 +6,15 @@ use anyhow::{Context, Result};
 use serde_json::json;
 use waljet_testbed::Comparison;
 
+use crate::webhooks::Webhooks;
+
 /// The comparison of committed with stored events, and the faults that the demo caused.
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
     /// The comparison.
     pub(crate) comparison: Comparison,
+    /// What the endpoint of webhooks has seen.
+    pub(crate) webhooks: Webhooks,
     /// Transactions that the service knows to be committed.
     pub(crate) transactions: u64,
     /// Transactions that were rolled back.
@@ -40,7 +44,9 @@ impl Report {
 
     fn json(&self) -> String {
         let Comparison { committed, stored, lost, duplicated, reordered, unexpected, .. } = self.comparison;
+        let hooks = self.webhooks;
         let value = json!({
+            "webhooks": { "committed": hooks.committed, "arrived": hooks.arrived, "refused": hooks.refused, "reordered": hooks.reordered },
             "committed": committed, "stored": stored,
             "lost": lost, "doubled": duplicated, "reordered": reordered, "foreign": unexpected,
             "transactions": self.transactions, "rolled_back": self.rolled_back, "savepoints": self.savepoints,
@@ -57,6 +63,7 @@ impl Report {
         } else {
             "EVENTS WERE LOST, DUPLICATED OR REORDERED."
         };
+        let Webhooks { committed: sent, arrived, refused, .. } = self.webhooks;
         let killed = self.kills.join(", ");
         format!(
             "\n  committed  {committed:>9}   events in the outbox table, in {} transactions\n  \
@@ -64,7 +71,8 @@ impl Report {
              lost       {lost:>9}\n  \
              duplicated {duplicated:>9}\n  \
              reordered  {reordered:>9}\n  \
-             unexpected {unexpected:>9}   of {} rolled back transactions and {} savepoints\n\n  \
+             unexpected {unexpected:>9}   of {} rolled back transactions and {} savepoints\n  \
+             webhooks   {arrived:>9}   of {sent} arrived, in order, at an endpoint that had refused {refused} requests\n\n  \
              killed on the way: {killed}; stopped cleanly in {:.1} s; largest transaction {} rows; {:.0} s in all\n  \
              {verdict}\n",
             self.transactions,

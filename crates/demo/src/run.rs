@@ -11,6 +11,7 @@ use waljet_testbed::{
 
 use crate::progress::Progress;
 use crate::report::Report;
+use crate::webhooks;
 
 /// The options of the demo.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +46,8 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
     progress.show("starting a private PostgreSQL and a private NATS server");
     let mut rig = rig().await?;
     progress.show(&describe(&rig));
+    rig.allow_webhooks()?;
+    rig.set("deliver.retry_initial", "1s")?;
     progress.show("waljet init: outbox table, publication, slot and stream");
     rig.init().await?;
     progress.show("waljet run");
@@ -64,9 +67,14 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
     rig.settle(SETTLE).await?;
     watcher.abort();
 
+    // It reads the stream during the comparison.
+    progress.show("waljet deliver");
+    let deliverer = rig.deliverer(&[], &[])?;
     progress.show("comparing every event of the outbox table with every message of the stream");
     let comparison = rig.compare().await?;
+    let (webhooks, _endpoint) = webhooks::show(&rig, &deliverer, &progress).await?;
     let report = Report {
+        webhooks,
         comparison,
         transactions: Counters::get(&counters.committed) + 1,
         rolled_back: Counters::get(&counters.rolled_back),
