@@ -66,6 +66,6 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
 }
 
 /// Prints a figure beside its goal.
-fn goal(what: &str, found: &str, goal: &str, is_met: bool) {
+pub(crate) fn goal(what: &str, found: &str, goal: &str, is_met: bool) {
     println!("{what}: {found} (goal {goal}: {})", if is_met { "met" } else { "MISSED" });
 }

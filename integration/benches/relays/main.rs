@@ -25,6 +25,7 @@ mod plot;
 mod polling;
 mod report;
 mod straightforward;
+mod webhooks;
 mod workload;
 
 use std::path::PathBuf;
@@ -37,6 +38,7 @@ use crate::report::Report;
 const USAGE: &str = "\
 usage: ./bench [OPTION]...
        ./bench --consumers [OPTION]...   the crate waljet-consumer; see --consumers --help
+       ./bench --webhooks [OPTION]...    waljet deliver; see --webhooks --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -93,6 +95,9 @@ async fn main() -> Result<()> {
     let mut args = std::env::args().skip(1).peekable();
     if args.next_if_eq("contestant").is_some() {
         return contestant::run(&args.collect::<Vec<_>>()).await;
+    }
+    if args.next_if_eq("--webhooks").is_some() {
+        return Box::pin(webhooks::run(args)).await;
     }
     if args.next_if_eq("--consumers").is_some() {
         return Box::pin(consumers::run(args)).await;
