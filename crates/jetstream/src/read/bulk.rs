@@ -21,8 +21,9 @@ use crate::options::NatsOptions;
 use crate::read::placed::places;
 use crate::{error, subject};
 
-/// The most messages and bytes of one request. The server disconnects a client for which 64 MiB are waiting.
-const BATCH: u64 = 4096;
+/// The most messages and bytes of one request. Few messages keep the server's core free for publishers.
+/// The server disconnects a client for which 64 MiB are waiting.
+const BATCH: u64 = 256;
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// How long the server keeps a request for messages.
 const EXPIRES: Duration = Duration::from_secs(5);

@@ -20,10 +20,10 @@ use crate::outbox::retention::leaves;
 use crate::setup::publication;
 use crate::sql::quote_ident;
 
-/// The number of pages of a statement changes so that it takes about this long, whatever the size of the payloads.
+/// The number of pages of a statement changes so that it takes at most about this long, whatever the size of the payloads.
 const STATEMENT_TIME: Duration = Duration::from_millis(50);
-/// The most pages of a statement, in each partition.
-const MAX_PAGES: u64 = 512;
+/// The most pages of a statement, in each partition. They take the server less than a millisecond, so no producer waits long for its core.
+const MAX_PAGES: u64 = 16;
 /// How long to wait for the next row.
 const SILENCE: Duration = Duration::from_secs(60);
 /// `timestamp` and `timestamptz` in `pg_type`.
