@@ -127,9 +127,9 @@ impl Event {
         let Some(id) = self.headers.get(headers::AGGREGATE_ID) else {
             return (key(&headers::encoded(&self.subject)), None);
         };
-        let short = key(&format!("/{}", headers::encoded(id.as_str())));
+        let short = key(&["/", &headers::encoded(id.as_str())].concat());
         match self.headers.get(headers::AGGREGATE_TYPE) {
-            Some(of) => (key(&format!("{}{short}", headers::encoded(of.as_str()))), Some(short)),
+            Some(of) => (key(&[&*headers::encoded(of.as_str()), &short].concat()), Some(short)),
             None => (short, None),
         }
     }

@@ -13,7 +13,7 @@ mod targets;
 pub(crate) use database::Database;
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use recent::Recent;
-pub(crate) use rows::Change;
 pub use rows::TargetRow;
+pub(crate) use rows::{Change, PAGE};
 pub(crate) use save::{Next, Save};
 pub use targets::{Overview, TargetStatus, Targets};

@@ -26,13 +26,19 @@ pub(crate) struct Health {
     pub(super) failures_in_a_row: u32,
     /// Failed probes since it became unhealthy.
     probes: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
     failing_since: Option<Time>,
     /// No request starts before this.
     pub(super) not_before: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) last_success_at: Option<Time>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     last_failure_at: Option<Time>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     last_reason: Option<Reason>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     last_status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pause_cause: Option<PauseCause>,
 }
 
@@ -90,10 +96,13 @@ pub(crate) struct Tries {
     /// Those that count against the event.
     pub(super) counted: u32,
     /// How many events the target had accepted at the last try.
+    #[serde(skip_serializing_if = "Option::is_none")]
     delivered_then: Option<u64>,
     /// At how many crashes in a row it was being sent.
     pub(super) crashes: u8,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reason: Option<Reason>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) status: Option<u16>,
     /// Whether it has been a dead letter, so that the database may have an edited copy.
     pub(super) was_dead: bool,

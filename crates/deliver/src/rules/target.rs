@@ -13,7 +13,7 @@ use super::slots::Class;
 use super::{Sequence, TargetId, Time};
 
 /// The most bytes of bodies that are kept in memory.
-const BODY_BYTES: usize = 24 << 20;
+const BODY_BYTES: usize = 12 << 20;
 /// All targets together read ahead as many events as this many targets may.
 const SHARED_WINDOWS: usize = 40;
 /// All targets together have as many events in lanes, besides the parked ones, as this many targets may.

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use waljet_fault::Fault;
 
 use crate::rules::EventRecord;
-use crate::store::{Change, Database, LEASE, Lease, Next, Save};
+use crate::store::{Change, Database, LEASE, Lease, Next, PAGE, Save};
 
 /// A crash repeats what was delivered since the last save, and the promise is 250 ms. The rest is for the statement.
 const EVERY: Duration = Duration::from_millis(200);
@@ -37,6 +37,8 @@ pub(super) struct Saver {
     /// When the last save was sent that has succeeded.
     renewed: Option<Instant>,
     begun: Instant,
+    /// Set at the start, and while more changes wait than were read.
+    is_urgent: bool,
     under_way: Option<BoxFuture<'static, Answered>>,
     /// Why the last try has failed.
     pub(super) fault: Option<Fault>,
@@ -44,7 +46,16 @@ pub(super) struct Saver {
 
 impl Saver {
     pub(super) fn new(database: Database, lease: Lease) -> Self {
-        Self { database, lease, saves: 0, renewed: None, begun: Instant::now(), under_way: None, fault: None }
+        Self {
+            database,
+            lease,
+            saves: 0,
+            renewed: None,
+            begun: Instant::now(),
+            is_urgent: true,
+            under_way: None,
+            fault: None,
+        }
     }
 
     /// Returns whether nobody else can be the owner yet. A process that was frozen has to save before it sends.
@@ -59,7 +70,7 @@ impl Saver {
 
     /// Returns when the next save is due; `None` while one is under way.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.under_way.is_none().then(|| if self.saves == 0 { self.begun } else { self.begun + EVERY })
+        self.under_way.is_none().then(|| if self.is_urgent { self.begun } else { self.begun + EVERY })
     }
 
     pub(super) fn next_number(&self) -> u64 {
@@ -101,6 +112,7 @@ impl Saver {
         match answer {
             Ok(None) => Saved::LeaseLost,
             Ok(Some(changes)) => {
+                self.is_urgent = changes.len() == PAGE;
                 if let Some(save) = &save {
                     (self.saves, self.renewed) = (save.number, Some(sent));
                 }

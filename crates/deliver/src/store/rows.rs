@@ -9,7 +9,7 @@ use crate::options::{Options, TargetOptions};
 use crate::rules::{EventRecord, Instruction, Sequence, TargetId, TargetRecord, Time};
 
 /// How many rows are read at once.
-pub(super) const PAGE: usize = 2000;
+pub(crate) const PAGE: usize = 1000;
 
 /// The query for [`TargetRow`].
 pub(super) const TARGETS: &str = r#"

@@ -107,8 +107,11 @@ impl Save {
             if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
             lease.is_mine(),
         );
-        for (index, step) in self.steps().iter().enumerate() {
-            sql.extend([&format!(", step{index} AS ("), step, ")"]);
+        let steps = self.steps();
+        // It may have megabytes, so it must not grow by doubling.
+        sql.reserve(steps.iter().map(|step| step.len() + 100).sum());
+        for (index, step) in steps.into_iter().enumerate() {
+            sql.extend([&format!(", step{index} AS ("), &step, ")"]);
         }
         sql + " SELECT to_json(EXISTS (SELECT FROM waljet.target_change)) FROM mine"
     }

@@ -49,5 +49,5 @@ pub(crate) async fn text(targets: &Targets, stream_keeps: Option<Duration>) -> R
         }
     };
     targets.each(write).await?;
-    Ok(families.into_iter().collect())
+    Ok(families.concat())
 }

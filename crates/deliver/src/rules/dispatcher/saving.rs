@@ -77,6 +77,13 @@ impl<B: Clone> Dispatcher<B> {
         let (id, head) = (record.target, self.reading.head);
         self.insert(id, Target::new(id, Policy { filter: record.filter, ..policy }, Some(record)));
         self.update(id, |target, _| target.set_policy(policy, head));
+        // Otherwise the first save would write every target.
+        if let Some(scheduled) =
+            self.targets.get_mut(&id).filter(|_| policy.filter == record.filter && record.health.pause_cause.is_none())
+        {
+            scheduled.is_changed = false;
+            self.saving.changed.pop();
+        }
     }
 
     /// Adds an event as the last owner has saved it.
@@ -109,7 +116,7 @@ impl<B: Clone> Dispatcher<B> {
     }
 
     pub(super) fn has_large_save(&self) -> bool {
-        self.shared.in_lanes >= self.saving.rows + LARGE_SAVE
+        self.shared.in_lanes.saturating_sub(self.saving.rows) >= LARGE_SAVE
     }
 
     /// Begins a save. It has to succeed before the next one begins.
