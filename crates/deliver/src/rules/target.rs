@@ -147,7 +147,9 @@ impl<B: Clone> Target<B> {
     /// Adds an event to those of the backlog that are in memory.
     pub(super) fn push(&mut self, arrival: &Arrival<B>, memory: usize, shared: &Shared) {
         let is_soon = self.is_flowing(shared.now) || self.backlog.ahead.is_empty();
-        let keeps_body = !self.health.is_unhealthy() && memory < if is_soon { BODY_BYTES } else { BODY_BYTES / 2 };
+        let hangs = !is_soon && self.in_flight > 0 && shared.now.since(self.last_start) >= SECOND_REQUEST;
+        let keeps_body =
+            !hangs && !self.health.is_unhealthy() && memory < if is_soon { BODY_BYTES } else { BODY_BYTES / 2 };
         let body = arrival.body.as_ref().filter(|_| keeps_body).cloned();
         self.backlog.ahead.push_back(Arrival { summary: arrival.summary.clone(), body });
     }

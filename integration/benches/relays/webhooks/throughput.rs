@@ -43,8 +43,11 @@ pub(super) async fn beside_silent_targets(setup: &Setup, rounds: usize) -> Resul
     setup.add_targets(1000, "CASE WHEN t < 100 THEN 'silent' ELSE 'ok' END").await?;
     setup.store(EVENTS, "n * 7 % 1000", "n % 10000").await?;
     let (mut alone, mut beside) = (Vec::new(), Vec::new());
-    for _ in 0..rounds {
-        for (events, rates) in [("{}", &mut alone), ("{*}", &mut beside)] {
+    for round in 0..rounds {
+        // The log of attempts grows from run to run, so each is first by turns.
+        let mut runs = [("{}", &mut alone), ("{*}", &mut beside)];
+        runs.rotate_left(round % 2);
+        for (events, rates) in runs {
             rates.push(deliver(setup, &format!("events = '{events}' WHERE name::int < 100"), EVENTS / 10 * 9).await?);
         }
     }
