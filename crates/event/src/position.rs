@@ -46,6 +46,12 @@ impl Position {
         self.commit_lsn.0 % 8 == 7
     }
 
+    /// Returns whether a polling relay found the event. Its commit LSN is then two bytes before the end of the WAL at that time.
+    #[must_use]
+    pub fn is_polled(&self) -> bool {
+        self.commit_lsn.0 % 8 == 6
+    }
+
     /// Returns whether `self` is `other` or before it. This is only meaningful within one cluster, and for timelines that are known to be
     /// connected.
     #[must_use]

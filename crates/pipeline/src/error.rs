@@ -88,6 +88,10 @@ pub const STREAM_WENT_BACK: Code = Code::gap("stream-went-back");
 pub const CATCH_UP: Code = Code::retry("catch-up-unfinished");
 /// A catch-up cannot find out which events are stored.
 pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
+/// The checkpoint is not that of a polling relay.
+pub const POLL_START: Code = Code::gap("poll-start");
+/// A recorded round has other rows now.
+pub const POLL_ROWS: Code = Code::gap("poll-rows-changed");
 
 /// All codes of this crate, with their meaning and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -205,13 +209,15 @@ pub const CODES: &[(Code, &str)] = &[
         OTHER_CLUSTER,
         "The server has another system identifier than before: another cluster answers at the address. Nothing was reported to \
          its slot. Correct `postgres.url`, or find out what happened to the database; then continue with `waljet run \
-         --accept-gap`.",
+         --accept-gap`. If the database of a [polling relay](polling.md#after-a-failover-or-a-restore) was restored into another \
+         cluster, use `waljet run --catch-up`.",
     ),
     (
         DATABASE_CHANGED,
         "The database lacks transactions whose events were published: it was restored, its volume went back to a snapshot, or \
          the server that took over never had them. These events stay in the stream, and consumers may have processed them. \
-         `waljet run --catch-up` publishes what the database has and the stream lacks.",
+         `waljet run --catch-up` publishes what the database has and the stream lacks. A polling relay also reports this after \
+         each change of the timeline.",
     ),
     (
         OUTBOX_RENAMED,
@@ -251,11 +257,22 @@ pub const CODES: &[(Code, &str)] = &[
          privilege or a full disk.",
     ),
     (
+        POLL_START,
+        "`postgres.source` is `poll`, but the checkpoint comes from a relay that read a slot. `waljet run --catch-up` publishes \
+         the rows that the stream lacks, and then polls: see [Change the source](polling.md#change-the-source).",
+    ),
+    (
+        POLL_ROWS,
+        "A polling relay had counted rows that it does not find any more, and that are not confirmed as stored. Somebody deleted \
+         them, or their table was replaced or removed from the configuration. `waljet run --catch-up` publishes the rows that \
+         are left; [Backfill](backfill.md) shows how to replace the others.",
+    ),
+    (
         CHECKPOINT_MISSING,
         "The relay continues without a stored checkpoint, because the table or bucket does not exist or the role is not allowed \
          to use it. It cannot detect then what happens to the slot or the stream while it is not running. `waljet init` creates \
          the store. If the role is not allowed to write to the database, keep the checkpoint in JetStream: `checkpoint.store = \
-         \"nats\"`. `checkpoint.store = \"none\"` turns the checkpoint off.",
+         \"nats\"`. `checkpoint.store = \"none\"` turns the checkpoint off. A [polling relay](polling.md) does not start without its checkpoint.",
     ),
     (
         PUBLICATION_CHANGED,

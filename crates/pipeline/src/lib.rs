@@ -14,6 +14,7 @@
 //!    confirmed: the source reports it to the server.
 //!
 //! In addition, [`recovery`] decides what a catch-up, a backfill and an automatic repair publish, and what happens to the slot.
+//! [`poll`] is the source for a database without a slot.
 //!
 //! These rules always hold:
 //!
@@ -39,6 +40,7 @@ pub mod metrics;
 mod observer;
 pub mod options;
 pub mod pause;
+pub mod poll;
 pub mod read_back;
 pub mod recovery;
 mod repeats;

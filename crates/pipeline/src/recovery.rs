@@ -24,6 +24,7 @@ use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPosition, closes};
 pub use self::rows::{KnownId, RowId, Rows};
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED};
+use crate::poll::POLLED;
 use crate::{
     Checkpoint, Checkpoints, Confirmed, Identity, LastCommit, Replace, StreamMark, Visible, publication_changed,
 };
@@ -295,6 +296,7 @@ impl Recovery {
     pub async fn run<S: Site, P: Passes>(self, site: &S, passes: &mut P) -> Result<Recovered, P::Error> {
         let Self { snapshot, kept, pending, publication, .. } = self;
         let end = snapshot.at.lsn;
+        let next = if publication.as_deref() == Some(POLLED) { "polling" } else { "the slot" };
         let former = kept.filter(|kept| kept.other_tables).map(|kept| Pass::FormerTables(kept, end));
         let order = [former, Some(Pass::Tables), kept.map(|kept| Pass::Slot(kept, end))];
         let mut blocked = false;
@@ -323,7 +325,7 @@ impl Recovery {
             passes.advance(end).await?;
         }
         site.store().save(&Checkpoint { gap: None, ..reached }, Replace::Anything).await?;
-        info!(up_to = %end, "caught up; continuing with the slot");
+        info!(up_to = %end, "caught up; continuing with {next}");
         Ok(Recovered::Done)
     }
 }

@@ -64,6 +64,17 @@ pub trait Source: Send {
         None
     }
 
+    /// Returns whether [`connect`](Self::connect) compares the stream's last event with the history of its cluster. The lane then does
+    /// not: when it opens the stream, that event may already be from a relay that has taken over.
+    fn checks_stream(&self) -> bool {
+        false
+    }
+
+    /// Returns what the source does, for the log.
+    fn activity(&self) -> &'static str {
+        "replication"
+    }
+
     /// Returns whether rows are being skipped that no later connection will send, in a way that the next process could not detect.
     fn skips(&self) -> bool {
         false

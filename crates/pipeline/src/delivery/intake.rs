@@ -17,7 +17,7 @@ use crate::delivery::queue::Item;
 use crate::delivery::republish::Republisher;
 use crate::delivery::transaction::{Assembler, Step};
 use crate::delivery::window::Budget;
-use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED};
+use crate::error::{DEAD_LETTERS_TAKEN, GAP_PENDING, PUBLICATION_CHANGED};
 use crate::metrics::DROPPED;
 use crate::pause::Requests;
 use crate::retry::Backoff;
@@ -157,11 +157,12 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         let start = identity.slot_confirmed.max(shown);
         let restarts = start < reached;
         let History { system_id, timeline } = identity.history;
+        let reading = self.source.activity();
         // If a connection is lost again and again, log its return only after its loss was logged.
         if self.logged.is_over() || self.resume.is_none() || identity.handed_over {
-            info!(system_id, timeline, resume = %start, "replication started");
+            info!(system_id, timeline, resume = %start, "{reading} started");
         } else {
-            debug!(system_id, timeline, resume = %start, "replication started again");
+            debug!(system_id, timeline, resume = %start, "{reading} started again");
         }
         let sent_from = identity.slot_confirmed;
         let behind = start.bytes_since(identity.slot_confirmed);
@@ -302,7 +303,8 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
                     continue;
                 }
                 Err(mut fault) if fault.action == Action::Gap => {
-                    if let Some(stored) = &stored {
+                    // The text of a stored gap must end with its code.
+                    if let Some(stored) = stored.as_ref().filter(|_| fault.code != GAP_PENDING) {
                         keeper::date(&mut fault, stored);
                     }
                     fault

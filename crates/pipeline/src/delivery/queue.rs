@@ -57,6 +57,8 @@ pub(crate) struct Queue {
     pub(crate) items: mpsc::Receiver<Vec<Item>>,
     /// The end of the server's WAL, if the source reports it.
     wal_ends: Option<watch::Receiver<Lsn>>,
+    /// See [`Source::checks_stream`](crate::Source::checks_stream).
+    source_checks_stream: bool,
     pub(crate) budget: Arc<Budget>,
     pub(crate) monitor: Arc<Monitor>,
     progress: watch::Sender<Progress>,
@@ -97,6 +99,7 @@ pub(crate) struct Queue {
 pub(crate) struct QueueOptions {
     pub(crate) items: mpsc::Receiver<Vec<Item>>,
     pub(crate) wal_ends: Option<watch::Receiver<Lsn>>,
+    pub(crate) source_checks_stream: bool,
     pub(crate) budget: Arc<Budget>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) progress: watch::Sender<Progress>,
@@ -115,6 +118,7 @@ impl Queue {
             times: Times::new(&options.monitor),
             items: options.items,
             wal_ends: options.wal_ends,
+            source_checks_stream: options.source_checks_stream,
             budget: options.budget,
             monitor: options.monitor,
             progress: options.progress,

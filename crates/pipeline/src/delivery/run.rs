@@ -78,7 +78,7 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         }));
         let budget = Arc::new(Budget::new(options.window));
         let omits_refused = options.republish.is_some();
-        let wal_ends = source.wal_ends();
+        let (wal_ends, source_checks_stream) = (source.wal_ends(), source.checks_stream());
         let composer = Composer::new(&options.outbox, options.route.clone(), options.headers.clone());
         monitor.dead_letter_store(dead_letters.name());
         let tracker =
@@ -105,6 +105,7 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         let queue = Queue::new(QueueOptions {
             items: receiver,
             wal_ends,
+            source_checks_stream,
             budget,
             monitor,
             progress: progress_sender,

@@ -5,9 +5,9 @@ use waljet_fault::{Action, Code, Fault};
 
 use super::{Found, KeptSlot};
 use crate::error::{
-    CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, OTHER_DATABASES_STREAM, PUBLICATION_CHANGED,
-    PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK, WAL_BEHIND,
-    WAL_REMOVED,
+    CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, OTHER_DATABASES_STREAM, POLL_ROWS, POLL_START,
+    PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD,
+    STREAM_WENT_BACK, WAL_BEHIND, WAL_REMOVED,
 };
 use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, notes};
 
@@ -18,7 +18,9 @@ pub(super) const UNFINISHED: &str = "a catch-up from the outbox tables";
 pub(super) const AFTER_LOSS: &str = " after the database went back";
 
 /// The gaps that a recovery closes: the missing events are in the tables, or still in the slot.
-const CLOSABLE: [Code; 11] = [
+const CLOSABLE: [Code; 13] = [
+    POLL_START,
+    POLL_ROWS,
     SLOT_MISSING,
     SLOT_INVALIDATED,
     SLOT_MOVED,

@@ -206,12 +206,17 @@ impl ReusedIds<'_> {
     fn is_reused(&self, known: &KnownId) -> bool {
         let KnownId { created_at, position, committed_at, .. } = known;
         // The row of an event that came from the table may be much older than its position, and may have survived.
-        let from_wal = position.history.system_id == self.server.history.system_id && !position.is_from_table();
+        let of_cluster = position.history.system_id == self.server.history.system_id;
+        let from_wal = of_cluster && !position.is_from_table() && !position.is_polled();
         if from_wal && !self.server.covers(position) {
             return true;
         }
         match created_at {
             Some(created_at) => created_at.0 > committed_at.0.saturating_add(CLOCK_DIFFERENCE),
+            // Its round was lost, which says nothing about its row.
+            None if position.is_polled() => {
+                self.history == Past::Lost && of_cluster && position.commit_lsn >= self.proven_to
+            }
             // On one timeline, nothing shows how far the database went back. Doubt must not lose an event.
             None => {
                 let unproven = position.history == self.server.history && position.commit_lsn >= self.proven_to;

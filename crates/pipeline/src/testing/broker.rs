@@ -357,9 +357,9 @@ impl State {
     }
 
     /// Returns when the next message or acknowledgement is due.
-    fn next_event(&self) -> Instant {
+    fn next_event(&self, generation: u64) -> Instant {
         let arrivals = self.wire.iter().map(|message| message.arrives);
-        let acks = self.acks.iter().map(|(_, at, _)| *at);
+        let acks = self.acks.iter().filter(|(of, ..)| *of == generation).map(|(_, at, _)| *at);
         arrivals.chain(acks).min().unwrap_or_else(|| Instant::now() + Duration::from_secs(3600))
     }
 
@@ -565,7 +565,7 @@ impl Sink for SimulatedSink {
                 return Err(Rejection { token: None, fault: fault("ack-timeout") });
             }
             let soon = Instant::now() + LOOK;
-            let wake = self.broker.lock().next_event().min(self.deadline()).min(soon);
+            let wake = self.broker.lock().next_event(generation).min(self.deadline()).min(soon);
             tokio::time::sleep_until(wake).await;
         }
     }

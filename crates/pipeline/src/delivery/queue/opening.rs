@@ -113,7 +113,7 @@ impl Queue {
     /// Returns whether the server did not have an event yet, and may have it now.
     fn may_have(&self, tail: Option<StoredEvent>) -> bool {
         let (Some(tail), Some(identity), Some(_)) = (tail, &self.identity, &self.wal_ends) else { return false };
-        tail.position.history == identity.history && !identity.covers(&tail.position)
+        !self.source_checks_stream && tail.position.history == identity.history && !identity.covers(&tail.position)
     }
 
     pub(crate) fn begin(&mut self, opened: Opened) -> Result<(), Fault> {
@@ -161,7 +161,8 @@ impl Queue {
         let (Some(tail), Some(identity)) = (&opened.tail, &self.identity) else { return Ok(()) };
         // The stream's content at the time of the checkpoint was compared then.
         let known = |seen: &StreamMark| seen.created == opened.created && tail.sequence <= seen.last_sequence;
-        if identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
+        let checked = self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
+        if checked || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
             return Ok(());
         }
         let tail = tail.position;

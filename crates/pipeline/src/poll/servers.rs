@@ -1,0 +1,182 @@
+//! What a polling source needs from the database and the broker.
+
+use std::future::Future;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use tokio::time::sleep_until;
+use waljet_event::{History, Lsn, Timestamp};
+use waljet_fault::Fault;
+use waljet_pgoutput::{Oid, Tuple};
+
+use crate::{Checkpoint, StreamMark, TableLayout, next_beat};
+
+/// The checkpoint of a polling relay has this text in the place of the publication's settings.
+pub const POLLED: &str = "poll";
+
+/// How long after its last renewal another relay may take a lease.
+pub const LEASE: Duration = Duration::from_secs(10);
+
+/// How often a lease is renewed: three times before it ends.
+const RENEW: Duration = Duration::from_secs(3);
+
+/// The transactions that ended between two snapshots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Round {
+    /// The position to confirm when its events are stored: one byte before the end of the WAL at its time.
+    pub end: Lsn,
+    /// When it was recorded, by the server's clock.
+    pub at: Timestamp,
+    /// The later snapshot, as `pg_current_snapshot` writes it.
+    pub snapshot: String,
+    /// The tables with rows in it, in the order of publishing, and the number of these rows.
+    pub counts: Vec<(Oid, u64)>,
+}
+
+impl Round {
+    /// Returns the LSN in the positions of its events: see [`is_polled`](waljet_event::Position::is_polled).
+    #[must_use]
+    pub fn commit_lsn(&self) -> Lsn {
+        Lsn(self.end.0.saturating_sub(1))
+    }
+}
+
+/// What a relay finds when it takes the lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// The cluster and its current timeline.
+    pub history: History,
+    /// The end of the WAL.
+    pub wal_end: Lsn,
+    /// The current snapshot. It is durable, like that of a round.
+    pub snapshot: String,
+    /// How often the owner has changed.
+    pub epoch: u64,
+    /// The stored checkpoint.
+    pub checkpoint: Checkpoint,
+    /// The recorded rounds after it, oldest first.
+    pub rounds: Vec<Round>,
+    /// Whether a relay with another checkpoint may publish to the same stream.
+    pub shares_stream: bool,
+}
+
+/// The checkpoint and its rounds. Only the owner of the lease changes them.
+///
+/// Any call may be cancelled. One that failed or was cancelled may have taken effect nevertheless.
+pub trait Lease: Send + Sync + 'static {
+    /// Reads the checkpoint, whoever owns it.
+    fn load(&self) -> impl Future<Output = Result<Option<Checkpoint>, Fault>> + Send;
+
+    /// Takes the lease, or fails if another relay has it. Afterwards, no earlier owner can record a round.
+    fn claim(&self) -> impl Future<Output = Result<Claim, Fault>> + Send;
+
+    /// Renews the lease and returns the checkpoint's position, or fails if another relay has taken it.
+    fn renew(&self) -> impl Future<Output = Result<Lsn, Fault>> + Send;
+
+    /// Lets another relay take the lease at once.
+    fn release(&self) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Moves the checkpoint to the end and the snapshot of a round, and removes the rounds up to there. Does nothing if there is no such
+    /// round, a gap is stored, or the lease was lost.
+    fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Stores a gap in a [`POLLED`] checkpoint that has none. Does nothing if the lease was lost.
+    fn note_gap(&self, gap: &str) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Replaces the checkpoint and all rounds, or fails if the lease was lost.
+    fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> impl Future<Output = Result<(), Fault>> + Send;
+}
+
+/// Renews a lease until that fails.
+pub async fn keep_lease(lease: &impl Lease) -> Fault {
+    loop {
+        sleep_until(next_beat(RENEW)).await;
+        if let Err(fault) = lease.renew().await {
+            return fault;
+        }
+    }
+}
+
+/// When a round is recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Record {
+    /// Only if it has rows.
+    WithRows,
+    /// Even if it is empty.
+    Always,
+}
+
+/// The rows of one table in one round.
+#[derive(Clone, Copy, Debug)]
+pub struct Range<'a> {
+    /// The table. One that is not an outbox table has no rows.
+    pub table: Oid,
+    /// The rows are not visible in this snapshot.
+    pub after: &'a str,
+    /// They are visible in this one.
+    pub up_to: &'a str,
+}
+
+/// A part of a [`Range`] that can be read and sorted without the rest.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Section {
+    /// The values of the sequence column.
+    pub sequences: RangeInclusive<i64>,
+    /// The transactions of its rows are among these.
+    pub xids: RangeInclusive<u64>,
+    /// The number of its rows.
+    pub rows: u64,
+}
+
+/// Which rows of a [`Range`] to read.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted<'a> {
+    /// Only those of this section.
+    pub section: Option<&'a Section>,
+    /// How many to skip.
+    pub offset: u64,
+    /// The most rows.
+    pub rows: usize,
+    /// No further row is taken once the page has this many bytes.
+    pub bytes: usize,
+}
+
+/// Rows in the order of their sequence column. The order is the same at each reading.
+#[derive(Debug, Default)]
+pub struct Page {
+    /// Their layout; `None` if the table is not an outbox table.
+    pub layout: Option<TableLayout>,
+    /// The rows.
+    pub rows: Vec<Tuple>,
+}
+
+/// The outbox tables. Any call may be cancelled.
+pub trait Tables: Send + Sync + 'static {
+    /// Prepares the reading, or fails if the tables cannot be polled.
+    fn open(&self) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Reads the current snapshot. It is not durable: after a crash, the server may use its transaction ids again.
+    fn snapshot(&self) -> impl Future<Output = Result<String, Fault>> + Send;
+
+    /// Takes a snapshot and records the round up to it, in one transaction whose commit makes everything before it durable.
+    ///
+    /// Fails unless this relay has the lease, the server has this history, and `after` is the last round or the checkpoint.
+    fn record(
+        &self,
+        history: History,
+        after: &Round,
+        when: Record,
+    ) -> impl Future<Output = Result<Option<Round>, Fault>> + Send;
+
+    /// Divides a range into sections of at most `width` sequence values, in their order.
+    fn sections(&self, range: Range<'_>, width: u64) -> impl Future<Output = Result<Vec<Section>, Fault>> + Send;
+
+    /// Reads rows. No transaction stays open between two calls.
+    fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> impl Future<Output = Result<Page, Fault>> + Send;
+}
+
+/// The stream.
+pub trait StreamState: Send + Sync {
+    /// Reads its state.
+    fn mark(&self) -> impl Future<Output = Result<StreamMark, Fault>> + Send;
+}

@@ -1,0 +1,184 @@
+//! The polling source, and the store of its checkpoint.
+
+use std::future::pending;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Duration;
+use std::vec;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+
+use super::reader::{PollOptions, Reader};
+use super::servers::{Claim, Lease, StreamState, Tables, keep_lease};
+use crate::{Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, Source};
+
+/// How long a relay that ends tries to release its lease.
+const RELEASE: Duration = Duration::from_secs(1);
+
+/// A [`Source`] that polls the outbox tables. Its pipeline must store checkpoints in [`checkpoints`](Self::checkpoints).
+#[derive(Debug)]
+pub struct PollSource<D, S> {
+    database: Arc<D>,
+    stream: S,
+    options: PollOptions,
+    accept_gap: bool,
+    /// The epoch of the lease at the last connection.
+    epoch: Option<u64>,
+    /// The end of the last round that this source knows.
+    ends: watch::Sender<Lsn>,
+    connection: Option<Connection>,
+}
+
+/// A task that reads ahead and renews the lease, even if nobody takes its frames.
+#[derive(Debug)]
+struct Connection {
+    task: JoinSet<Fault>,
+    pages: mpsc::Receiver<Vec<Frame>>,
+    frames: vec::IntoIter<Frame>,
+}
+
+impl<D: Lease + Tables, S: StreamState> PollSource<D, S> {
+    /// Makes a source; connects to nothing.
+    #[must_use]
+    pub fn new(database: Arc<D>, stream: S, options: PollOptions) -> Self {
+        let ends = watch::Sender::new(Lsn::ZERO);
+        Self { database, stream, options, accept_gap: false, epoch: None, ends, connection: None }
+    }
+
+    /// Lets the first connection continue despite a gap.
+    #[must_use]
+    pub fn accepting_gap(self) -> Self {
+        Self { accept_gap: true, ..self }
+    }
+
+    /// Returns the store of its checkpoint.
+    #[must_use]
+    pub fn checkpoints(&self) -> PollCheckpoints<D> {
+        PollCheckpoints(Arc::clone(&self.database))
+    }
+
+    async fn accept(&self, claim: &mut Claim) -> Result<(), Fault> {
+        let stream = self.stream.mark().await?;
+        if let Err(gap) = claim.first().and_then(|_| claim.check_stream(&stream)) {
+            warn!(code = %gap.code, error = gap.summary(), "gap accepted by the operator");
+        }
+        claim.accept(&*self.database, stream).await?;
+        self.database.replace(&claim.checkpoint, &claim.rounds).await
+    }
+}
+
+impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
+    async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
+        self.connection = None;
+        let mut claim = self.database.claim().await?;
+        self.database.open().await?;
+        if self.accept_gap {
+            self.accept(&mut claim).await?;
+        }
+        let mut first = claim.first()?;
+        if self.epoch != Some(claim.epoch) {
+            // Only the stream shows what other relays have published. The rounds are read after it, since one of them may have
+            // taken over meanwhile.
+            let stream = self.stream.mark().await?;
+            claim = self.database.claim().await?;
+            first = claim.first()?;
+            claim.check_stream(&stream)?;
+        }
+        let known = *self.ends.borrow();
+        claim.check_knows(known)?;
+        claim.check_knows(resume.map_or(Lsn::ZERO, |resume| resume.confirmed.lsn))?;
+        let handed_over = self.epoch.replace(claim.epoch).is_some_and(|epoch| epoch != claim.epoch);
+        self.accept_gap = false;
+        self.ends.send_replace(claim.rounds.last().unwrap_or(&first).end);
+        let identity = Identity { handed_over, ..claim.identity() };
+        let (frames, pages) = mpsc::channel(1);
+        let (database, ends) = (Arc::clone(&self.database), self.ends.clone());
+        let reader = Reader { database, options: self.options, history: claim.history, frames, ends };
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            tokio::select! {
+                biased;
+                fault = Box::pin(keep_lease(&*reader.database)) => fault,
+                Err(fault) = Box::pin(reader.run(first, claim.rounds)) => fault,
+            }
+        });
+        self.connection = Some(Connection { task, pages, frames: Vec::new().into_iter() });
+        Ok(identity)
+    }
+
+    async fn next(&mut self) -> Result<Frame, Fault> {
+        let Some(connection) = &mut self.connection else { return pending().await };
+        loop {
+            if let Some(frame) = connection.frames.next() {
+                return Ok(frame);
+            }
+            let Some(page) = connection.pages.recv().await else { break };
+            connection.frames = page.into_iter();
+        }
+        match connection.task.join_next().await {
+            Some(Ok(fault)) => Err(fault),
+            Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
+            // The runtime is ending.
+            _ => pending().await,
+        }
+    }
+
+    fn ready(&mut self) -> Option<Result<Frame, Fault>> {
+        self.connection.as_mut()?.frames.next().map(Ok)
+    }
+
+    fn wal_ends(&self) -> Option<watch::Receiver<Lsn>> {
+        Some(self.ends.subscribe())
+    }
+
+    fn checks_stream(&self) -> bool {
+        true
+    }
+
+    fn activity(&self) -> &'static str {
+        "polling"
+    }
+
+    /// The stored checkpoint is the only position.
+    fn report(&mut self, _: Lsn) {}
+
+    async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
+        self.connection = None;
+        if !matches!(timeout(RELEASE, self.database.release()).await, Ok(Ok(()))) {
+            debug!("the lease was not released; it ends by itself");
+        }
+        Ok(())
+    }
+}
+
+/// Stores the checkpoints of a [`PollSource`].
+#[derive(Debug)]
+pub struct PollCheckpoints<D>(Arc<D>);
+
+impl<D: Lease> Checkpoints for PollCheckpoints<D> {
+    fn name(&self) -> &'static str {
+        "postgres"
+    }
+
+    fn in_database(&self) -> bool {
+        true
+    }
+
+    async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
+        self.0.load().await
+    }
+
+    async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
+        match (replace, &checkpoint.gap) {
+            // The source has stored where it begins, together with the snapshot.
+            (Replace::Anything, _) => Ok(()),
+            (Replace::Earlier, Some(gap)) => self.0.note_gap(gap).await,
+            (Replace::Earlier, None) => self.0.confirm(checkpoint.confirmed.lsn, checkpoint.stream.as_ref()).await,
+        }
+    }
+}

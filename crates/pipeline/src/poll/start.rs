@@ -1,0 +1,171 @@
+//! Decides whether polling may continue at the stored checkpoint, and where it continues after a gap.
+
+use waljet_event::{History, Lsn, Timestamp};
+use waljet_fault::{Action, Fault};
+
+use super::servers::{Claim, POLLED, Range, Round, Tables};
+use crate::error::{CHECKPOINT_MISSING, DATABASE_CHANGED, OTHER_CLUSTER, POLL_START};
+use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back, pending_gap};
+
+/// The hint for a checkpoint whose snapshot does not show which rows are stored.
+const CATCH_UP: &str =
+    "waljet run --catch-up compares the ids in the table with the stream, and publishes what is missing";
+
+/// Creates the fault for a relay without a checkpoint.
+#[must_use]
+pub fn never_started(name: &str) -> Fault {
+    let what = format!("there is no checkpoint {name:?}, so it is not known where to begin polling");
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(
+        "waljet init begins with the next event; waljet init --backfill also publishes the rows that the stream lacks",
+    )
+}
+
+/// Returns the snapshot of a checkpoint, if it shows exactly the stored rows on a server with this history.
+///
+/// # Errors
+///
+/// A gap: the checkpoint has one, or belongs to another cluster, timeline or source.
+pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str, Fault> {
+    let before = checkpoint.confirmed.history;
+    if before.system_id != now.system_id {
+        let what = format!(
+            "expected the cluster of system identifier {}, found {}: the transaction ids of one mean nothing in the other",
+            before.system_id, now.system_id
+        );
+        let hint = format!("correct postgres.url; if the database was restored into this cluster, {CATCH_UP}");
+        return Err(Fault::new(OTHER_CLUSTER, what).hint(hint));
+    }
+    if let Some(gap) = &checkpoint.gap {
+        return Err(pending_gap(gap));
+    }
+    let Some(snapshot) = polled(checkpoint) else {
+        let what =
+            "the checkpoint was not stored by a polling relay, and does not show exactly which rows are published";
+        return Err(Fault::new(POLL_START, what).hint(CATCH_UP));
+    };
+    if before.timeline != now.timeline {
+        let what = format!(
+            "expected timeline {}, found {}: after a failover or a restore, the database may lack rounds that were published",
+            before.timeline, now.timeline
+        );
+        return Err(Fault::new(DATABASE_CHANGED, what).hint(CATCH_UP));
+    }
+    Ok(snapshot)
+}
+
+fn polled(checkpoint: &Checkpoint) -> Option<&str> {
+    let visible = checkpoint.visible.as_ref().filter(|_| checkpoint.publication.as_deref() == Some(POLLED))?;
+    Some(&visible.snapshot)
+}
+
+impl Claim {
+    /// Returns the server's identity. The checkpoint is in the database, so its position is part of the server's history.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        let Confirmed { history, lsn } = self.checkpoint.confirmed;
+        let is_ancestor = history.system_id == self.history.system_id && history.timeline != self.history.timeline;
+        Identity {
+            history: self.history,
+            wal_end: self.wal_end,
+            switch_points: is_ancestor.then_some((history.timeline, lsn)).into_iter().collect(),
+            slot_confirmed: lsn,
+            handed_over: false,
+            publication: Some(POLLED.to_owned()),
+            skipped: false,
+        }
+    }
+
+    /// Returns the checkpoint as the round before all others.
+    pub(super) fn first(&self) -> Result<Round, Fault> {
+        let snapshot = compare_checkpoint(&self.checkpoint, self.history)?.to_owned();
+        Ok(Round { end: self.checkpoint.confirmed.lsn, at: self.checkpoint.at, snapshot, counts: Vec::new() })
+    }
+
+    /// Checks that the database still knows the round that ended here. Otherwise its rows would be published again.
+    pub(super) fn check_knows(&self, end: Lsn) -> Result<(), Fault> {
+        if end <= self.checkpoint.confirmed.lsn || self.rounds.iter().any(|round| round.end == end) {
+            return Ok(());
+        }
+        Err(database_went_back(&format!("it has no record of the round at {end}, which a relay has read")))
+    }
+
+    /// Checks that the database knows the round of the stream's last event. The lane reports an event of another cluster.
+    pub(super) fn check_stream(&self, now: &StreamMark) -> Result<(), Fault> {
+        let Some(tail) = now.event.filter(|tail| tail.position.history.system_id == self.history.system_id) else {
+            return Ok(());
+        };
+        let was_seen = |seen: &StreamMark| seen.created == now.created && tail.sequence <= seen.last_sequence;
+        let may_be_of_another = self.shares_stream && tail.position.commit_lsn <= self.wal_end;
+        if may_be_of_another || self.checkpoint.stream.as_ref().is_some_and(was_seen) {
+            return Ok(());
+        }
+        self.check_knows(Lsn(tail.position.commit_lsn.0.saturating_add(1)))
+    }
+
+    /// Changes checkpoint and rounds for an operator who has accepted a gap. As few rows as possible are left out.
+    pub(super) async fn accept(&mut self, tables: &impl Tables, stream: StreamMark) -> Result<(), Fault> {
+        // A snapshot from the future would hide new rows. pg_upgrade keeps the transaction ids; a dump does not.
+        let kept = polled(&self.checkpoint).filter(|snapshot| next_xid(snapshot) <= next_xid(&self.snapshot));
+        let Confirmed { history, mut lsn } = self.checkpoint.confirmed;
+        if kept.is_none() || history.system_id != self.history.system_id {
+            lsn = self.wal_end;
+            self.rounds.clear();
+        }
+        let snapshot = kept.unwrap_or(&self.snapshot).to_owned();
+        let mut after = snapshot.clone();
+        for round in &mut self.rounds {
+            count_again(tables, &after, round).await?;
+            after.clone_from(&round.snapshot);
+        }
+        self.checkpoint = Checkpoint {
+            confirmed: Confirmed { history: self.history, lsn },
+            last_commit: None,
+            stream: Some(stream),
+            visible: Some(Visible { snapshot, after: lsn }),
+            publication: Some(POLLED.to_owned()),
+            gap: None,
+            at: self.checkpoint.at,
+        };
+        Ok(())
+    }
+}
+
+/// Returns the first transaction id after all that have ended in a snapshot.
+fn next_xid(snapshot: &str) -> Option<u64> {
+    snapshot.split(':').nth(1)?.parse().ok()
+}
+
+/// Gives a round the number of rows that it has now.
+async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Result<(), Fault> {
+    let mut counts = Vec::new();
+    for &(table, _) in &round.counts {
+        let sections = tables.sections(Range { table, after, up_to: &round.snapshot }, u32::MAX.into()).await?;
+        counts.push((table, sections.iter().map(|section| section.rows).sum()));
+    }
+    counts.retain(|(_, rows)| *rows > 0);
+    if counts != round.counts {
+        // Dead letters are known by position and time. Another event may have the position of one now, and must not be taken for it.
+        round.at = Timestamp(round.at.0 + 1);
+        round.counts = counts;
+    }
+    Ok(())
+}
+
+/// Which rows a recovery compares with the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compare {
+    /// Those that are not certainly stored.
+    Unconfirmed,
+    /// All, for a backfill.
+    All,
+}
+
+/// Returns the checkpoint that a [`Recovery`](crate::recovery::Recovery) begins with, on a server with this history.
+#[must_use]
+pub fn recovery_start(stored: Checkpoint, history: History, compare: Compare) -> Checkpoint {
+    if stored.confirmed.history.system_id != history.system_id {
+        let gap = Some(format!("the database was restored into another cluster [{DATABASE_CHANGED}]"));
+        return Checkpoint { confirmed: Confirmed { history, lsn: Lsn::ZERO }, visible: None, gap, ..stored };
+    }
+    Checkpoint { visible: stored.visible.filter(|_| compare == Compare::Unconfirmed), ..stored }
+}

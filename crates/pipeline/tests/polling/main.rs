@@ -1,0 +1,227 @@
+//! Seeded runs of polling relays, with writers, a server that crashes, a faulty broker and a clean-up that waits for nothing.
+//!
+//! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
+
+mod client;
+mod recipes;
+mod server;
+mod writers;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use fastrand::Rng;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use waljet_pipeline::poll::{PollOptions, PollSource};
+use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryDeadLetters, monitor, options};
+use waljet_pipeline::{DeadLetterState, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
+
+use crate::client::{Client, Own, Stream};
+use crate::recipes::Recipes;
+use crate::server::{Row, Shared, Snapshot};
+
+const SEEDS: u64 = 100;
+
+/// How long there are writers and faults.
+const TROUBLE: Duration = Duration::from_secs(25);
+
+/// What a poller did wrong in one run.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Totals {
+    lost: usize,
+    duplicated: usize,
+    reordered: usize,
+    /// Published, and then undone by a crash.
+    undone: usize,
+}
+
+impl Totals {
+    fn of(committed: &[Row], published: &[String]) -> Self {
+        let places: HashMap<_, _> = committed.iter().zip(0..).map(|(row, place)| (&row.id, (row.key, place))).collect();
+        let (mut totals, mut seen, mut last) = (Self::default(), HashSet::new(), HashMap::new());
+        for id in published {
+            match places.get(id) {
+                None => totals.undone += 1,
+                Some(_) if !seen.insert(id) => totals.duplicated += 1,
+                Some((key, place)) => totals.reordered += usize::from(last.insert(key, place) > Some(place)),
+            }
+        }
+        Self { lost: committed.len() - seen.len(), ..totals }
+    }
+}
+
+#[derive(Clone)]
+struct World {
+    server: Shared,
+    own: Arc<Mutex<Own>>,
+    broker: Broker,
+    dead_letters: MemoryDeadLetters,
+    until: Instant,
+}
+
+impl World {
+    fn new(random: &mut Rng) -> Self {
+        let fence = [Fence::ExpectedSequence, Fence::OnePerKey, Fence::OneInFlight, Fence::Atomic][random.usize(..4)];
+        // Without expected sequences, the broker must remember an id for as long as a replaced relay may send it.
+        let window =
+            if matches!(fence, Fence::OnePerKey | Fence::OneInFlight) { 120_000 } else { random.u64(100..20_000) };
+        let mut chance = |limit: f64| if random.bool() { random.f64() * limit } else { 0.0 };
+        let faults = BrokerFaults {
+            message_lost: chance(0.02),
+            ack_lost: chance(0.02),
+            disconnect: chance(0.02),
+            refused: chance(0.5),
+            full: chance(0.01),
+            other_publisher: 0.0,
+        };
+        let (server, failing) = (Shared::default(), chance(0.04));
+        let own = Own::new(&mut server.lock().unwrap(), failing, random.fork());
+        Self {
+            server,
+            own: Arc::new(Mutex::new(own)),
+            broker: Broker::new(fence, faults, Duration::from_millis(window), random.u64(..)),
+            dead_letters: MemoryDeadLetters::new(failing, Duration::from_millis(30), random.u64(..)),
+            until: Instant::now() + TROUBLE,
+        }
+    }
+
+    /// Runs one process after the other. They are killed or stopped as long as the trouble lasts.
+    async fn relay(self, mut random: Rng) {
+        loop {
+            let token = random.u64(..);
+            let client = Client { server: Arc::clone(&self.server), own: Arc::clone(&self.own), token };
+            let poll = PollOptions {
+                interval: Duration::from_millis(random.u64(25..500)),
+                section_rows: random.u64(1..40),
+                page_bytes: random.usize(1..1_000),
+                ..PollOptions::default()
+            };
+            let source = PollSource::new(Arc::new(client), Stream(self.broker.clone()), poll);
+            let (checkpoints, dead_letters) = (source.checkpoints(), self.dead_letters.clone());
+            let window = WindowOptions { max_events: random.usize(1..100), max_bytes: random.usize(1..100_000) };
+            let options = PipelineOptions {
+                window,
+                checkpoint_interval: Duration::from_millis(random.u64(1..3_000)),
+                ..options()
+            };
+            let parts = PipelineParts { source, sink: self.broker.sink(), checkpoints, dead_letters };
+            let pipeline = Pipeline::new(parts, options, monitor(window), random.u64(..));
+            let (stop, stopped) = watch::channel(false);
+            let end = async {
+                sleep(Duration::from_millis(random.u64(10..15_000))).await;
+                match (Instant::now() < self.until, random.bool()) {
+                    (true, true) => return,
+                    (true, false) => drop(stop.send_replace(true)),
+                    (false, _) => {}
+                }
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                result = Box::pin(pipeline.run(stopped)) => drop(result.unwrap()),
+                () = end => {}
+            }
+            // Without a pooler, the lease ends with the connection.
+            self.own.lock().unwrap().owner.take_if(|(owner, _)| *owner == token && random.u8(..) > 60);
+        }
+    }
+
+    /// Deletes the rows that the checkpoint shows. Returns whether these are all.
+    fn clean_up(&self) -> bool {
+        let stored = Snapshot::parse(&self.own.lock().unwrap().checkpoint.visible.as_ref().unwrap().snapshot);
+        let mut server = self.server.lock().unwrap();
+        for row in server.committed.iter_mut().filter(|row| !row.deleted && stored.shows(row.xid)) {
+            assert!(
+                self.broker.holds(&row.id) || self.dead_letters.holds(&row.id),
+                "{row:?} is confirmed, but not stored"
+            );
+            row.deleted = true;
+        }
+        server.committed.iter().all(|row| row.deleted)
+    }
+}
+
+/// Returns the faults of the relay and of the three recipes, and the number of events.
+async fn run(seed: u64) -> ([Totals; 4], usize) {
+    let mut random = Rng::with_seed(seed);
+    let world = World::new(&mut random);
+    let (mut relays, mut trouble) = (JoinSet::new(), JoinSet::new());
+    relays.spawn(world.clone().relay(random.fork()));
+    // The simulated store of dead letters does not tell two processes apart.
+    if random.bool() {
+        relays.spawn(world.clone().relay(random.fork()));
+    } else {
+        world.broker.too_large((0..3).map(|_| format!("event-{}", random.u8(..))));
+    }
+    for _ in 0..6 {
+        trouble.spawn(writers::write(Arc::clone(&world.server), world.until, random.fork()));
+    }
+    trouble.spawn(writers::crash(Arc::clone(&world.server), world.until, random.fork()));
+    let mut recipes = Recipes::default();
+    while Instant::now() < world.until + Duration::from_secs(900) {
+        sleep(Duration::from_millis(250)).await;
+        relays.try_join_next().transpose().unwrap();
+        trouble.try_join_next().transpose().unwrap();
+        recipes.poll(&world.server.lock().unwrap());
+        if Instant::now() >= world.until {
+            world.own.lock().unwrap().failing = 0.0;
+            world.broker.heal();
+            world.dead_letters.heal();
+        } else if random.u8(..) < 8 {
+            // The server process of the owner ends. Another relay may take over while that one still publishes.
+            world.own.lock().unwrap().owner = None;
+        }
+        for (number, id) in
+            world.dead_letters.in_state(&[DeadLetterState::Dead]).into_iter().filter(|_| random.u8(..) < 30)
+        {
+            world.broker.accept(&id);
+            world.dead_letters.retry(number);
+        }
+        if world.clean_up() && trouble.is_empty() && world.dead_letters.open() == 0 {
+            break;
+        }
+    }
+    // Late messages arrive.
+    sleep(Duration::from_secs(10)).await;
+    let committed = &world.server.lock().unwrap().committed;
+    let Recipes { after_last, horizon, not_durable } = recipes;
+    (
+        [world.broker.stored(), after_last.1, horizon.1, not_durable.1].map(|ids| Totals::of(committed, &ids)),
+        committed.len(),
+    )
+}
+
+fn simulate(seed: u64) -> ([Totals; 4], usize) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    // The beats of the pipeline count from their first use in a thread.
+    let ran = std::thread::spawn(move || runtime.block_on(run(seed))).join();
+    ran.unwrap_or_else(|_| panic!("repeat with WALJET_SIM_SEED={seed}"))
+}
+
+#[test]
+fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
+    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
+    let seeds = number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    let (runs, mut events, mut found) = (seeds.end - seeds.start, 0, [0; 4]);
+    for seed in seeds {
+        let ([relay, after_last, horizon, not_durable], committed) = simulate(seed);
+        assert_eq!(relay, Totals::default(), "repeat with WALJET_SIM_SEED={seed}");
+        events += committed;
+        for (runs, faults) in
+            found.iter_mut().zip([after_last.lost, horizon.reordered, not_durable.lost, not_durable.undone])
+        {
+            *runs += u64::from(faults > 0);
+        }
+    }
+    let [skips, reorders, loses, undone] = found;
+    println!(
+        "{runs} runs, {events} events, no fault of the relay. `id > last` lost events in {skips} runs, the xmin horizon reordered them in \
+         {reorders}; snapshots that are not durable lost events in {loses}, and published undone ones in {undone}"
+    );
+    assert!(runs < SEEDS || skips.min(reorders).min(loses + undone) > runs / 5, "the simulation sees too little");
+}

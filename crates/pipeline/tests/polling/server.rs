@@ -1,0 +1,144 @@
+//! A model of PostgreSQL: transaction ids, snapshots, locks, a sequence, and a WAL whose end a crash loses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+pub(crate) type Shared = Arc<Mutex<Server>>;
+
+/// As `pg_snapshot`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Snapshot {
+    xmax: u64,
+    running: Vec<u64>,
+}
+
+impl Snapshot {
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut numbers = text.split([':', ',']).skip(1).filter_map(|number| number.parse().ok());
+        Self { xmax: numbers.next().unwrap(), running: numbers.collect() }
+    }
+
+    pub(crate) fn xmin(&self) -> u64 {
+        self.running.first().copied().unwrap_or(self.xmax)
+    }
+
+    pub(crate) fn shows(&self, xid: u64) -> bool {
+        xid < self.xmax && !self.running.contains(&xid)
+    }
+}
+
+impl fmt::Display for Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let running: Vec<String> = self.running.iter().map(u64::to_string).collect();
+        write!(f, "{}:{}:{}", self.xmin(), self.xmax, running.join(","))
+    }
+}
+
+/// A row of the outbox.
+#[derive(Clone, Debug)]
+pub(crate) struct Row {
+    pub(crate) id: String,
+    pub(crate) key: u8,
+    pub(crate) xid: u64,
+    pub(crate) seq: i64,
+    /// Whether the clean-up has deleted it.
+    pub(crate) deleted: bool,
+}
+
+/// What is on disk.
+#[derive(Clone, Copy, Debug, Default)]
+struct Flushed {
+    wal: u64,
+    next_xid: u64,
+    committed: usize,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Server {
+    /// How often it has crashed.
+    pub(crate) life: u64,
+    pub(crate) wal: u64,
+    /// The committed rows, in the order of their commits. This is the right order for each key.
+    pub(crate) committed: Vec<Row>,
+    next_xid: u64,
+    xmax: u64,
+    sequence: i64,
+    running: BTreeSet<u64>,
+    /// Running transactions that survive a crash.
+    prepared: BTreeSet<u64>,
+    locks: BTreeMap<u8, u64>,
+    flushed: Flushed,
+}
+
+impl Server {
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        Snapshot { xmax: self.xmax, running: self.running.range(..self.xmax).copied().collect() }
+    }
+
+    /// Returns the rows that are visible in the second snapshot and not in the first, by their sequence.
+    pub(crate) fn between(&self, after: &Snapshot, up_to: &Snapshot) -> Vec<&Row> {
+        let mut rows: Vec<&Row> =
+            self.committed.iter().filter(|row| !after.shows(row.xid) && up_to.shows(row.xid)).collect();
+        rows.sort_by_key(|row| row.seq);
+        rows
+    }
+
+    pub(crate) fn begin(&mut self) -> u64 {
+        let xid = self.savepoint();
+        self.running.insert(xid);
+        xid
+    }
+
+    /// Uses a transaction id that no snapshot lists.
+    pub(crate) fn savepoint(&mut self) -> u64 {
+        self.next_xid += 1;
+        self.next_xid - 1
+    }
+
+    pub(crate) fn try_lock(&mut self, key: u8, xid: u64) -> bool {
+        *self.locks.entry(key).or_insert(xid) == xid
+    }
+
+    pub(crate) fn insert(&mut self, key: u8, xid: u64) -> Row {
+        self.sequence += 1;
+        self.wal += 64;
+        Row { id: format!("event-{}", self.sequence), key, xid, seq: self.sequence, deleted: false }
+    }
+
+    /// Makes a transaction durable before it is visible: PREPARE TRANSACTION, or a commit that waits for a standby.
+    pub(crate) fn prepare(&mut self, xid: u64) {
+        self.prepared.insert(xid);
+        self.flush();
+    }
+
+    /// Ends a transaction or a savepoint, and makes these rows visible. Nothing is flushed.
+    pub(crate) fn end(&mut self, xid: u64, rows: Vec<Row>) {
+        self.wal += 40;
+        self.xmax = self.xmax.max(xid + 1);
+        self.committed.extend(rows);
+        self.running.remove(&xid);
+        self.prepared.remove(&xid);
+        self.locks.retain(|_, holder| *holder != xid);
+    }
+
+    pub(crate) fn flush(&mut self) {
+        self.flushed = Flushed { wal: self.wal, next_xid: self.next_xid, committed: self.committed.len() };
+    }
+
+    /// Commits a write to another table, synchronously.
+    pub(crate) fn write(&mut self) {
+        let xid = self.begin();
+        self.end(xid, Vec::new());
+        self.flush();
+    }
+
+    /// Loses what is not on disk. Its transaction ids and positions are used again.
+    pub(crate) fn crash(&mut self) {
+        let Flushed { wal, next_xid, committed } = self.flushed;
+        (self.life, self.wal, self.next_xid, self.xmax) = (self.life + 1, wal, next_xid, next_xid);
+        self.committed.truncate(committed);
+        self.running.clone_from(&self.prepared);
+        self.locks.retain(|_, holder| self.prepared.contains(holder));
+    }
+}
