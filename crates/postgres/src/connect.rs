@@ -12,6 +12,7 @@ pub(crate) mod frames;
 pub(crate) mod identify;
 pub(crate) mod login;
 pub(crate) mod options;
+mod pooled;
 pub(crate) mod queries;
 pub(crate) mod server_error;
 pub(crate) mod settings;

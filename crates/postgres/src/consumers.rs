@@ -147,9 +147,13 @@ impl ConsumerTables {
         read: fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Fault> {
         let mut control = self.0.lock().await;
-        let rows = timeout(ANSWER_TIMEOUT, control.client().query(sql, parameters)).await;
-        let rows = rows.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        rows.and_then(|rows| rows.iter().map(read).collect()).map_err(|error| with_hint(control.failed(context, error)))
+        let query = async {
+            let transaction = control.transaction().await?;
+            let found = transaction.query(sql, parameters).await?.iter().map(read).collect();
+            transaction.commit().await.and(found)
+        };
+        let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
+        found.map_err(|error| with_hint(control.failed(context, error)))
     }
 }
 

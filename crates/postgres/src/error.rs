@@ -84,6 +84,12 @@ pub const ROW_TOO_LONG: Code = Code::retry("row-too-long");
 pub const TABLE_KIND: Code = Code::halt("table-kind");
 /// Mapped columns do not exist.
 pub const COLUMN_MISSING: Code = Code::halt("column-missing");
+/// A polled table does not reliably contain the transactions of its rows.
+pub const POLL_XID: Code = Code::halt("poll-xid");
+/// A polled table does not reliably contain the order of its rows.
+pub const POLL_SEQUENCE: Code = Code::halt("poll-sequence");
+/// Others may delete from a polled table.
+pub const POLL_DELETE: Code = Code::halt("poll-delete");
 /// A mapped column is not sent, or cannot be used.
 pub const COLUMN_UNPUBLISHED: Code = Code::halt("column-unpublished");
 /// The publication does not contain the table.
@@ -114,7 +120,7 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         POOLER,
-        "A connection pooler answered. Poolers do not support replication: configure the address of PostgreSQL itself.",
+        "A connection pooler answered. Poolers do not support replication: configure the address of PostgreSQL itself, or [poll the table](polling.md).",
     ),
     (
         TLS,
@@ -174,7 +180,24 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SLOT_ACTIVE,
-        "Another session reads the slot. End that session, or wait: the server detects a dead reader within wal_sender_timeout.",
+        "Another session reads the slot. End that session, or wait: the server detects a dead reader within wal_sender_timeout. \
+         With polling, another relay has the lease: this one stands by.",
+    ),
+    (
+        POLL_XID,
+        "A polling relay finds rows by the column with their transaction id. That column is missing, or the trigger that corrects ids \
+         which were written by hand. `waljet init` creates the trigger, `waljet verify` finds rows that were missed without it, and \
+         `waljet init --backfill` publishes them. As a warning of an INSERT: the trigger has corrected the id, and the event is published.",
+    ),
+    (
+        POLL_SEQUENCE,
+        "A polling relay orders rows by their sequence column. It must be an integer from an ascending sequence with `CACHE 1`. \
+         Otherwise events of one aggregate can be reordered. The hint has the statement that fixes it.",
+    ),
+    (
+        POLL_DELETE,
+        "Other roles than the relay's may delete from or truncate a polled table. A row that is deleted before it was read would be \
+         lost without a trace. Run the REVOKE statements of the hint, and let the relay delete stored rows (`retention.mode`).",
     ),
     (
         SLOT_PLUGIN,

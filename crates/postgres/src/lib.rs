@@ -4,7 +4,7 @@
 //!
 //! 1. `connect` opens verified sessions, for SQL and for replication.
 //! 2. [`source`](ReplicationSource) reads the stream and answers the server in time. It decodes the messages of `pgoutput` into typed changes of the
-//!    outbox tables, even after these were renamed.
+//!    outbox tables, even after these were renamed. Without a slot, it [polls them](PolledDatabase).
 //! 3. `store` keeps [the checkpoint](CheckpointTable) and [the dead letters](DeadLetterTable).
 //!
 //! Two modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs. `outbox` reads the outbox tables
@@ -29,11 +29,11 @@ pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
 pub use error::CODES;
-pub use options::{Messages, SourceOptions, SourceTable, TableName};
+pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, OldPartitions, PartitionChanges};
 pub use outbox::row::{
     EventRow, RowOptions, event_row, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
-    reusable_ids, wait_for_writers,
+    reusable_ids, rows_not_stored, wait_for_writers,
 };
 pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
@@ -41,15 +41,17 @@ pub use setup::check::check;
 pub use setup::consumer::{CONSUMER_SQL, init_consumer};
 pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::{
-    CLEAN_UP, CleansUp, Grant, check_clean_up, consumer_grants, deliverer_grants, grant, let_replicate,
+    CLEAN_UP, CleansUp, Grant, RoleKind, check_clean_up, consumer_grants, deliverer_grants, grant, let_replicate,
     producer_grants, relay_grants, target_grants,
 };
 pub use setup::held_back::WalHolder;
+pub use setup::polling::{give_up_deleting, polling_faults};
 pub use setup::provision::{Done, Outcome, ProvisionOptions, ProvisionTable, Statement, init, plan};
 pub use setup::publication::{are_same_tables, columns};
 pub use setup::slot::{Advanced, Failover, SlotLifetime, SlotState};
 pub use setup::{provision, publication, slot};
 pub use source::catch_up_lock::CatchUpLock;
+pub use source::polling::PolledDatabase;
 pub use source::replay::{ReplaySource, end_of_wal, server_time};
 pub use source::replication::ReplicationSource;
 pub use source::replication::watch::{PublicationState, SourceState};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::Fault;
+use waljet_pipeline::Columns;
 
 use crate::connect::options::ConnectOptions;
 use crate::error::CONNECT_OPTIONS;
@@ -45,6 +46,34 @@ pub struct SourceOptions {
     pub watch_interval: Duration,
     /// How long a slot that standbys copy may stay unchanged on an idle server; zero for no limit.
     pub heartbeat: Duration,
+    /// The tables once more, if they are polled: see [`polling`](Self::polling). Then `slot` only names the checkpoint.
+    pub polled: Option<Vec<PolledTable>>,
+}
+
+/// An outbox table that is polled.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PolledTable {
+    /// The table's name.
+    pub name: TableName,
+    /// The column with the transaction.
+    pub xid: String,
+    /// The column with the order of the inserts.
+    pub sequence: String,
+    /// The columns that messages are made of.
+    pub columns: Columns,
+}
+
+impl PolledTable {
+    /// Returns whether messages are made from this column.
+    pub(crate) fn reads(&self, column: &str) -> bool {
+        is_mapped(&self.columns, column) || self.columns.earlier.iter().any(|(_, earlier)| earlier == column)
+    }
+}
+
+/// Returns whether messages are made from the column that has this name now.
+pub(crate) fn is_mapped(names: &Columns, column: &str) -> bool {
+    let optional = [&names.headers, &names.tenant_id, &names.schema_version].into_iter().flatten();
+    names.required().chain(optional.chain(&names.further).map(String::as_str)).any(|name| name == column)
 }
 
 /// An outbox table.
@@ -99,7 +128,19 @@ impl SourceOptions {
             read_budget: DEFAULT_READ_BUDGET,
             watch_interval: DEFAULT_WATCH_INTERVAL,
             heartbeat: DEFAULT_HEARTBEAT,
+            polled: None,
         }
+    }
+
+    /// Polls the tables instead of reading a slot. All connections then work through a pooler in transaction mode.
+    #[must_use]
+    pub fn polling(mut self, tables: Vec<PolledTable>) -> Self {
+        self.connect.pooled = true;
+        Self { polled: Some(tables), ..self }
+    }
+
+    pub(crate) fn polled_tables(&self) -> &[PolledTable] {
+        self.polled.as_deref().unwrap_or_default()
     }
 }
 

@@ -41,6 +41,7 @@ pub(crate) use show::{show, show_json};
 use value::Raw;
 use waljet_fault::Fault;
 use waljet_jetstream::{LaneOptions, NatsOptions, StreamOptions};
+use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,
@@ -67,6 +68,8 @@ pub(crate) struct Inputs {
 pub(crate) struct Config {
     /// `[postgres]`, and the table and columns of `[outbox]`.
     pub(crate) source: SourceOptions,
+    /// `[poll]`.
+    pub(crate) poll: PollOptions,
     /// `[outbox]`.
     pub(crate) outbox: OutboxOptions,
     /// The optional columns of each outbox table that only its preset names.
@@ -120,6 +123,11 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    /// Returns whether the tables are polled.
+    pub(crate) fn polls(&self) -> bool {
+        self.source.polled.is_some()
+    }
+
     /// Returns how events become messages.
     pub(crate) fn making(&self) -> MessageOptions {
         MessageOptions { outbox: self.outbox.clone(), route: self.route.clone(), headers: self.headers.clone() }

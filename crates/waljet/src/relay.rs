@@ -12,4 +12,5 @@ pub(crate) mod preflight;
 pub(crate) mod process_state;
 pub(crate) mod replay;
 pub(crate) mod retention;
+pub(crate) mod source;
 pub(crate) mod spans;

@@ -1,5 +1,7 @@
 //! The control connection: a session for SQL beside the replication stream.
 
+use std::borrow::Cow;
+use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,21 +10,28 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
-use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream, Transaction};
 use waljet_fault::{Action, Fault};
 
 use crate::connect::dial::{HANDSHAKE_TIMEOUT, Stream, open_session, resolve};
 use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
+use crate::connect::pooled::{self, LocalSettings};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY, UNREACHABLE};
+use crate::sql::quote_literal;
 
 /// The SQLSTATE of a write on a read-only server.
 const READ_ONLY: &str = "25006";
 /// How long to wait for an answer. Longer than the server's own limit, so that the server's error arrives first.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The usual isolation level.
+pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";
+/// The isolation level with one snapshot for the whole transaction.
+pub(crate) const REPEATABLE_READ: &str = "REPEATABLE READ";
 
 /// A session for SQL. Closed when dropped.
 #[derive(Debug)]
@@ -42,6 +51,8 @@ pub(crate) struct Control {
     pub(crate) standby: bool,
     /// When the server was started. Two connections with the same text lead to one server that was not restored in between.
     pub(crate) started: String,
+    /// The settings of each transaction, if the session cannot keep them.
+    local: Option<Box<Mutex<LocalSettings>>>,
     _connection: JoinSet<()>,
 }
 
@@ -138,7 +149,12 @@ impl Control {
     async fn start(options: &ConnectOptions, endpoint: &Endpoint, stream: Stream) -> Result<Self, Fault> {
         let login = Login::at(endpoint, options)?;
         let mut config = options.config();
-        config.user(&login.user).options(session_options(options.session_options()));
+        config.user(&login.user);
+        if !options.pooled {
+            config.options(session_options(options.session_options()));
+        } else if let Some(own) = options.session_options() {
+            config.options(own);
+        }
         if let Some(password) = &login.password {
             config.password(password);
         }
@@ -170,31 +186,102 @@ impl Control {
             version_text: String::new(),
             standby: false,
             started: String::new(),
+            local: None,
             _connection: task,
         };
-        control.prepare_session().await?;
+        control.prepare_session(options).await?;
         Ok(control)
     }
 
-    async fn prepare_session(&mut self) -> Result<(), Fault> {
-        let row = self.row("read the server's version", &first_query()).await?;
+    async fn prepare_session(&mut self, options: &ConnectOptions) -> Result<(), Fault> {
+        let sql = if options.pooled { pooled::FIRST_QUERY.to_owned() } else { first_query() };
+        let row = self.row("read the server's version", &sql).await?;
         self.version = text(&row, "num").parse().unwrap_or_default();
         // Distributions add their own text after the number.
         self.version_text = text(&row, "version").split_whitespace().next().unwrap_or_default().to_owned();
         self.standby = flag(&row, "standby");
         self.started = text(&row, "started").to_owned();
+        if options.pooled {
+            let mut local = LocalSettings::new(self.version, optional(&row, "path"));
+            (local.writes, local.policies) = (!self.standby, flag(&row, "policies"));
+            self.local = Some(Box::new(Mutex::new(local)));
+        }
         if flag(&row, "policies") { self.check_policies().await } else { Ok(()) }
     }
 
     /// Checks that row-level security hides no rows now. A long session must repeat this, because a policy may be new.
     pub(crate) async fn check_policies(&self) -> Result<(), Fault> {
+        if self.local.is_some() {
+            // Each transaction checks it.
+            return Ok(());
+        }
         let sql = format!("SET row_security = off; {ALLOW_POLICIES}");
         self.rows("check row-level security", &sql).await.map(drop)
     }
 
-    /// The client itself, for statements with parameters.
-    pub(crate) fn client(&mut self) -> &mut Client {
-        &mut self.client
+    fn local(&self) -> Option<MutexGuard<'_, LocalSettings>> {
+        self.local.as_ref().map(|local| local.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Puts the settings before statements that begin a transaction, unless the session has them.
+    fn with_settings<'a>(&self, isolation: &str, sql: &'a str) -> Cow<'a, str> {
+        match self.local().filter(|local| !local.in_transaction) {
+            Some(local) => Cow::Owned(local.statements(isolation) + sql),
+            None => Cow::Borrowed(sql),
+        }
+    }
+
+    /// Changes settings for all later transactions. A plain `SET` would stay in a session of a pooler.
+    pub(crate) async fn set(&self, settings: &[(&'static str, &str)]) -> Result<(), Fault> {
+        if let Some(mut local) = self.local() {
+            local.set(settings);
+            return Ok(());
+        }
+        let sql: String =
+            settings.iter().map(|(name, value)| format!("SET {name} = {};", quote_literal(value))).collect();
+        self.rows("change the settings of the session", &sql).await.map(drop)
+    }
+
+    /// Lets all later transactions only read.
+    pub(crate) async fn forbid_writes(&self) -> Result<(), Fault> {
+        if let Some(mut local) = self.local() {
+            local.writes = false;
+        }
+        self.set(&[("default_transaction_read_only", "on")]).await
+    }
+
+    /// Begins a transaction that lasts for several requests.
+    pub(crate) async fn begin(&self, context: &str, isolation: &str) -> Result<(), Fault> {
+        let sql = format!("BEGIN ISOLATION LEVEL {isolation};{}", self.with_settings(isolation, ""));
+        if let Some(mut local) = self.local() {
+            local.in_transaction = true;
+        }
+        self.rows(context, &sql).await.map(drop)
+    }
+
+    /// Commits the transaction of [`begin`](Self::begin).
+    pub(crate) async fn commit(&self, context: &str) -> Result<(), Fault> {
+        if let Some(mut local) = self.local() {
+            local.in_transaction = false;
+        }
+        self.alone(context, "COMMIT", ANSWER_TIMEOUT).await.map(drop)
+    }
+
+    /// Begins a transaction for statements with parameters.
+    ///
+    /// Drop its prepared statements and their rows before it ends: afterwards, a pooler would close them in another session.
+    pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, tokio_postgres::Error> {
+        let settings = self.with_settings(READ_COMMITTED, "");
+        let transaction = self.client.transaction().await?;
+        if !settings.is_empty() {
+            transaction.batch_execute(&settings).await?;
+        }
+        Ok(transaction)
+    }
+
+    /// Runs statements, without a time limit of the client.
+    pub(crate) async fn execute(&self, sql: &str) -> Result<(), tokio_postgres::Error> {
+        self.client.batch_execute(&self.with_settings(READ_COMMITTED, sql)).await
     }
 
     /// Whether the connection is closed or should be replaced.
@@ -227,6 +314,11 @@ impl Control {
         sql: &str,
         limit: Duration,
     ) -> Result<Vec<SimpleQueryRow>, Fault> {
+        self.alone(context, &self.with_settings(READ_COMMITTED, sql), limit).await
+    }
+
+    /// Runs a statement that needs no settings or must not be part of a transaction, such as VACUUM.
+    pub(crate) async fn alone(&self, context: &str, sql: &str, limit: Duration) -> Result<Vec<SimpleQueryRow>, Fault> {
         let messages = timeout(limit, self.client.simple_query(sql))
             .await
             .map_err(|_| error::timed_out(context, limit))?
@@ -240,7 +332,8 @@ impl Control {
 
     /// Runs a query and returns its rows one by one. The server waits while nobody reads them, so the result can be large.
     pub(crate) async fn stream(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
-        self.client.simple_query_raw(sql).await.map_err(|error| self.failed(context, error))
+        let sql = self.with_settings(READ_COMMITTED, sql);
+        self.client.simple_query_raw(&sql).await.map_err(|error| self.failed(context, error))
     }
 
     /// Runs statements that return at least one row, and returns the first.
@@ -258,6 +351,12 @@ pub(crate) fn text<'a>(row: &'a SimpleQueryRow, column: &str) -> &'a str {
 /// Returns a column's text, or `None` if it is NULL or does not exist.
 pub(crate) fn optional(row: &SimpleQueryRow, column: &str) -> Option<String> {
     row.try_get(column).ok().flatten().map(str::to_owned)
+}
+
+/// Returns a column's value.
+pub(crate) fn parsed<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<T, Fault> {
+    let found = text(row, column);
+    found.parse().map_err(|_| error::protocol(format_args!("it sent {found:?} for {column}")))
 }
 
 /// Returns whether a boolean column is true.

@@ -1,12 +1,19 @@
 //! The identity of a server: its cluster and timeline.
 
-use waljet_event::History;
+use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
 
 use super::commands;
-use super::control::Control;
+use super::control::{Control, parsed};
 use super::options::ConnectOptions;
 use super::wire::Wire;
+
+/// The system identifier, as SQL. The function returns it with a sign.
+pub(crate) const SYSTEM_ID: &str =
+    "(SELECT mod(system_identifier + 18446744073709551616, 18446744073709551616) FROM pg_control_system())";
+
+/// The timeline of a primary, as SQL.
+pub(crate) const TIMELINE: &str = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint";
 
 /// Reads the cluster and the timeline of the server.
 ///
@@ -24,6 +31,21 @@ pub async fn identify(connect: &ConnectOptions) -> Result<History, Fault> {
 
 /// Like [`identify`], for the server of this control connection.
 pub(crate) async fn identify_at(connect: &ConnectOptions, control: &Control) -> Result<History, Fault> {
-    let mut wire = Wire::connect(connect, &control.endpoint).await?;
-    Ok(commands::identify_system(&mut wire).await?.history)
+    Ok(identify_with_end(connect, control).await?.0)
+}
+
+/// Like [`identify_at`], with the end of the WAL.
+pub(crate) async fn identify_with_end(connect: &ConnectOptions, control: &Control) -> Result<(History, Lsn), Fault> {
+    if !connect.pooled {
+        let mut wire = Wire::connect(connect, &control.endpoint).await?;
+        return commands::identify_system(&mut wire).await.map(|system| (system.history, system.wal_end));
+    }
+    let (timeline, end) = if control.standby {
+        ("(pg_control_checkpoint()).timeline_id", "pg_last_wal_replay_lsn()")
+    } else {
+        (TIMELINE, "pg_current_wal_lsn()")
+    };
+    let sql = format!("SELECT {SYSTEM_ID} AS system, {timeline} AS timeline, {end} AS wal_end");
+    let row = control.row("identify the server", &sql).await?;
+    Ok((History { system_id: parsed(&row, "system")?, timeline: parsed(&row, "timeline")? }, parsed(&row, "wal_end")?))
 }

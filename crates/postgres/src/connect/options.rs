@@ -55,6 +55,8 @@ pub struct ConnectOptions {
     pub(crate) tcp_user_timeout: Duration,
     /// When the kernel checks an idle connection; `None` for never.
     pub(crate) keepalives: Option<Keepalives>,
+    /// Whether a pooler may give each transaction another session. Then nothing is left in a session, and only SQL is used.
+    pub(crate) pooled: bool,
 }
 
 /// When the kernel checks an idle connection with probes.
@@ -169,6 +171,7 @@ impl ConnectOptions {
             ssl_negotiation: SslNegotiation::Postgres,
             channel_binding: ChannelBinding::Prefer,
             // The purpose of a list of hosts is to find the primary. A standby has no slot and accepts no writes.
+            pooled: false,
             target: if several { TargetSessionAttrs::ReadWrite } else { TargetSessionAttrs::Any },
             password_file: None,
             conninfo_file: None,

@@ -26,7 +26,7 @@ impl SqlSession {
     /// Any fault of the connection.
     pub async fn read_only(options: &ConnectOptions) -> Result<Self, Fault> {
         let control = Control::connect(options).await?;
-        control.rows("allow nothing but reading", "SET default_transaction_read_only = on").await?;
+        control.forbid_writes().await?;
         Ok(Self(control))
     }
 

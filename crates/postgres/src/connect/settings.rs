@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::sql::quote_ident;
 
 /// The server's limit for one statement. Queries of the catalogue take milliseconds.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings of every session. Versions that are too old for waljet have them as well: so the login works, and the check of the version reports the
 /// problem.

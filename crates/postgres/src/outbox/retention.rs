@@ -13,15 +13,15 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::{Control, READ_COMMITTED, flag, text};
 use crate::connect::identify::identify_at;
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
+use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::TableName;
 use crate::outbox::writer::Snapshot;
-use crate::setup::provision::suffixed;
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{quote_ident, quote_literal, suffixed};
 
 /// The pages of one batch: half a megabyte, or one to two thousand rows.
 const PAGES: u64 = 64;
@@ -159,7 +159,8 @@ impl Cleaner {
         let control = Self::begin(connect).await?;
         let key = quote_literal(&format!("clean-up of slot {slot}"));
         let sql = format!("SELECT pg_try_advisory_lock(hashtextextended({key}, 0)) AS taken");
-        if !flag(&control.row("take the lock for the clean-up", &sql).await?, "taken") {
+        // The lock would stay in a session of a pooler. Of polling relays, the one with the lease cleans up.
+        if !connect.pooled && !flag(&control.row("take the lock for the clean-up", &sql).await?, "taken") {
             return Ok(None);
         }
         Self::known(connect, control).await.map(Some)
@@ -172,8 +173,7 @@ impl Cleaner {
             return Err(Fault::new(STANDBY, what).hint("set retention.mode = \"off\" for this relay"));
         }
         // After a crash of the server, some deletes may be lost. They are simply repeated.
-        let begin = "SET idle_session_timeout = 0; SET synchronous_commit = off; SET lock_timeout = '1s'";
-        control.rows("prepare the clean-up", begin).await?;
+        control.set(&[("synchronous_commit", "off"), ("lock_timeout", "1s")]).await?;
         Ok(control)
     }
 
@@ -286,15 +286,16 @@ impl Cleaner {
 
     /// Makes the space of deleted rows available; autovacuum would do so later. If the role may not vacuum the table, the server only sends a notice.
     async fn vacuum(&self, table: &TableName, options: &str) -> Result<(), Fault> {
-        self.without_limit(&format!("vacuum {table}"), &format!("VACUUM {options} {}", table.quoted())).await.map(drop)
+        self.control.set(&[("statement_timeout", "0")]).await?;
+        self.control
+            .alone(&format!("vacuum {table}"), &format!("VACUUM {options} {}", table.quoted()), LONG_LIMIT)
+            .await?;
+        self.control.set(&[("statement_timeout", &STATEMENT_TIMEOUT.as_millis().to_string())]).await
     }
 
     /// Runs a statement that reads a whole table.
     async fn without_limit(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.control.rows("remove the time limit", "SET statement_timeout = 0").await?;
-        let rows = self.control.rows_within(context, sql, LONG_LIMIT).await?;
-        self.control.rows("restore the time limit", "RESET statement_timeout").await?;
-        Ok(rows)
+        self.control.rows_within(context, &format!("SET LOCAL statement_timeout = 0; {sql}"), LONG_LIMIT).await
     }
 
     /// Creates partitions for the next periods, and removes old ones. If those are dropped, old rows of the default partition are deleted, too.
@@ -309,7 +310,7 @@ impl Cleaner {
         old: OldPartitions,
     ) -> Result<PartitionChanges, Fault> {
         self.control.check_policies().await?;
-        self.control.rows("limit the wait for locks", &format!("SET lock_timeout = '{LOCK_TIMEOUT}'")).await?;
+        self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
         let (mut created, mut removed) = (Vec::new(), Vec::new());
         let table = clean_up.table;
         for row in self.control.rows(&format!("look for partitions of {table}"), &missing(table, period)).await? {
@@ -333,7 +334,7 @@ impl Cleaner {
                 removed.push(name);
             }
         }
-        self.control.rows("limit the wait for locks", "SET lock_timeout = '1s'").await?;
+        self.control.set(&[("lock_timeout", "1s")]).await?;
         if old == OldPartitions::Detach {
             // Rows that are deleted from the default partition would be missing in the archive.
             return Ok(PartitionChanges { created, detached: removed, ..PartitionChanges::default() });
@@ -388,10 +389,13 @@ impl Cleaner {
             }
         };
         let context = format!("{verb} partition {name}");
-        self.control.rows(&context, &format!("BEGIN; LOCK TABLE {quoted} IN SHARE MODE")).await?;
+        self.control.begin(&context, READ_COMMITTED).await?;
+        self.control.rows(&context, &format!("LOCK TABLE {quoted} IN SHARE MODE")).await?;
         let is_droppable = self.is_droppable(clean_up, name, quoted).await?;
-        let end = if is_droppable { format!("{statement}; COMMIT") } else { "ROLLBACK".to_owned() };
-        self.control.rows(&context, &end).await?;
+        if is_droppable {
+            self.control.rows(&context, &statement).await?;
+        }
+        self.control.commit(&context).await?;
         Ok(is_droppable)
     }
 

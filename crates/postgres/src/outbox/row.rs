@@ -65,6 +65,17 @@ pub async fn ids_not_stored(
     Ok(ids)
 }
 
+/// Reads id and time of the rows that are not certainly stored.
+///
+/// # Errors
+///
+/// The role may not read the table, or any fault of the connection.
+pub async fn rows_not_stored(options: &RowOptions, mut each: impl FnMut(&str, Option<Timestamp>)) -> Result<(), Fault> {
+    let (id, rows) = (quote_ident(&options.id), options.rows_not_stored(None));
+    let sql = format!("SELECT {id}::text AS id, {} AS created FROM {rows}", options.created_micros());
+    options.read(&sql, |row| each(text(row, "id"), created_at(row))).await
+}
+
 /// Returns whether [`reusable_ids`] would find a row.
 ///
 /// # Errors
@@ -210,7 +221,7 @@ impl RowOptions {
     /// Runs a query that may read the whole table.
     async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
         let control = Control::connect(&self.connect).await?;
-        control.rows("remove the time limit", "SET statement_timeout = 0").await?;
+        control.set(&[("statement_timeout", "0")]).await?;
         let context = format!("read the rows of {}", self.table);
         let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.readable(fault))?);
         while let Some(message) = timeout(NEXT_ROW, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW))? {

@@ -15,7 +15,7 @@ use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, Moves, S
 
 use crate::connect::control::{Control, flag, text};
 use crate::error::{self, COLUMN_MISSING, PRIVILEGE, TABLE_MISSING};
-use crate::options::{SourceOptions, TableName};
+use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::outbox::retention::leaves;
 use crate::setup::publication;
 use crate::sql::quote_ident;
@@ -31,8 +31,15 @@ const TIMESTAMP: Oid = Oid(1114);
 const TIMESTAMPTZ: Oid = Oid(1184);
 
 /// Any plan other than a scan of the range of pages would read the whole table for each statement.
-const SETTINGS: &str = "SET statement_timeout = '10min'; SET enable_tidscan = on; SET enable_seqscan = off; SET enable_indexscan = off; \
-    SET enable_bitmapscan = off; SET max_parallel_workers_per_gather = 0; SET jit = off";
+const SETTINGS: &[(&str, &str)] = &[
+    ("statement_timeout", "10min"),
+    ("enable_tidscan", "on"),
+    ("enable_seqscan", "off"),
+    ("enable_indexscan", "off"),
+    ("enable_bitmapscan", "off"),
+    ("max_parallel_workers_per_gather", "0"),
+    ("jit", "off"),
+];
 
 /// The rows that are selected. The publication's row filter applies, too.
 #[derive(Clone, Copy, Debug, Default)]
@@ -108,6 +115,7 @@ impl TableScan {
             _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
         };
         let filter = publication::inspect(&control, &source.publication, table).await?.filters;
+        let filter = filter.filter(|_| source.polled.is_none());
         let mut condition = format!("({})", filter.as_deref().unwrap_or("true"));
         for (limit, operator) in [(options.since, ">="), (options.until, "<")] {
             if let Some(limit) = limit.filter(|_| time != RowTime::Unknown) {
@@ -123,7 +131,7 @@ impl TableScan {
             leaves(table)
         );
         let size = control.row(&format!("read the size of {table}"), &size).await?;
-        control.rows("prepare the session", SETTINGS).await?;
+        control.set(SETTINGS).await?;
         columns.retain(|column| is_mapped(names, &column.name));
         let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
         let only = if flag(&size, "plain") { "ONLY " } else { "" };
@@ -229,12 +237,6 @@ async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> 
         }
         None => Ok(columns),
     }
-}
-
-/// Returns whether messages are made from this column.
-fn is_mapped(names: &Columns, column: &str) -> bool {
-    let optional = [&names.headers, &names.tenant_id, &names.schema_version].into_iter().flatten();
-    names.required().chain(optional.chain(&names.further).map(String::as_str)).any(|name| name == column)
 }
 
 /// Returns the relay's own code that turns rows into messages, ready for the rows of one table.

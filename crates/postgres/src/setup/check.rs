@@ -4,13 +4,14 @@
 
 use std::fmt;
 
-use waljet_fault::{Check, Fault, Finding};
+use waljet_fault::{Action, Check, Fault, Finding};
 
 use crate::connect::commands::identify_system;
 use crate::connect::control::{Control, SharedControl};
 use crate::connect::wire::Wire;
-use crate::error::PRIVILEGE;
+use crate::error::{POOLER, PRIVILEGE, SLOTS_EXHAUSTED, WAL_LEVEL};
 use crate::options::SourceOptions;
+use crate::setup::polling;
 
 pub(crate) mod before_init;
 mod besides;
@@ -22,8 +23,41 @@ mod slot;
 mod table;
 mod wal;
 
+/// The check of the replication connection.
+const REPLICATION: &str = "replication connection";
+
 /// Runs all checks of the database. If they find no fault, their connection is left in `shared` for the relay.
 pub async fn check(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
+    let mut checks = check_source(options, shared).await;
+    checks.extend(suggest_polling(&checks).filter(|_| options.polled.is_none()));
+    checks
+}
+
+/// Suggests polling if the checks show that no slot can be read.
+fn suggest_polling(checks: &[Check]) -> Option<Check> {
+    let reason = |check: &Check| match &check.finding {
+        Finding::Fault(fault) if fault.code == POOLER => Some("a pooler answers".to_owned()),
+        Finding::Fault(fault) => {
+            let is_reason = [WAL_LEVEL, SLOTS_EXHAUSTED].contains(&fault.code)
+                || [server::ROLE, "max_wal_senders"].contains(&&*check.name)
+                || check.name == REPLICATION && fault.action != Action::Retry;
+            is_reason.then(|| fault.message.clone())
+        }
+        Finding::Good(_) | Finding::Warning { .. } => None,
+    };
+    let what = format!("no slot can be read ({}), but the table can be polled", checks.iter().find_map(reason)?);
+    Some(Check::warning("source", what, "if you cannot fix that, set postgres.source = \"poll\"; see docs/polling.md"))
+}
+
+async fn check_polling(control: &Control, options: &SourceOptions, checks: &mut Vec<Check>) {
+    checks.push(server::version(control));
+    checks.push(result("primary", control.standby.then(polling::on_standby), "the server is a primary"));
+    run("table", Box::pin(table::check(control, options)).await, checks);
+    run("polling", polling::conditions::check_all(control, options.polled_tables(), None).await, checks);
+    run("source", polling::check_own(control, options).await, checks);
+}
+
+async fn check_source(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
     let mut checks = Vec::new();
     let control = match Control::connect(&options.connect).await {
         Ok(control) => control,
@@ -33,6 +67,10 @@ pub async fn check(options: &SourceOptions, shared: &SharedControl) -> Vec<Check
         }
     };
     checks.push(Check::good("connection", options.connect.describe()));
+    if options.polled.is_some() {
+        check_polling(&control, options, &mut checks).await;
+        return checks;
+    }
     let settings = match server::check(&control, options, &mut checks).await {
         Ok(settings) => settings,
         Err(fault) => {
@@ -69,16 +107,16 @@ fn run(name: &str, lines: Result<Vec<Check>, Fault>, checks: &mut Vec<Check>) {
 
 /// Opens a replication connection. Poolers and `pg_hba.conf` treat it differently from one for SQL.
 async fn replication_connection(control: &Control, options: &SourceOptions) -> Check {
-    const NAME: &str = "replication connection";
     let attempt = async {
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
         identify_system(&mut wire).await
     };
     match Box::pin(attempt).await {
-        Ok(system) => {
-            Check::good(NAME, format!("system {}, timeline {}", system.history.system_id, system.history.timeline))
-        }
-        Err(fault) => Check::fault(NAME, fault),
+        Ok(system) => Check::good(
+            REPLICATION,
+            format!("system {}, timeline {}", system.history.system_id, system.history.timeline),
+        ),
+        Err(fault) => Check::fault(REPLICATION, fault),
     }
 }
 

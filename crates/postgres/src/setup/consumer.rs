@@ -5,7 +5,7 @@ use waljet_fault::Fault;
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
-use crate::setup::grant::{attributes, consumer_grants, may_grant};
+use crate::setup::grant::{RoleKind, attributes, consumer_grants, may_grant};
 use crate::setup::provision::{Done, Outcome, create_sql, wait_for_others};
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 
@@ -24,7 +24,7 @@ pub async fn init_consumer(connect: &ConnectOptions, grantee: Option<&str>) -> R
     let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
     let control = Control::connect(connect).await?;
     if let Some(role) = grantee {
-        attributes(&control, role, false).await?;
+        attributes(&control, role, RoleKind::Service).await?;
         may_grant(&control, connect, role, &consumer_grants()).await?;
     }
     // Each role may read the catalogue, even without a privilege on the schema.

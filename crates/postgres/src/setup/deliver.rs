@@ -6,7 +6,7 @@ use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
-use crate::setup::grant::{attributes, may_grant};
+use crate::setup::grant::{RoleKind, attributes, may_grant};
 use crate::setup::provision::{Done, Outcome, create_sql, wait_for_others};
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 
@@ -25,7 +25,7 @@ pub async fn init_deliver(connect: &ConnectOptions, grantees: &[Grantee<'_>]) ->
     let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
     let control = Control::connect(connect).await?;
     for Grantee { role, grants, .. } in grantees {
-        attributes(&control, role, false).await?;
+        attributes(&control, role, RoleKind::Service).await?;
         may_grant(&control, connect, role, grants).await?;
     }
     let sql = "SELECT 1 FROM pg_tables WHERE schemaname = 'waljet' AND tablename = 'target'";

@@ -10,6 +10,7 @@ use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, ROLE_MISSING};
 use crate::options::TableName;
+use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::ProvisionOptions;
 use crate::sql::{quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
@@ -55,6 +56,17 @@ pub enum CleansUp {
     Partitions,
 }
 
+/// What a role is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoleKind {
+    /// A service.
+    Service,
+    /// A relay that polls. It must log in.
+    PollingRelay,
+    /// A relay with a slot. It must log in and read the WAL.
+    WalRelay,
+}
+
 /// Returns what the role of a relay needs for all of its commands, besides `LOGIN` and `REPLICATION`.
 #[must_use]
 pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Grant> {
@@ -63,6 +75,9 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
     all.add(Object::Database, &["CONNECT"]);
     if options.checkpoint {
         all.table(own(CHECKPOINT_TABLE), &["SELECT", "INSERT", "UPDATE"]);
+    }
+    if options.polled.is_some() {
+        all.table(own(ROUND_TABLE), &["SELECT", "INSERT", "DELETE"]);
     }
     if options.dead_letters {
         for suffix in ["", "_payload", "_relay"] {
@@ -304,7 +319,7 @@ pub async fn grant(connect: &ConnectOptions, role: &str, grants: &[Grant]) -> Re
 
 /// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is granted if that is
 /// possible; returns whether it was missing.
-pub(crate) async fn attributes(control: &Control, role: &str, relay: bool) -> Result<bool, Fault> {
+pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) -> Result<bool, Fault> {
     let managed =
         "EXISTS (SELECT FROM pg_roles m WHERE m.rolname = 'rds_replication' AND pg_has_role(r.oid, m.oid, 'MEMBER'))";
     let sql = format!(
@@ -314,15 +329,15 @@ pub(crate) async fn attributes(control: &Control, role: &str, relay: bool) -> Re
     );
     let (rows, quoted) = (control.rows(&format!("read role {role:?}"), &sql).await?, quote_ident(role));
     let Some(row) = rows.first() else {
-        let more = if relay { " REPLICATION" } else { "" };
+        let more = if kind == RoleKind::WalRelay { " REPLICATION" } else { "" };
         let fault = Fault::new(ROLE_MISSING, format!("role {role:?} does not exist"));
         return Err(fault.hint(format!("CREATE ROLE {quoted} LOGIN{more} PASSWORD 'choose one';")));
     };
-    if relay && !flag(row, "logs_in") {
+    if kind != RoleKind::Service && !flag(row, "logs_in") {
         let fault = Fault::new(PRIVILEGE, format!("role {role:?} may not log in"));
         return Err(fault.hint(format!("ALTER ROLE {quoted} LOGIN;")));
     }
-    let lacks = relay && !flag(row, "replicates");
+    let lacks = kind == RoleKind::WalRelay && !flag(row, "replicates");
     if lacks && !flag(row, "super") {
         let fault = Fault::new(
             PRIVILEGE,
@@ -342,7 +357,7 @@ pub(crate) async fn attributes(control: &Control, role: &str, relay: bool) -> Re
 /// There is no such role, or only a superuser could change it.
 pub async fn let_replicate(connect: &ConnectOptions, role: &str) -> Result<bool, Fault> {
     let control = Control::connect(connect).await?;
-    let lacks = attributes(&control, role, true).await?;
+    let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
     if lacks {
         let statement = format!("ALTER ROLE {} REPLICATION", quote_ident(role));
         control.rows(&format!("let role {role:?} read the WAL"), &statement).await?;

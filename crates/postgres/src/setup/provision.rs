@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::{Control, READ_COMMITTED, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE, UNAVAILABLE};
-use crate::options::{SourceOptions, SourceTable, TableName};
+use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
+use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
 use crate::setup::{publication, slot};
-use crate::sql::{quote_ident, quote_literal};
+use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
 
@@ -30,9 +31,6 @@ const MIGRATION_TABLE: &str = "public.outbox";
 
 /// The first statement of the migrations for the relay's own tables. It needs a privilege even if the schema exists.
 const OWN_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
-
-/// The longest name in bytes. The server truncates longer names.
-const NAME_BYTES: usize = 63;
 
 /// How often to check whether another `waljet init` has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -63,8 +61,10 @@ pub struct ProvisionOptions {
     pub checkpoint: bool,
     /// Whether to create the tables for dead letters.
     pub dead_letters: bool,
-    /// Whether to create the slot. A backfill creates it itself.
+    /// Whether to create the slot, or the first checkpoint of a polling relay. A backfill creates it itself.
     pub create_slot: bool,
+    /// The tables once more, if they are polled. Then there is neither a publication nor a slot.
+    pub polled: Option<Vec<PolledTable>>,
 }
 
 /// An outbox table.
@@ -106,6 +106,7 @@ impl ProvisionOptions {
             checkpoint: true,
             dead_letters: true,
             create_slot: true,
+            polled: None,
         }
     }
 
@@ -119,7 +120,10 @@ impl ProvisionOptions {
             plain_ids: true,
         };
         let tables = self.tables.iter().map(table).collect();
-        SourceOptions::new(self.connect.clone(), &self.slot, &self.publication, tables)
+        SourceOptions {
+            polled: self.polled.clone(),
+            ..SourceOptions::new(self.connect.clone(), &self.slot, &self.publication, tables)
+        }
     }
 }
 
@@ -144,6 +148,10 @@ enum Kind {
     DeadLetters,
     Publication,
     Slot,
+    Rounds,
+    /// Index and trigger of the polled table with this index.
+    Polled(usize),
+    FirstCheckpoint,
 }
 
 /// The result of one step.
@@ -190,6 +198,18 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     if let Some(prefix) = &options.message_prefix {
         plan.push(statement(Kind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix)));
     }
+    if let Some(tables) = &options.polled {
+        plan.push(statement(Kind::Rounds, format!("table {ROUND_TABLE}"), objects::MIGRATION.to_owned()));
+        for (index, table) in tables.iter().enumerate() {
+            let what = format!("index, trigger and sequence without cache of table {}", table.name);
+            plan.push(statement(Kind::Polled(index), what, objects::table_sql(table)));
+        }
+        if options.create_slot {
+            let name = &options.slot;
+            plan.push(statement(Kind::FirstCheckpoint, format!("checkpoint {name}"), objects::start_sql(name)));
+        }
+        return plan;
+    }
     let names: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
     plan.push(statement(
         Kind::Publication,
@@ -217,9 +237,12 @@ pub async fn init(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Re
     let _lock = wait_for_others(&options.connect, options.create_wait).await?;
     let control = Control::connect(&options.connect).await?;
     // PostgreSQL rejects a partitioned table if default_tablespace names the default tablespace of the database.
-    let tablespace = "SELECT set_config('default_tablespace', '', false) FROM pg_database d JOIN pg_tablespace t ON t.oid = d.dattablespace \
+    let tablespace = "SELECT FROM pg_database d JOIN pg_tablespace t ON t.oid = d.dattablespace \
                       WHERE d.datname = current_database() AND t.spcname = current_setting('default_tablespace')";
-    control.rows("check the default tablespace", tablespace).await?;
+    if !control.rows("check the default tablespace", tablespace).await?.is_empty() {
+        control.set(&[("default_tablespace", "")]).await?;
+    }
+    let created_if = |created| if created { Outcome::Created } else { Outcome::Existed };
     for mut step in plan(options) {
         let outcome = match step.kind {
             Kind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
@@ -229,6 +252,14 @@ pub async fn init(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Re
             Kind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
             Kind::Publication => create_publication(&control, options, &step).await?,
             Kind::Slot => create_slot(&control, options).await?,
+            Kind::Rounds if objects::is_migrated(&control).await? => Outcome::Existed,
+            Kind::Rounds => create(&control, &step).await.map(|()| Outcome::Created)?,
+            Kind::Polled(index) => {
+                created_if(objects::prepare_table(&control, &options.source().polled_tables()[index]).await?)
+            }
+            Kind::FirstCheckpoint => {
+                created_if(!control.rows("store the first checkpoint", &step.sql).await?.is_empty())
+            }
         };
         each(&Done { what: step.what, outcome });
     }
@@ -243,9 +274,10 @@ pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table
 pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Duration) -> Result<Control, Fault> {
     let control = Control::connect(connect).await?;
     // A transaction holds the lock, because a pooler may run each transaction in another session.
-    let begin = "BEGIN; SELECT set_config(name, '0', true) FROM pg_settings \
-                 WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
-    control.rows("wait for other runs of waljet init", begin).await?;
+    control.begin("wait for other runs of waljet init", READ_COMMITTED).await?;
+    let no_limits = "SELECT set_config(name, '0', true) FROM pg_settings \
+                     WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
+    control.rows("wait for other runs of waljet init", no_limits).await?;
     let sql = "SELECT pg_try_advisory_xact_lock(hashtextextended('waljet init', 0)) AS taken";
     let deadline = Instant::now() + create_wait + INIT_LIMIT;
     while !flag(&control.row("wait for other runs of waljet init", sql).await?, "taken") {
@@ -345,7 +377,7 @@ async fn create_checkpoint(control: &Control, step: &mut Statement) -> Result<Ou
 async fn disable_row_security(control: &Control) -> Result<(), Fault> {
     let sql = "SELECT format('ALTER TABLE %s DISABLE ROW LEVEL SECURITY', c.oid::regclass) AS sql FROM pg_class c \
                JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = 'waljet' AND c.relkind = 'r' AND c.relrowsecurity \
-               AND (c.relname = 'checkpoint' OR starts_with(c.relname, 'dead_letter')) AND pg_has_role(c.relowner, 'USAGE') \
+               AND (c.relname IN ('checkpoint', 'round') OR starts_with(c.relname, 'dead_letter')) AND pg_has_role(c.relowner, 'USAGE') \
                AND NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = c.oid)";
     for row in control.rows("check row-level security of the relay's tables", sql).await? {
         control.rows("disable row-level security of the relay's tables", text(&row, "sql")).await?;
@@ -420,15 +452,6 @@ fn emit_sql(prefix: &str) -> String {
     EMIT.replace(MIGRATION_PREFIX, &format!("RETURN {}::text;", quote_literal(prefix)))
 }
 
-/// Returns the table's name with a suffix. The name is shortened if needed: the server would cut off the suffix, and both names would be the same.
-pub(crate) fn suffixed(table: &str, suffix: &str) -> String {
-    let mut end = table.len().min(NAME_BYTES.saturating_sub(suffix.len()));
-    while !table.is_char_boundary(end) {
-        end -= 1;
-    }
-    format!("{}{suffix}", table.get(..end).unwrap_or(table))
-}
-
 /// Replaces the table's name in a migration, also in literals.
 fn substitute(migration: &str, table: &TableName) -> String {
     let mut sql = String::with_capacity(migration.len());
@@ -481,7 +504,7 @@ mod tests {
     /// would end a comment.
     #[test]
     fn migrations_are_ascii_and_name_the_table_in_statements_only() {
-        for migration in [OUTBOX, OUTBOX_PARTITIONED, CHECKPOINT, DEAD_LETTER, EMIT, CONSUMER_SQL] {
+        for migration in [OUTBOX, OUTBOX_PARTITIONED, CHECKPOINT, DEAD_LETTER, EMIT, CONSUMER_SQL, objects::MIGRATION] {
             assert!(migration.is_ascii());
             let comments = migration.lines().filter_map(|line| line.split_once("--"));
             assert!(comments.into_iter().all(|(_, comment)| !comment.contains(MIGRATION_TABLE)));

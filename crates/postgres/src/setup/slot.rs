@@ -11,6 +11,7 @@ use waljet_fault::{Action, Fault};
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
+use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error;
 use crate::error::{
     SILENT, SLOT_ACTIVE, SLOT_ADVANCE, SLOT_BLOCKED, SLOT_DATABASE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_NAME,
@@ -280,9 +281,9 @@ pub(crate) async fn create_with(
     }
     let context = format!("create slot {name:?}");
     let pid = text(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid").to_owned();
-    let millis = wait.as_millis().max(1);
+    let millis = wait.as_millis().max(1).to_string();
     // A time limit applies from the next message on, so this is a separate message.
-    control.rows(&context, &format!("SET statement_timeout = {millis}; SET lock_timeout = {millis}")).await?;
+    control.set(&[("statement_timeout", &millis), ("lock_timeout", &millis)]).await?;
     let sql = create_statement(name, failover);
     let creating = control.rows_within(&context, &sql, wait + Duration::from_secs(5));
     tokio::pin!(creating);
@@ -300,7 +301,8 @@ pub(crate) async fn create_with(
             created
         }
     };
-    control.rows(&context, "RESET statement_timeout; RESET lock_timeout").await?;
+    let usual = STATEMENT_TIMEOUT.as_millis().to_string();
+    control.set(&[("statement_timeout", &usual), ("lock_timeout", &usual)]).await?;
     if let Err(fault) = created {
         return Err(match blocker {
             Some((who, end)) => Fault::acting(
@@ -437,7 +439,7 @@ pub(crate) async fn advance_with(control: &Control, name: &str, to: Lsn) -> Resu
     }
     let sql = format!("SELECT end_lsn FROM pg_replication_slot_advance({}, '{to}')", quote_literal(name));
     // This can take long, because the server reads all WAL up to the new position.
-    control.rows("remove the time limit", "SET statement_timeout = 0").await?;
+    control.set(&[("statement_timeout", "0")]).await?;
     let rows = control.rows_within(&format!("advance slot {name:?}"), &sql, ADVANCE_TIMEOUT).await?;
     let row = rows.first().ok_or_else(|| error::protocol("it sent no row when a slot was advanced"))?;
     let to = text(row, "end_lsn").parse().map_err(error::protocol)?;

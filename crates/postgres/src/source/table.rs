@@ -8,6 +8,8 @@
 //! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the commits is not known any more.
 //! But for one ordering key, the sequence has the same order if its transactions wait for each other. See `docs/decisions/0009`.
 
+mod without_slot;
+
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
@@ -24,8 +26,9 @@ use waljet_pipeline::{
 };
 
 use crate::connect::commands;
-use crate::connect::control::{Control, optional, text};
+use crate::connect::control::{Control, REPEATABLE_READ, optional, text};
 use crate::connect::dial::Stream;
+use crate::connect::identify::identify_with_end;
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
@@ -238,24 +241,16 @@ impl TableSource {
             slot::validate_name(name)?;
         }
         let control = Control::connect(&options.connect).await?;
-        let mut parts = VecDeque::new();
-        for rows in &options.tables {
-            let needed = rows.stored.iter().map(|(xid, _)| xid).chain([&rows.sequence]);
-            let from =
-                format!("FROM {}{}", rows.table.quoted(), not_stored(rows.stored.as_ref(), rows.filter.as_deref()));
-            parts.push_back(Part::read(&control, &rows.table, needed, &from, &rows.sequence).await?);
-        }
+        let parts = parts(&control, &options.tables).await?;
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
         let system = commands::identify_system(&mut wire).await?;
         let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
         let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
-        let after = |rows: &TableRows| rows.stored.as_ref().map_or(Lsn::ZERO, |(_, visible)| visible.after);
-        let from = options.tables.iter().map(after).min().unwrap_or(at);
         let identity = Identity {
             history: system.history,
             wal_end: at,
             switch_points,
-            slot_confirmed: from.min(at),
+            slot_confirmed: stored_before(&options.tables, at),
             handed_over: false,
             publication: None,
             skipped: false,
@@ -305,12 +300,9 @@ impl TableSource {
             let from = options.source(table)?;
             parts.push_back(Part::read(&control, &table.table, table.needed(), &from, &table.order).await?);
         }
-        let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-        let system = commands::identify_system(&mut wire).await?;
-        drop(wire);
-        let at = system.wal_end;
+        let (history, at) = identify_with_end(&options.connect, &control).await?;
         let identity = Identity {
-            history: system.history,
+            history,
             wal_end: at,
             switch_points: Vec::new(),
             slot_confirmed: at,
@@ -318,8 +310,8 @@ impl TableSource {
             publication: None,
             skipped: false,
         };
-        control.rows("remove the time limit", "SET statement_timeout = 0").await?;
-        control.rows("start to read", "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
+        control.set(&[("statement_timeout", "0")]).await?;
+        control.begin("start to read", REPEATABLE_READ).await?;
         let role = options.connect.user().to_owned();
         let rows = count(&control, &parts, &role).await?;
         let source = Self {
@@ -512,6 +504,22 @@ impl Part {
     }
 }
 
+/// Reads the columns of the tables of a catch-up.
+async fn parts(control: &Control, tables: &[TableRows]) -> Result<VecDeque<Part>, Fault> {
+    let mut parts = VecDeque::new();
+    for rows in tables {
+        let needed = rows.stored.iter().map(|(xid, _)| xid).chain([&rows.sequence]);
+        let from = format!("FROM {}{}", rows.table.quoted(), not_stored(rows.stored.as_ref(), rows.filter.as_deref()));
+        parts.push_back(Part::read(control, &rows.table, needed, &from, &rows.sequence).await?);
+    }
+    Ok(parts)
+}
+
+/// Returns a position before which the stream has none of the rows of a catch-up that ends `at`.
+fn stored_before(tables: &[TableRows], at: Lsn) -> Lsn {
+    tables.iter().map(|rows| rows.stored.as_ref().map_or(Lsn::ZERO, |(_, visible)| visible.after)).fold(at, Lsn::min)
+}
+
 /// Creates the slot, and returns its position and the name of its snapshot.
 async fn create_slot(
     wire: &mut Wire<Stream>,
@@ -544,7 +552,7 @@ async fn start_reading(
     role: &str,
     snapshot: &str,
 ) -> Result<(String, u64), Fault> {
-    control.rows("remove the time limit", "SET statement_timeout = 0").await?;
+    control.set(&[("statement_timeout", "0")]).await?;
     // The wait for the snapshot may have been long.
     control.check_policies().await?;
     let begin = format!(

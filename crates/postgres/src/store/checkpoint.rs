@@ -248,7 +248,7 @@ impl Checkpoints for CheckpointTable {
     }
 }
 
-fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
+pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
     let parse = |column: &str| -> Result<u64, Fault> { text(row, column).parse().map_err(error::protocol) };
     let timeline = text(row, "timeline").parse().map_err(error::protocol)?;
     let history = History { system_id: parse("system_id")?, timeline };

@@ -161,8 +161,14 @@ impl DeadLetterTable {
         }
         // The dead letter may be the only copy of its event. So its commit must be as durable as all others, and must not be cancelled by a time
         // limit. If a relay hangs in a transaction, it must not block the next relay.
-        let sql = "SET synchronous_commit = on; SET statement_timeout = 0; \
-                   SET idle_in_transaction_session_timeout = '30s'; SELECT getdatabaseencoding() = 'SQL_ASCII' AS ascii";
+        control
+            .set(&[
+                ("synchronous_commit", "on"),
+                ("statement_timeout", "0"),
+                ("idle_in_transaction_session_timeout", "30s"),
+            ])
+            .await?;
+        let sql = "SELECT getdatabaseencoding() = 'SQL_ASCII' AS ascii";
         let row = control.row("prepare the connection for dead letters", sql).await?;
         Ok(Session { control, encoding: if flag(&row, "ascii") { "SQL_ASCII" } else { "UTF8" } })
     }
@@ -294,9 +300,13 @@ impl DeadLetters for DeadLetterTable {
             "SELECT {} FROM waljet.dead_letter WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
             row::open(session.encoding)
         );
-        let result = step(session.control.client().query(&sql, &[&self.slot])).await;
-        let rows = self.finish(session, "read the dead letters", result).await?;
-        Ok(rows.iter().map(row::open_letter).collect())
+        let result = step(async {
+            let transaction = session.control.transaction().await?;
+            let open = transaction.query(&sql, &[&self.slot]).await?.iter().map(row::open_letter).collect();
+            transaction.commit().await.map(|()| open)
+        })
+        .await;
+        self.finish(session, "read the dead letters", result).await
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
@@ -327,24 +337,30 @@ async fn load(
     ids: bool,
 ) -> Result<KnownDeadLetters, Failed> {
     let encoding = session.encoding;
-    let client = session.control.client();
-    // This waits while another relay stores dead letters.
-    let sql = "INSERT INTO waljet.dead_letter_relay (slot, token) VALUES ($1, $2) ON CONFLICT (slot) DO UPDATE SET token = EXCLUDED.token";
-    step(client.execute(sql, &[&slot, &token])).await?;
+    // This waits while another relay stores dead letters. It is one request, so that a frozen relay holds no lock.
+    let sql = format!(
+        "INSERT INTO waljet.dead_letter_relay (slot, token) VALUES ({}, {}) ON CONFLICT (slot) DO UPDATE SET token = EXCLUDED.token",
+        quote_literal(slot),
+        quote_literal(token)
+    );
+    step(session.control.execute(&sql)).await?;
+    let transaction = step(session.control.transaction()).await?;
     let (system, lsn) = (since.history.system_id.to_string(), since.commit_lsn.to_string());
     let sql = "SELECT commit_lsn::text, ordinal::text, (extract(epoch FROM commit_time) * 1000000)::bigint FROM waljet.dead_letter \
                WHERE slot = $1 AND system_id = $2::text::numeric AND commit_lsn >= $3::text::pg_lsn";
-    let places = step(client.query(sql, &[&slot, &system, &lsn])).await?;
+    let places = step(transaction.query(sql, &[&slot, &system, &lsn])).await?;
     let columns = row::open(encoding);
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE slot = $1 AND open ORDER BY number");
-    let open = step(client.query(&sql, &[&slot])).await?;
+    let open = step(transaction.query(&sql, &[&slot])).await?;
     let sql = format!("SELECT convert_to(event_id, '{encoding}') FROM waljet.dead_letter WHERE slot = $1");
-    let ids = if ids { step(client.query(&sql, &[&slot])).await? } else { Vec::new() };
-    Ok(KnownDeadLetters {
+    let ids = if ids { step(transaction.query(&sql, &[&slot])).await? } else { Vec::new() };
+    let known = KnownDeadLetters {
         places: places.iter().filter_map(row::place).collect(),
         ids: ids.iter().filter_map(id).collect(),
         open: open.iter().map(row::open_letter).collect(),
-    })
+    };
+    drop((places, ids, open));
+    step(transaction.commit()).await.map(|()| known)
 }
 
 async fn put(
@@ -353,7 +369,7 @@ async fn put(
     letters: &[DeadLetter],
 ) -> Result<Vec<OpenDeadLetter>, Failed> {
     let insert = row::insert(session.encoding);
-    let transaction = step(session.control.client().transaction()).await?;
+    let transaction = step(session.control.transaction()).await?;
     let insert = step(transaction.prepare(&insert)).await?;
     let part = step(transaction.prepare(row::PART)).await?;
     // The statements are sent without waiting, and run in this order. So the numbers are in this order, too.
@@ -368,14 +384,15 @@ async fn put(
     try_join_all(payloads).await?;
     let sql = "SELECT FROM waljet.dead_letter_relay WHERE slot = $1 AND token = $2 FOR SHARE";
     step(transaction.query_opt(sql, &[&slot, &token])).await?.ok_or(Failed::TakenOver)?;
-    step(transaction.commit()).await?;
-    Ok(rows.iter().map(row::open_letter).collect())
+    let open = rows.iter().map(row::open_letter).collect();
+    drop((rows, insert, part));
+    step(transaction.commit()).await.map(|()| open)
 }
 
 async fn take(session: &mut Session, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Failed> {
     let numbers: Vec<i64> = numbers.iter().map(|number| row::signed(*number)).collect();
     let columns = row::all(session.encoding);
-    let transaction = step(session.control.client().transaction()).await?;
+    let transaction = step(session.control.transaction()).await?;
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE number = ANY ($1) ORDER BY number");
     let rows = step(transaction.query(&sql, &[&numbers])).await?;
     let sql =
@@ -390,12 +407,13 @@ async fn take(session: &mut Session, numbers: &[u64], sequence: u64) -> Result<V
         complete.then(|| (row::unsigned(number), letter))
     });
     let letters = letters.collect();
+    drop(rows);
     step(transaction.commit()).await?;
     Ok(letters)
 }
 
 async fn settle(session: &mut Session, outcomes: &[(u64, Outcome)]) -> Result<(), Failed> {
-    let transaction = step(session.control.client().transaction()).await?;
+    let transaction = step(session.control.transaction()).await?;
     let stored = step(transaction.prepare(row::STORED)).await?;
     let discarded = step(transaction.prepare(row::DISCARDED)).await?;
     let refused = step(transaction.prepare(row::REFUSED)).await?;
@@ -411,18 +429,20 @@ async fn settle(session: &mut Session, outcomes: &[(u64, Outcome)]) -> Result<()
         }
     };
     step(try_join_all(outcomes.iter().map(note))).await?;
+    drop((stored, discarded, refused));
     step(transaction.commit()).await
 }
 
 async fn forget(session: &mut Session, slot: &str, keep: Duration, keep_payload: Duration) -> Result<(), Failed> {
-    let client = session.control.client();
+    let transaction = step(session.control.transaction()).await?;
     let old = "slot = $1 AND NOT open AND last_at < now() - $2::float8 * interval '1 second'";
     let sql = format!("DELETE FROM waljet.dead_letter WHERE {old}");
-    step(client.execute(&sql, &[&slot, &keep.as_secs_f64()])).await?;
+    step(transaction.execute(&sql, &[&slot, &keep.as_secs_f64()])).await?;
     let sql = format!(
         "DELETE FROM waljet.dead_letter_payload WHERE number IN (SELECT number FROM waljet.dead_letter WHERE {old})"
     );
-    step(client.execute(&sql, &[&slot, &keep_payload.as_secs_f64()])).await.map(drop)
+    step(transaction.execute(&sql, &[&slot, &keep_payload.as_secs_f64()])).await?;
+    step(transaction.commit()).await
 }
 
 fn id(row: &Row) -> Option<IdDigest> {

@@ -7,6 +7,7 @@ mod roles;
 use clap::Args;
 use serde_json::json;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::poll::Compare;
 use waljet_pipeline::{Checkpoints, Columns, OutboxTable};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::provision::TableForm;
@@ -17,7 +18,7 @@ use waljet_postgres::{
 use self::roles::Roles;
 use super::{Global, runtime};
 use crate::config::{CheckpointStore, Config, DeadLetterStore};
-use crate::error::{OUTPUT, halt};
+use crate::error::{CONFIG_CONFLICT, OUTPUT, halt};
 use crate::progress::Progress;
 use crate::relay::catch_up::Policy;
 use crate::relay::checkpoint::Store;
@@ -59,6 +60,10 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         return args.consumer.run(global, args.print, args.roles.grant_to.as_deref());
     }
     let config = global.load_quietly()?;
+    if args.failover && config.polls() {
+        let fault = halt(CONFIG_CONFLICT, "--failover is about the slot, and postgres.source is \"poll\"");
+        return Err(Failure::usage([fault.hint("leave it out: standbys get the checkpoint with the tables")]));
+    }
     let options = options(&config, args);
     if args.print {
         if !args.deliver {
@@ -119,6 +124,7 @@ fn options(config: &Config, args: &Init) -> ProvisionOptions {
     let options = ProvisionOptions::new(source.connect.clone(), tables, &source.publication, &source.slot);
     ProvisionOptions {
         message_prefix: config.outbox.message_prefix.clone(),
+        polled: source.polled.clone(),
         failover: if args.failover { Failover::On } else { Failover::Off },
         checkpoint: config.checkpoint.store == CheckpointStore::Postgres,
         dead_letters: config.dead_letter_store == DeadLetterStore::Postgres,
@@ -138,6 +144,9 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles, flag
         );
     }
     created?;
+    if config.polls() {
+        return warn_of_polling(config, roles, if new_slot { &unsent } else { &[] }).await;
+    }
     if !new_slot {
         return Ok(());
     }
@@ -161,6 +170,20 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles, flag
                 options.slot
             ));
         }
+    }
+    Ok(())
+}
+
+/// Says what keeps a polling relay from starting, and which rows it will not publish.
+async fn warn_of_polling(config: &Config, roles: &Roles, unsent: &[ExistingRows]) -> Result<(), Failure> {
+    for fault in waljet_postgres::polling_faults(&config.source, roles.grant_to.as_deref()).await? {
+        let Fault { message, code, hint, .. } = fault;
+        note(&format!("warning: the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default()));
+    }
+    for ExistingRows { table, .. } in unsent {
+        note(&format!(
+            "warning: the rows that {table} has now will not be published; to publish them, too: waljet init --backfill"
+        ));
     }
     Ok(())
 }
@@ -208,10 +231,12 @@ async fn create_all(
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(config) {
         print_done(&bucket.init(&config.stream).await?)?;
     }
-    let mut written = Ok(());
+    let (mut written, mut new_tables) = (Ok(()), Vec::new());
     let each = |done: &Done| {
         // The slot is created last. Otherwise it would skip rows that were written before both the table and the publication exist.
         *new_slot = options.create_slot && done.outcome == Outcome::Created;
+        let is_new = |name: &&TableName| done.outcome == Outcome::Created && done.what == format!("table {name}");
+        new_tables.extend(config.tables().map(|(_, name)| name).filter(is_new));
         if written.is_ok() {
             written = match done.outcome {
                 Outcome::Replaced => data(&format!("replaced  {}\n", done.what)),
@@ -223,6 +248,14 @@ async fn create_all(
     written?;
     created?;
     roles.grant(config, options).await?;
+    let owner = options.connect.user();
+    if config.polls() && roles.grant_to.as_ref().is_some_and(|relay| relay != owner) {
+        for table in new_tables {
+            if waljet_postgres::give_up_deleting(&config.source, table).await? {
+                data(&format!("revoked  DELETE, TRUNCATE on table {table} from {owner}\n"))?;
+            }
+        }
+    }
     if config.deliver.is_used() { Box::pin(deliver::create(config, roles)).await } else { Ok(()) }
 }
 
@@ -233,14 +266,15 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
         Some(stored) => stored.gap.is_some_and(|gap| gap.ends_with(&format!("[{CATCH_UP}]"))),
         None => false,
     };
-    if waljet_postgres::slot::show(&config.source.connect, name).await?.is_some() && !unfinished {
+    if !config.polls() && waljet_postgres::slot::show(&config.source.connect, name).await?.is_some() && !unfinished {
         let what = format!("slot {name:?} exists: it sends what was committed since it was created");
         return Err(halt(CATCH_UP, what)
             .hint("if no relay has ever read from it: waljet slot drop --yes, then waljet init --backfill")
             .into());
     }
     let (mut shutdown, _signals) = signal::listen()?;
-    let Some(prepared) = Box::pin(catch_up::prepare(config, failover, Policy::Any, &ProcessState::default())).await?
+    let Some(prepared) =
+        Box::pin(catch_up::prepare(config, failover, (Policy::Any, Compare::All), &ProcessState::default())).await?
     else {
         note("nothing is missing in the stream");
         return Ok(Exit::Done);
@@ -250,7 +284,7 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
     });
     Ok(match Box::pin(prepared.run(&mut shutdown, progress)).await? {
         Ended::Done => {
-            print_step(true, &format!("slot {name}"))?;
+            print_step(true, &format!("{} {name}", if config.polls() { "checkpoint" } else { "slot" }))?;
             Exit::Done
         }
         Ended::Stopped => {

@@ -13,6 +13,7 @@ use crate::config::{Config, RetentionMode};
 use crate::error::{RETENTION, halt};
 use crate::relay::checkpoint::Store;
 use crate::relay::retention::{Stored, clean_up, dead_letter_ids, old_partitions};
+use crate::relay::source::is_read;
 use crate::render::{Exit, Failure, data, note, table};
 
 /// Show what the clean-up of the outbox would remove, or do it once.
@@ -36,6 +37,9 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
                 .hint("waljet retention, without --yes, shows the remaining rows")
         };
         let connect = &config.source.connect;
+        if args.yes && config.polls() && config.retention.mode.is_some() && is_read(&config).await? {
+            return Err(busy().into());
+        }
         let mut cleaner = match args.yes {
             true => Cleaner::connect(connect, &config.source.slot).await?.ok_or_else(busy)?,
             false => Cleaner::preview(connect).await?,

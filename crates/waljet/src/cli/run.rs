@@ -11,10 +11,11 @@ use tokio::task::{JoinHandle, JoinSet};
 use tracing::{error, info, warn};
 use waljet_fault::{Action, Fault, Finding};
 use waljet_jetstream::JetStreamSink;
-use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+use waljet_pipeline::poll::Compare;
 use waljet_pipeline::{Part, Pipeline, Stopped, beats};
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
-use waljet_postgres::{Failover, ReplicationSource, SharedControl};
+use waljet_postgres::{Failover, SharedControl};
 
 use super::{Global, runtime};
 use crate::admin::{Actions, Admin, Answers, Snapshot};
@@ -30,6 +31,7 @@ use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::drive::Ended;
 use crate::relay::preflight::Preflight;
 use crate::relay::process_state::ProcessState;
+use crate::relay::source::RelaySource;
 use crate::relay::spans::Traces;
 use crate::relay::{catch_up, notify, process_state, retention};
 use crate::render::{Exit, Failure};
@@ -68,6 +70,14 @@ pub(crate) fn run(global: &Global, args: &Run) -> Result<Exit, Failure> {
             loop {
                 let failure = match Box::pin(relay(&config, gap, &process, traces.as_ref(), &mut shutdown)).await {
                     Err(failure) if catch_up::closes(&failure.faults, policy) => failure,
+                    // Only on request: a copy of the database for tests must not publish to the stream of the original by itself.
+                    Err(failure)
+                        if args.catch_up
+                            && config.polls()
+                            && failure.faults.iter().any(|fault| fault.code == OTHER_CLUSTER) =>
+                    {
+                        failure
+                    }
                     ended => return ended,
                 };
                 // --accept-gap is about what was found at the start only.
@@ -172,7 +182,7 @@ async fn caught_up(
             let prepared = tokio::select! {
                 biased;
                 () = shutdown.draining() => Err(None),
-                prepared = staying_alive(&views, Box::pin(catch_up::prepare(config, Failover::Off, policy, process))) => prepared.map_err(Some),
+                prepared = staying_alive(&views, Box::pin(catch_up::prepare(config, Failover::Off, (policy, Compare::Unconfirmed), process))) => prepared.map_err(Some),
             };
             end_admin(admin).await;
             let prepared = match prepared {
@@ -233,7 +243,7 @@ async fn relay(
     info!(
         version = env!("CARGO_PKG_VERSION"),
         slot = config.source.slot,
-        publication = config.source.publication,
+        publication = (!config.polls()).then_some(&*config.source.publication),
         tables = config.table_names(),
         stream = config.stream.stream,
         subjects = config.stream.subject_space,
@@ -343,7 +353,7 @@ async fn checked(config: &Config, control: SharedControl) -> Result<(), Failure>
 
 /// Runs the pipeline: the first signal lets it drain, the second drops it.
 async fn pipeline(
-    pipeline: Pipeline<ReplicationSource, JetStreamSink, Store, RelayDeadLetters>,
+    pipeline: Pipeline<RelaySource, JetStreamSink, Store, RelayDeadLetters>,
     shutdown: &mut Shutdown,
 ) -> Result<Stopped, Failure> {
     let (stop, stopped) = watch::channel(false);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use waljet_fault::Fault;
-use waljet_postgres::slot;
+use waljet_pipeline::poll::Lease;
+use waljet_postgres::{PolledDatabase, slot};
 
 use super::{Global, runtime};
 use crate::admin::{STANDBY_TOO, client};
@@ -96,12 +97,35 @@ async fn gather(config: &Config) -> (Value, Vec<Fault>) {
             Err(error) => format!("no relay answers at {listen}: {error}"),
         },
     };
+    if config.polls() {
+        let (checkpoint, stream) = tokio::join!(Box::pin(polled_state(config)), stream_state(config));
+        let mut faults = Vec::new();
+        let [checkpoint, stream] =
+            [checkpoint, stream].map(|read| read.unwrap_or_else(|fault| kept(fault, &mut faults)));
+        let from = format!("the servers, since {why}");
+        return (
+            json!({ "from": from, "polling": true, "slot": null, "checkpoint": checkpoint, "stream": stream }),
+            faults,
+        );
+    }
     let (slot, stream) = tokio::join!(slot::show(&config.source.connect, &config.source.slot), stream_state(config),);
     let mut faults = Vec::new();
     let slot = slot.map_or_else(|fault| kept(fault, &mut faults), |slot| json!(slot));
     let stream = stream.unwrap_or_else(|fault| kept(fault, &mut faults));
     let status = json!({ "from": format!("the servers, since {why}"), "slot": slot, "stream": stream });
     (status, faults)
+}
+
+/// Asks the database for the checkpoint of a polling relay.
+async fn polled_state(config: &Config) -> Result<Value, Fault> {
+    let database = PolledDatabase::new(config.source.clone());
+    let stored = database.load().await?;
+    Ok(json!({
+        "store": "postgres",
+        "confirmed_lsn": stored.as_ref().map(|stored| stored.confirmed.lsn.to_string()),
+        "gap": stored.and_then(|stored| stored.gap),
+        "owned": database.is_owned().await?,
+    }))
 }
 
 /// Asks the broker for the stream's state and the position of its last event.
@@ -129,10 +153,23 @@ fn text(status: &Value, style: Style) -> String {
     let mut rows = vec![line("from", plain(&status["from"]))];
     if status["ready"].is_boolean() {
         relay(status, &mut rows);
-        slot_lines(&status["postgres"]["slot"], &mut rows);
+        if status["polling"] == true {
+            rows.push(line("source", "polling, without a slot".to_owned()));
+        } else {
+            slot_lines(&status["postgres"]["slot"], &mut rows);
+        }
         for holder in status["postgres"]["held_back"].as_array().into_iter().flatten() {
             rows.push(line("old WAL", format!("kept by {}: {}", plain(&holder["what"]), plain(&holder["remedy"]))));
         }
+    } else if status["polling"] == true {
+        let checkpoint = &status["checkpoint"];
+        let owner = checkpoint["owned"]
+            .as_bool()
+            .map(|owned| if owned { ", a relay has the lease" } else { ", no relay has the lease" });
+        rows.push(line("source", format!("polling{}", owner.unwrap_or_default())));
+        checkpoint_line(checkpoint, &mut rows);
+        rows.extend(checkpoint["gap"].as_str().map(|gap| line("gap", gap.to_owned())));
+        stream_lines(&status["stream"], &mut rows);
     } else {
         slot_lines(&status["slot"], &mut rows);
         stream_lines(&status["stream"], &mut rows);

@@ -34,7 +34,7 @@ pub(crate) struct Verify {
     /// How long to wait for events in flight
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
     wait: Duration,
-    /// An event that has waited in the slot for longer than this counts as missing
+    /// An event that has waited for the relay for longer than this counts as missing
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = duration)]
     max_lag: Duration,
     /// List at most this many differences of each kind; all are counted

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::HeaderMap;
 use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
+use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::{
     CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
     HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, WindowOptions,
     constant,
 };
-use waljet_postgres::{Messages, SourceOptions, SourceTable, TableName};
+use waljet_postgres::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 
 use super::opentelemetry::{self, Ignored};
 use super::origin::ValueOrigin;
@@ -37,6 +38,11 @@ pub(super) fn build(effective: &Effective) -> Config {
     let ignored = effective.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
     Config {
         source: build_source(effective, &values, (&outbox, &assumed), &route),
+        poll: PollOptions {
+            interval: values.duration("poll.interval"),
+            idle_interval: values.duration("poll.idle_interval"),
+            ..PollOptions::default()
+        },
         nats: build_nats(&values),
         stream: StreamOptions {
             stream: values.text("nats.stream"),
@@ -175,10 +181,21 @@ fn build_source(
         }
     };
     let tables = outbox.tables.iter().zip(assumed).map(table).collect();
-    SourceOptions {
+    let source = SourceOptions {
         messages: if outbox.message_prefix.is_some() { Messages::On } else { Messages::Off },
         heartbeat: values.duration("postgres.heartbeat"),
         ..SourceOptions::new(connect, values.text("postgres.slot"), values.text("postgres.publication"), tables)
+    };
+    let polled = |table: &OutboxTable| PolledTable {
+        name: TableName::new(&table.schema, &table.name),
+        xid: table.columns.xid.clone().unwrap_or_default(),
+        sequence: table.columns.sequence.clone().unwrap_or_default(),
+        columns: table.columns.clone(),
+    };
+    if values.text("postgres.source") == "poll" {
+        source.polling(outbox.tables.iter().map(polled).collect())
+    } else {
+        source
     }
 }
 

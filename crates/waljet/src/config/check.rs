@@ -1,5 +1,7 @@
 //! Checks combinations of keys, and values that have a syntax of their own.
 
+mod polling;
+
 use waljet_fault::Fault;
 use waljet_pipeline::cloud_event::is_extension;
 use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
@@ -31,6 +33,7 @@ pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
     faults.extend(rules.outbox());
     faults.extend(rules.route());
     faults.extend(rules.cloud_events());
+    faults.extend(rules.polling());
     faults.extend(rules.retention());
     faults.extend(rules.nats());
     faults.extend(rules.order("retry.initial", "retry.max"));

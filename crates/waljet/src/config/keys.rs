@@ -73,7 +73,18 @@ pub(crate) const KEYS: &[Key] = &[
         Kind::Text,
         "The name of the relay's sessions in `pg_stat_activity`. `waljet` if it is not set.",
     ),
-    key("postgres.slot", Kind::Slot, "waljet", "The logical replication slot. Only one relay can use it at a time."),
+    key(
+        "postgres.source",
+        choice(&["wal", "poll"]),
+        "wal",
+        "How events are read. `wal`: through a logical replication slot. `poll`: [from the table](polling.md), for a database on which you cannot have a slot.",
+    ),
+    key(
+        "postgres.slot",
+        Kind::Slot,
+        "waljet",
+        "The logical replication slot. Only one relay can use it at a time. With polling, only the name of the checkpoint.",
+    ),
     key("postgres.publication", Kind::Name, "waljet", "The publication that contains the outbox table."),
     key(
         "postgres.heartbeat",
@@ -86,6 +97,18 @@ pub(crate) const KEYS: &[Key] = &[
         choice(&["halt", "catch-up"]),
         "halt",
         "What the relay does if events may be missing in the stream. `halt`: it ends with exit code 4. `catch-up`: it publishes them from the outbox table and continues, as `waljet run --catch-up` does.",
+    ),
+    key(
+        "poll.interval",
+        Kind::Duration { min: "1ms", max: "5s" },
+        "25ms",
+        "With `postgres.source = \"poll\"`: the time from one round to the next while there are events. An event waits half of it on average.",
+    ),
+    key(
+        "poll.idle_interval",
+        Kind::Duration { min: "1ms", max: "5s" },
+        "500ms",
+        "Without events, the time between two rounds grows up to this.",
     ),
     key(
         "outbox.table",

@@ -11,11 +11,11 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_pipeline::{
-    Checkpoints, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
-    Pipeline, PipelineOptions, Republish, Source, Status,
+    Checkpoints, ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters,
+    Part, Paused, Pipeline, PipelineOptions, Republish, Source, Status,
 };
 use waljet_postgres::error::{CATCH_UP, SILENT, SLOT_ACTIVE};
-use waljet_postgres::{PublicationState, ReplicationSource, SlotState, SourceState};
+use waljet_postgres::{PublicationState, SlotState, SourceState};
 
 use crate::admin::Snapshot;
 use crate::clock::now;
@@ -26,6 +26,7 @@ use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::metrics::RelayMetrics;
 use crate::relay::process_state::{ProcessState, Sample};
+use crate::relay::source::RelaySource;
 
 /// A relay that is ready to run.
 pub(crate) struct Relay<S, C> {
@@ -49,13 +50,9 @@ pub(crate) enum Gap {
 /// # Errors
 ///
 /// The metrics could not be registered.
-pub(crate) fn assemble(
-    config: &Config,
-    gap: Gap,
-    process: &ProcessState,
-) -> Result<Relay<ReplicationSource, Store>, Fault> {
-    let source = ReplicationSource::new(config.source.clone());
-    let (watch, store) = (source.watch(), Store::new(config, source.control()));
+pub(crate) fn assemble(config: &Config, gap: Gap, process: &ProcessState) -> Result<Relay<RelaySource, Store>, Fault> {
+    let (source, watch, store) = RelaySource::new(config);
+    let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
     let process = process.clone();
     assemble_with(config, RelayParts { source, watch, store, run: Run::Endless, process }, gap)
 }
@@ -131,6 +128,7 @@ pub(crate) fn assemble_with<S: Source, C: Checkpoints>(
         source: parts.watch,
         sink: sink.watch(),
         database,
+        polling: config.polls(),
         catch_up: OnceLock::new(),
         metrics: relay_metrics,
         registry,
@@ -170,6 +168,7 @@ pub(crate) struct Views {
     sink: watch::Receiver<SinkWatch>,
     /// Where the database is.
     database: String,
+    polling: bool,
     /// What is known about the missing events, during a catch-up.
     catch_up: OnceLock<CatchingUp>,
     metrics: RelayMetrics,
@@ -187,6 +186,7 @@ struct Report {
     version: &'static str,
     #[serde(flatten)]
     pipeline: Status,
+    polling: bool,
     postgres: SourceState,
     nats: SinkWatch,
     dead_letters: usize,
@@ -238,6 +238,11 @@ impl Views {
         let status = self.monitor.status();
         let hint = status.hint.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
         status.reason.map(|reason| format!("{reason}{hint}"))
+    }
+
+    /// Whether this relay reads the source now.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.monitor.status().source.state == ConnectionState::Open
     }
 
     /// Says that the process is alive.
@@ -323,6 +328,7 @@ impl Views {
         let report = Report {
             version: env!("CARGO_PKG_VERSION"),
             pipeline: status,
+            polling: self.polling,
             postgres,
             nats: self.sink.borrow().clone(),
             dead_letters,

@@ -3,6 +3,7 @@
 //! The steps use the relay's own parts: a snapshot of the tables becomes a source, and each pass is a separate relay that ends when its
 //! source ends.
 
+mod owner;
 mod passes;
 mod rows;
 mod site;
@@ -12,12 +13,14 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::info;
 use waljet_fault::Fault;
+use waljet_pipeline::poll::Compare;
 pub(crate) use waljet_pipeline::recovery::{Policy, closes};
 use waljet_pipeline::recovery::{Recovered, Recovery};
 use waljet_pipeline::{Checkpoint, Checkpoints, Replace, ReplayWindow};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{CatchUpLock, Failover, SourceState};
+use waljet_postgres::{Failover, SourceState};
 
+use self::owner::Owner;
 use self::passes::{Publisher, TableRelay};
 use self::site::Servers;
 use crate::config::{CheckpointStore, Config};
@@ -45,7 +48,7 @@ pub(crate) struct Prepared {
 pub(crate) async fn prepare(
     config: &Config,
     failover: Failover,
-    policy: Policy,
+    (policy, compare): (Policy, Compare),
     process: &ProcessState,
 ) -> Result<Option<Prepared>, Fault> {
     if config.checkpoint.store == CheckpointStore::None {
@@ -58,9 +61,18 @@ pub(crate) async fn prepare(
     }
     let config = config.fitted().await?;
     // Everything is checked again: another relay may have published what was missing.
-    let lock = Arc::new(CatchUpLock::take(&config.source).await?);
-    let mut servers = Servers::new(config, failover, lock);
-    let Some(recovery) = Recovery::prepare(&mut servers, policy).await? else { return Ok(None) };
+    let owner = Arc::new(Box::pin(Owner::take(&config, compare)).await?);
+    let polls = config.polls();
+    let mut servers = Servers::new(config, failover, Arc::clone(&owner));
+    let recovery = tokio::select! {
+        biased;
+        fault = owner.lost(), if polls => return Err(fault),
+        recovery = Box::pin(Recovery::prepare(&mut servers, policy)) => recovery,
+    };
+    let Ok(Some(recovery)) = recovery else {
+        owner.release().await;
+        return recovery.map(|_| None);
+    };
     let tables = servers.tables(&recovery, process)?;
     Ok(Some(Prepared { recovery, servers, tables }))
 }
@@ -95,17 +107,17 @@ impl Prepared {
         let Self { recovery, servers, tables } = self;
         let snapshot = recovery.snapshot().clone();
         info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
-        let lock = Arc::clone(&servers.lock);
         let views = Arc::clone(&tables.relay.views);
         let store = Held::new(&servers, &recovery);
         let mut publisher = Publisher { servers: &servers, tables: Some(tables), store, shutdown, progress, views };
         let recovered = tokio::select! {
             biased;
             // What another relay publishes in the meantime is found by its ids when this starts again.
-            fault = lock.lost() => return Err(fault.into()),
-            recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered?,
+            fault = servers.owner.lost() => return Err(fault.into()),
+            recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered,
         };
-        if recovered == Recovered::Stopped {
+        servers.owner.release().await;
+        if recovered? == Recovered::Stopped {
             return Ok(Ended::Stopped);
         }
         publisher.finish(snapshot.rows);
@@ -127,7 +139,7 @@ struct Held {
 
 impl Held {
     fn new(servers: &Servers, recovery: &Recovery) -> Self {
-        Self { name: servers.store.name(), checkpoint: recovery.held() }
+        Self { name: servers.owner.name(), checkpoint: recovery.held() }
     }
 }
 

@@ -3,8 +3,9 @@
 use waljet_event::Lsn;
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::CheckpointBucket;
+use waljet_pipeline::poll::{POLLED, PollCheckpoints};
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
-use waljet_postgres::{CheckpointTable, SharedControl};
+use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
 use crate::config::{CheckpointStore, Config};
 
@@ -15,6 +16,8 @@ pub(crate) enum Store {
     Postgres(CheckpointTable),
     /// A JetStream bucket.
     Nats(CheckpointBucket),
+    /// The same table, for a polling relay while it has the lease.
+    Poll(PollCheckpoints<PolledDatabase>),
     /// None.
     None(NoCheckpoints),
 }
@@ -39,6 +42,10 @@ impl Store {
         match self {
             Self::Postgres(table) => table.check().await,
             Self::Nats(bucket) => bucket.check().await,
+            Self::Poll(store) => match store.load().await {
+                Ok(_) => Check::good("checkpoint", "it can be read"),
+                Err(fault) => Check::fault("checkpoint", fault),
+            },
             Self::None(_) => Check::warning(
                 "checkpoint",
                 "checkpoint.store is none: waljet cannot detect that the slot was moved while no relay ran",
@@ -55,6 +62,8 @@ impl Store {
     /// The store does not answer. If there is none, nothing is stored.
     pub(crate) async fn moved(&self, to: Lsn) -> Result<(), Fault> {
         let stored = match self.load().await {
+            // A polling relay does not read the slot.
+            Ok(Some(stored)) if stored.publication.as_deref() == Some(POLLED) => return Ok(()),
             Ok(Some(stored)) if stored.confirmed.lsn < to || stored.gap.is_some() => stored,
             Ok(_) => return Ok(()),
             Err(fault) if fault.action == Action::Halt => return Ok(()),
@@ -72,6 +81,7 @@ impl Checkpoints for Store {
         match self {
             Self::Postgres(store) => store.name(),
             Self::Nats(store) => store.name(),
+            Self::Poll(store) => store.name(),
             Self::None(store) => store.name(),
         }
     }
@@ -80,6 +90,7 @@ impl Checkpoints for Store {
         match self {
             Self::Postgres(store) => store.own_wal(),
             Self::Nats(store) => store.own_wal(),
+            Self::Poll(store) => store.own_wal(),
             Self::None(store) => store.own_wal(),
         }
     }
@@ -88,6 +99,7 @@ impl Checkpoints for Store {
         match self {
             Self::Postgres(store) => store.in_database(),
             Self::Nats(store) => store.in_database(),
+            Self::Poll(store) => store.in_database(),
             Self::None(store) => store.in_database(),
         }
     }
@@ -96,6 +108,7 @@ impl Checkpoints for Store {
         match self {
             Self::Postgres(store) => store.load().await,
             Self::Nats(store) => store.load().await,
+            Self::Poll(store) => store.load().await,
             Self::None(store) => store.load().await,
         }
     }
@@ -104,6 +117,7 @@ impl Checkpoints for Store {
         match self {
             Self::Postgres(store) => store.save(checkpoint, replace).await,
             Self::Nats(store) => store.save(checkpoint, replace).await,
+            Self::Poll(store) => store.save(checkpoint, replace).await,
             Self::None(store) => store.save(checkpoint, replace).await,
         }
     }

@@ -2,6 +2,8 @@
 
 use waljet_event::Position;
 use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_pipeline::poll::compare_checkpoint;
 use waljet_pipeline::{Checkpoints, date, pending_gap, publication_changed};
 use waljet_postgres::SharedControl;
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, other_cluster, slot_moved};
@@ -9,17 +11,30 @@ use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, other_cluster, slot
 use crate::config::Config;
 use crate::relay::checkpoint::Store;
 
-/// Changes the fault of a lost slot into a gap if the stream holds an event of this relay.
+/// Changes the fault of a lost slot, or of the lost checkpoint of a polling relay, into a gap if the stream holds an event of this relay.
 ///
 /// A slot that was never read from is merely missing, and `init` creates it.
 pub(crate) async fn look(config: &Config, checks: &mut [Check]) {
+    let codes: &[_] = if config.polls() { &[CHECKPOINT_MISSING] } else { &[SLOT_MISSING, SLOT_INVALIDATED] };
     let gone = checks.iter_mut().find_map(|check| match &mut check.finding {
-        Finding::Fault(fault) if [SLOT_MISSING, SLOT_INVALIDATED].contains(&fault.code) => Some(fault),
+        Finding::Fault(fault) if codes.contains(&fault.code) => Some(fault),
         _ => None,
     });
     let Some(fault) = gone else { return };
     // If the broker does not answer, another check reports that.
     if let Some(last) = last_stored(config).await {
+        if config.polls() {
+            // With a cause, the tables are not set up for polling yet: the checkpoint may well exist.
+            if fault.cause.is_some() {
+                return;
+            }
+            fault.action = Action::Gap;
+            fault
+                .message
+                .push_str(&format!("; stream {:?} already has events, the last one at {last}", config.stream.stream));
+            fault.hint = Some("waljet init --backfill publishes the rows that the stream lacks".to_owned());
+            return;
+        }
         name(fault, &config.source.slot, &config.stream.stream, &last);
         if let Ok(Some(stored)) = Store::new(config, SharedControl::default()).load().await {
             date(fault, &stored);
@@ -42,6 +57,9 @@ pub(crate) async fn moved(config: &Config) -> Option<Fault> {
     let store = Store::new(config, SharedControl::default());
     let stored = store.load().await.ok()??;
     let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
+    if config.polls() {
+        return compare_checkpoint(&stored, history).err();
+    }
     if history.system_id != stored.confirmed.history.system_id {
         return Some(other_cluster(stored.confirmed.history.system_id, history.system_id));
     }

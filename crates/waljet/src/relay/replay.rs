@@ -32,6 +32,7 @@ use crate::error::{REPLAY, halt};
 use crate::relay::assemble::{Gap, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::{Ended, drive};
 use crate::relay::process_state::ProcessState;
+use crate::relay::source::is_read;
 use crate::render::{Failure, shell_word};
 use crate::signal::Shutdown;
 
@@ -181,6 +182,11 @@ pub(crate) async fn prepare(
 /// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
 async fn reads_wal(relay: &Config, asked: &Asked) -> Result<Option<Option<Lsn>>, Fault> {
     match (wanted(asked)?, asked.since) {
+        (From::Wal, _) if relay.polls() => {
+            Err(halt(REPLAY, "postgres.source is \"poll\", so there is no WAL to replay from")
+                .hint("select the events with --since, --until, --id or --aggregate"))
+        }
+        _ if relay.polls() => Ok(None),
         // Logical messages exist only in the WAL.
         (From::Auto, None) if relay.outbox.tables.is_empty() => Ok(Some(None)),
         (From::Table, _) | (From::Auto, None) => Ok(None),
@@ -347,8 +353,7 @@ async fn disturbs_nobody(relay: &Config, patience: Duration) -> Result<(), Fault
     }
     let deadline = Instant::now() + patience;
     loop {
-        let slot = waljet_postgres::slot::show(&relay.source.connect, &relay.source.slot).await?;
-        if slot.is_none_or(|slot| slot.active_pid.is_none()) {
+        if !is_read(relay).await? {
             return Ok(());
         }
         if Instant::now() >= deadline {

@@ -10,6 +10,7 @@ use tracing::{debug, info, warn};
 use waljet_event::History;
 use waljet_fault::{Code, Fault};
 use waljet_pipeline::dead_letter::Scope;
+use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, OutboxTable};
 use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, OldPartitions, PartitionChanges, SharedControl, TableName};
@@ -44,6 +45,9 @@ pub(crate) async fn keep(config: &Config, views: &Views) -> Infallible {
     let mut logged: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
+        if config.polls() && !views.is_reading() {
+            continue;
+        }
         match clean(config, mode, &mut cleaner, &mut stored, views).await {
             Ok(()) => logged = None,
             Err(fault) => {
@@ -159,7 +163,9 @@ impl Stored {
         let Some(visible) = checkpoint.visible.as_ref().filter(|_| checkpoint.gap.is_none()) else { return false };
         let (history, snapshot) = (checkpoint.confirmed.history, &visible.snapshot);
         if self.history != Some(history) {
-            let first = (history.timeline > 1).then(|| snapshot.clone());
+            // A polling relay always stores timeline and snapshot together.
+            let first =
+                (history.timeline > 1 && checkpoint.publication.as_deref() != Some(POLLED)).then(|| snapshot.clone());
             *self = Self { history: Some(history), first, snapshots: VecDeque::new() };
         }
         if self.first.as_ref() != Some(snapshot) && self.latest() != Some(snapshot) {

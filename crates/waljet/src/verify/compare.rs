@@ -147,7 +147,7 @@ impl Comparison<'_> {
                 self.report.rows.in_flight += 1;
             } else {
                 self.report.overdue += 1;
-                let detail = || format!("has waited in the slot since {}", time_text(Timestamp(committed)));
+                let detail = || format!("has waited for the relay since {}", time_text(Timestamp(committed)));
                 self.report.add(Difference::Missing, &row.id, None, detail);
             }
         } else if self.limits.expired.is_some_and(|limit| row.time.is_none_or(|written| written <= limit)) {

@@ -1,4 +1,4 @@
-//! Finds the events that are absent from the stream for a good reason: they wait in the slot, or are dead letters.
+//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, or are dead letters.
 
 use std::time::Duration;
 
@@ -7,8 +7,9 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
+use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
 use waljet_pipeline::{Checkpoints, DeadLetterState, Found, Selection, survey};
-use waljet_postgres::{ReplaySource, SharedControl, identify, slot};
+use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
 
 use super::collect::Collector;
 use super::entry::Kind;
@@ -59,6 +60,43 @@ async fn behind_at(config: &Config, end: Lsn, wait: Duration) -> Result<Option<L
         }
         sleep(AGAIN).await;
     }
+}
+
+/// Waits for a polling relay to confirm the rows that are committed now. If it does not, adds those that it has yet to publish.
+pub(super) async fn in_tables(config: &Config, wait: Duration, collector: &mut Collector) -> Result<(), Fault> {
+    let (database, began) = (PolledDatabase::new(config.source.clone()), Instant::now());
+    let (history, now) = (Box::pin(identify(&config.source.connect)).await?, database.snapshot().await?);
+    let checkpoint = loop {
+        let Some(checkpoint) = database.load().await? else { return Ok(()) };
+        let Ok(stored) = compare_checkpoint(&checkpoint, history) else { return Ok(()) };
+        if !database.has_rows_between(stored, &now).await? {
+            return Ok(());
+        }
+        if began.elapsed() >= wait || !database.is_owned().await? {
+            break checkpoint;
+        }
+        sleep(AGAIN).await;
+    };
+    for (table, name) in config.fitted().await?.tables() {
+        let rows = RowOptions {
+            connect: config.source.connect.clone(),
+            table: name.clone(),
+            id: table.columns.id.clone(),
+            created_at: table.columns.created_at.clone(),
+            stored: table.columns.xid.clone().zip(checkpoint.visible.clone()),
+        };
+        let (ids, mut added) = (config.outbox.event_ids(table), Ok(()));
+        rows_not_stored(&rows, |id, created_at| {
+            if added.is_ok() {
+                // The time of the commit is not known. That of the insert can be much earlier.
+                let since = created_at.map_or(checkpoint.at, |created_at| created_at.max(checkpoint.at));
+                added = collector.reason(Kind::InSlot, &ids.event_id(id), since);
+            }
+        })
+        .await?;
+        added?;
+    }
+    Ok(())
 }
 
 /// Adds the dead letters.

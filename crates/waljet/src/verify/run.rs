@@ -118,9 +118,12 @@ impl Run<'_> {
             reader.skip_to(start).await?;
         }
         // All rows that were read were committed before this position. The relay can reach it while most of the stream is read.
-        let end = end_of_wal(&config.source.connect).await?;
+        let end = if config.polls() { None } else { Some(end_of_wal(&config.source.connect).await?) };
         self.read_stream(&mut reader).await?;
-        Box::pin(pending::in_slot(config, end, self.options.wait, &mut self.collector)).await?;
+        match end {
+            Some(end) => Box::pin(pending::in_slot(config, end, self.options.wait, &mut self.collector)).await?,
+            None => Box::pin(pending::in_tables(config, self.options.wait, &mut self.collector)).await?,
+        }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
         self.read_stream(&mut reader).await?;
         self.find_expired(&mut reader).await

@@ -1,13 +1,15 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
 
-use waljet_fault::{Fault, Finding};
+use waljet_fault::{Check, Fault, Finding};
 
 use super::{server, slot as room};
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, STANDBY, protocol};
-use crate::options::TableName;
-use crate::setup::grant::Grant;
+use crate::options::{SourceOptions, TableName};
+use crate::setup::grant::{Grant, RoleKind};
+use crate::setup::polling::conditions::Conditions;
+use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::{OTHER_PROGRAM, ProvisionOptions, ProvisionTable};
 use crate::setup::publication::{Membership, Published};
 use crate::setup::{grant, publication, slot};
@@ -23,8 +25,8 @@ pub const MANY_ROWS: u64 = 100_000;
 pub struct Grantee<'a> {
     /// Its name.
     pub role: &'a str,
-    /// Whether it is the relay's role, which must also log in and read the WAL.
-    pub is_relay: bool,
+    /// What it is used for.
+    pub kind: RoleKind,
     /// What it needs.
     pub grants: Vec<Grant>,
 }
@@ -70,19 +72,15 @@ async fn look(
         let what = "the server is a standby, where nothing can be created";
         return Err(Fault::new(STANDBY, what).hint("connect to the primary"));
     }
-    let (mut checks, source) = (Vec::new(), options.source());
-    let settings = server::check(&control, &source, &mut checks).await?;
-    let found = slot::read(&control, &options.slot).await?;
-    if found.is_none() {
-        checks.extend(room::room_for_slot(&settings));
+    let (source, polls) = (options.source(), options.polled.is_some());
+    // Whether a checkpoint is new shows when it is stored.
+    let is_new = polls || !look_at_slot(&control, &source, faults).await?;
+    if polls {
+        fault_of(server::version(&control)).map_or(Ok(()), Err)?;
     }
-    // If the slot exists, no remaining step needs the attribute.
-    let matters = |name: &str| found.is_none() || name != server::ROLE;
-    faults.extend(checks.into_iter().filter(|check| matters(&check.name)).filter_map(|check| match check.finding {
-        Finding::Fault(fault) => Some(fault),
-        Finding::Good(_) | Finding::Warning { .. } => None,
-    }));
-    faults.extend(found.as_ref().and_then(|slot| slot.unusable(options.connect.dbname())));
+    for table in source.polled_tables() {
+        faults.extend(Conditions::read(&control, table, None).await?.iter().flat_map(Conditions::before_init));
+    }
 
     let mut tables = Vec::new();
     for table in &options.tables {
@@ -91,20 +89,20 @@ async fn look(
         tables.push((table, state.kind.is_some()));
     }
     let published = Published::read(&control, &source).await?;
-    if published.exists() && tables.iter().all(|(_, exists)| *exists) {
+    if !polls && published.exists() && tables.iter().all(|(_, exists)| *exists) {
         faults.extend(published.fault(&source));
     }
-    let denied = privileges(&control, options, &tables, published.exists()).await?;
+    let denied = privileges(&control, options, &tables, polls || published.exists()).await?;
     faults.extend(denied.map(|fault| fault.hint(ask_superuser(options, flags))));
-    for Grantee { role, is_relay, grants } in grantees {
-        match grant::attributes(&control, role, *is_relay).await {
+    for Grantee { role, kind, grants } in grantees {
+        match grant::attributes(&control, role, *kind).await {
             Ok(_) => faults.extend(grant::may_grant(&control, &options.connect, role, grants).await.err()),
             Err(fault) => faults.push(fault),
         }
     }
 
     let mut rows = Vec::new();
-    if found.is_none() && options.create_slot {
+    if is_new && options.create_slot {
         for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
             match count(&control, &table.name).await {
                 Ok(0) => {}
@@ -113,6 +111,28 @@ async fn look(
         }
     }
     Ok(rows)
+}
+
+/// Adds why the slot cannot be created or used. Returns whether it exists.
+async fn look_at_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<Fault>) -> Result<bool, Fault> {
+    let mut checks = Vec::new();
+    let settings = server::check(control, source, &mut checks).await?;
+    let found = slot::read(control, &source.slot).await?;
+    if found.is_none() {
+        checks.extend(room::room_for_slot(&settings));
+    }
+    // If the slot exists, no remaining step needs the attribute.
+    checks.retain(|check| found.is_none() || check.name != server::ROLE);
+    faults.extend(checks.into_iter().filter_map(fault_of));
+    faults.extend(found.as_ref().and_then(|slot| slot.unusable(source.connect.dbname())));
+    Ok(found.is_some())
+}
+
+fn fault_of(check: Check) -> Option<Fault> {
+    match check.finding {
+        Finding::Fault(fault) => Some(fault),
+        Finding::Good(_) | Finding::Warning { .. } => None,
+    }
 }
 
 /// Returns why a table cannot be an outbox, as far as `init` does not create it.
@@ -145,7 +165,11 @@ async fn privileges(
             wanted.push((format!("table {}", table.name), table.name.schema.clone()));
         }
     }
-    let own = [(options.checkpoint, CHECKPOINT_TABLE), (options.dead_letters, DEAD_LETTER_TABLE)];
+    let own = [
+        (options.checkpoint, CHECKPOINT_TABLE),
+        (options.dead_letters, DEAD_LETTER_TABLE),
+        (options.polled.is_some(), ROUND_TABLE),
+    ];
     for (_, name) in own.iter().filter(|(used, _)| *used) {
         let sql = format!("SELECT {} IS NOT NULL AS present", name.parse::<TableName>()?.oid());
         if !flag(&control.row(&format!("look for table {name}"), &sql).await?, "present") {

@@ -70,7 +70,7 @@ pub(super) async fn check(
     Ok(settings)
 }
 
-fn version(control: &Control) -> Check {
+pub(super) fn version(control: &Control) -> Check {
     let found = &control.version_text;
     let fault = (control.version < OLDEST).then(|| {
         Fault::new(VERSION, format!("expected PostgreSQL 14 or later, found {found}")).hint("upgrade the server")

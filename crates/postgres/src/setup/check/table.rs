@@ -75,7 +75,8 @@ async fn columns(
     }
     let (existing, absent): (Vec<&String>, Vec<&String>) = assumed.iter().partition(|column| find(column).is_some());
     let mapped = || wanted.iter().chain(existing.iter().copied()).filter_map(find);
-    let is_sent = |row: &SimpleQueryRow| !state.omitted.iter().any(|name| name == text(row, "name"));
+    let is_sent =
+        |row: &SimpleQueryRow| options.polled.is_some() || !state.omitted.iter().any(|name| name == text(row, "name"));
     if let Some(row) = mapped().find(|row| !text(row, "generated").is_empty() && !is_sent(row)) {
         return Ok(vec![generated(control, options, table, text(row, "name"))]);
     }

@@ -1,7 +1,7 @@
 //! The commands of an operator for dead letters. They work while the relay runs.
 
 use bytes::Bytes;
-use futures_util::{StreamExt, pin_mut};
+use futures_util::StreamExt;
 use tokio_postgres::Row;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -28,12 +28,15 @@ impl DeadLetterTable {
             };
             let columns = row::all(session.encoding);
             let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE slot = $1{filter} ORDER BY number");
-            let rows = session.control.client().query_raw(&sql, [&self.slot]).await?;
-            pin_mut!(rows);
+            let transaction = session.control.transaction().await?;
+            // The reader of the list may be slow.
+            transaction.batch_execute("SET LOCAL idle_in_transaction_session_timeout = 0").await?;
+            let mut rows = Box::pin(transaction.query_raw(&sql, [&self.slot]).await?);
             while let Some(row) = rows.next().await {
                 each(record(&row?));
             }
-            Ok(())
+            drop(rows);
+            Ok(transaction.commit().await?)
         };
         let result = read.await;
         self.finish(session, "list the dead letters", result).await
@@ -47,9 +50,11 @@ impl DeadLetterTable {
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         let mut session = self.session().await?;
         let read = async {
-            let transaction = session.control.client().transaction().await?;
+            let transaction = session.control.transaction().await?;
             let number = row::signed(number);
-            Ok(payloads(&transaction, &[number]).await?.remove(&number))
+            let payload = payloads(&transaction, &[number]).await?.remove(&number);
+            transaction.commit().await?;
+            Ok(payload)
         };
         let result = read.await;
         self.finish(session, "read the payload", result).await
@@ -71,13 +76,13 @@ impl DeadLetterTable {
         let sql = "UPDATE waljet.dead_letter SET state = $2, last_at = now(), history = history || $3::text::jsonb \
                    WHERE number = $1 AND state = ANY ($4)";
         let parameters = (row::signed(number), to.name(), entry.to_json());
-        let result = session
-            .control
-            .client()
-            .execute(sql, &[&parameters.0, &parameters.1, &parameters.2, &from])
-            .await
-            .map(|changed| changed > 0)
-            .map_err(Failed::from);
+        let update = async {
+            let transaction = session.control.transaction().await?;
+            let changed = transaction.execute(sql, &[&parameters.0, &parameters.1, &parameters.2, &from]).await?;
+            transaction.commit().await?;
+            Ok(changed > 0)
+        };
+        let result = update.await;
         self.finish(session, "change the dead letter", result).await
     }
 
@@ -96,9 +101,12 @@ impl DeadLetterTable {
 async fn change(session: &mut Session, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Failed> {
     let (columns, encoding) = (row::all(session.encoding), session.encoding);
     let number = row::signed(number);
-    let transaction = session.control.client().transaction().await?;
+    let transaction = session.control.transaction().await?;
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE number = $1 AND state = 'dead' FOR UPDATE");
-    let Some(found) = transaction.query_opt(&sql, &[&number]).await? else { return Ok(false) };
+    let Some(found) = transaction.query_opt(&sql, &[&number]).await? else {
+        transaction.rollback().await?;
+        return Ok(false);
+    };
     let mut letter = row::letter(&found);
     let entry = HistoryEntry { changes: edit.apply(&mut letter), ..entry };
     let text_columns: Vec<String> = row::TEXTS
@@ -126,6 +134,7 @@ async fn change(session: &mut Session, number: u64, edit: &Edit, entry: HistoryE
             put_payload(&transaction, &part, (number, version), payload).await?;
         }
     }
+    drop(found);
     transaction.commit().await?;
     Ok(true)
 }

@@ -97,7 +97,7 @@ function doing(end) {
 function ends(status) {
   const { source = {}, sink = {}, window = {}, postgres = {}, nats = {}, events = {}, checkpoint = {} } = status;
   const { slot } = postgres;
-  set(at('slot'), slot?.database ? `${slot.database}, slot ${slot.name}` : 'PostgreSQL');
+  set(at('slot'), slot?.database ? `${slot.database}, slot ${slot.name}` : `PostgreSQL${status.polling ? ', polled' : ''}`);
   set(at('stream'), nats.stream ?? 'NATS');
   set(at('source-state'), doing(source));
   set(at('sink-state'), doing(sink));
@@ -111,7 +111,7 @@ function ends(status) {
     ['Received', source.received_lsn ?? '–', behind(source.received_lsn)],
     ['Confirmed', source.confirmed_lsn ?? '–', behind(source.confirmed_lsn)],
     ['Checkpoint', checkpoint.confirmed_lsn ?? '–', kept],
-    ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
+    status.polling ? ['WAL kept', 'none', 'no slot'] : ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
     ['Server', postgres.server_version ?? '–'],
   ]);
   facts(at('window'), [

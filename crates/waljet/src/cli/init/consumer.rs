@@ -1,7 +1,7 @@
 //! `waljet init --consumer`: what a service needs in its own database, so that each event takes effect once.
 
 use clap::Args;
-use waljet_postgres::{CONSUMER_SQL, Grantee, Outcome, consumer_grants, init_consumer};
+use waljet_postgres::{CONSUMER_SQL, Grantee, Outcome, RoleKind, consumer_grants, init_consumer};
 
 use super::roles::{grant_missing, statements};
 use crate::cli::{Global, runtime};
@@ -22,7 +22,7 @@ pub(super) struct Consumer {
 impl Consumer {
     /// Creates the functions and lets `role` call them, or prints the SQL for this.
     pub(super) fn run(&self, global: &Global, print: bool, role: Option<&str>) -> Result<Exit, Failure> {
-        let grantee = role.map(|role| Grantee { role, is_relay: false, grants: consumer_grants() });
+        let grantee = role.map(|role| Grantee { role, kind: RoleKind::Service, grants: consumer_grants() });
         if print {
             data(CONSUMER_SQL)?;
             if let Some(grantee) = &grantee {

@@ -1,7 +1,7 @@
 //! `waljet init --deliver`: the tables of webhooks. `waljet init` creates them, too, if the configuration has webhooks.
 
 use waljet_deliver::Targets;
-use waljet_postgres::{DELIVER_SQL, Grantee, Outcome, deliverer_grants, init_deliver, target_grants};
+use waljet_postgres::{DELIVER_SQL, Grantee, Outcome, RoleKind, deliverer_grants, init_deliver, target_grants};
 
 use super::roles::{Roles, grant_missing, statements};
 use crate::config::Config;
@@ -11,7 +11,7 @@ fn grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     let wanted = [(&roles.grant_to, deliverer_grants()), (&roles.producer, target_grants())];
     wanted
         .into_iter()
-        .filter_map(|(role, grants)| Some(Grantee { role: role.as_deref()?, is_relay: false, grants }))
+        .filter_map(|(role, grants)| Some(Grantee { role: role.as_deref()?, kind: RoleKind::Service, grants }))
         .collect()
 }
 

@@ -4,7 +4,7 @@ use clap::Args;
 use waljet_fault::Finding;
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::{
-    CleansUp, ConnectOptions, Grantee, ProvisionOptions, TableName, check_clean_up, grant, let_replicate,
+    CleansUp, ConnectOptions, Grantee, ProvisionOptions, RoleKind, TableName, check_clean_up, grant, let_replicate,
     producer_grants, relay_grants,
 };
 
@@ -30,12 +30,12 @@ impl Roles {
             config.tables().map(|(table, name)| (name.clone(), table.columns.id.clone())).collect();
         let relay = self.grant_to.as_deref().map(|role| Grantee {
             role,
-            is_relay: true,
+            kind: if config.polls() { RoleKind::PollingRelay } else { RoleKind::WalRelay },
             grants: relay_grants(options, cleans_up(config)),
         });
         let producer = self.producer.as_deref().map(|role| Grantee {
             role,
-            is_relay: false,
+            kind: RoleKind::Service,
             grants: producer_grants(options, &ids),
         });
         relay.into_iter().chain(producer).collect()
@@ -50,6 +50,7 @@ impl Roles {
     pub(super) async fn grant(&self, config: &Config, options: &ProvisionOptions) -> Result<(), Failure> {
         let connect = &options.connect;
         if let Some(role) = &self.grant_to
+            && !config.polls()
             && let_replicate(connect, role).await?
         {
             data(&format!("granted  REPLICATION to {role}\n"))?;
@@ -69,9 +70,9 @@ impl Roles {
 }
 
 /// Writes the grants of one role as SQL.
-pub(super) fn statements(Grantee { role, is_relay, grants }: &Grantee<'_>, database: &str) -> String {
+pub(super) fn statements(Grantee { role, kind, grants }: &Grantee<'_>, database: &str) -> String {
     let mut text = format!("-- privileges of role {role:?}\n");
-    if *is_relay {
+    if *kind == RoleKind::WalRelay {
         text.push_str(&format!("ALTER ROLE {} REPLICATION;\n", quote_ident(role)));
     }
     for grant in grants {

@@ -81,7 +81,7 @@ impl Passes for Publisher<'_> {
             Pass::Slot(slot, to) => self.slot(slot, self.servers.slot_source(&slot, to)).await,
             Pass::FormerTables(slot, to) => {
                 let source = self.servers.slot_source(&slot, to);
-                let source = match &self.servers.lock.server().publication {
+                let source = match &self.servers.owner.server().publication {
                     Some(now) => source.skipping_tables_of(now),
                     None => source,
                 };

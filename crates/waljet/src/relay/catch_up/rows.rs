@@ -27,7 +27,7 @@ struct Table<'a> {
 impl Servers {
     /// Describes the tables, and which of their rows are stored.
     fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<Table<'_>> {
-        let tables = self.config.tables().zip(self.lock.filters());
+        let tables = self.config.tables().zip(self.owner.filters());
         tables
             .map(|((table, name), filter)| Table {
                 rows: RowOptions {

@@ -11,23 +11,21 @@ use waljet_pipeline::{OutboxTable, StreamMark, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{
-    CatchUp, CatchUpLock, Failover, ReplaySource, SharedControl, SlotLifetime, SlotState, TableOptions, TableRows,
-    TableSource, are_same_tables,
+    CatchUp, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
 };
 
+use super::owner::Owner;
 use crate::clock::now;
 use crate::config::Config;
-use crate::relay::checkpoint::Store;
 
 /// How long transactions that are older than the snapshot are waited for.
 pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
 
-/// PostgreSQL and the stream, while this relay holds the lock.
+/// PostgreSQL and the stream, while this relay is the only one that catches up.
 pub(super) struct Servers {
     pub(super) config: Config,
     failover: Failover,
-    pub(super) lock: Arc<CatchUpLock>,
-    pub(super) store: Store,
+    pub(super) owner: Arc<Owner>,
     /// The relay's slot as it was found.
     slot: Option<SlotState>,
     /// The rows of the snapshot, once it is taken.
@@ -35,9 +33,8 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(config: Config, failover: Failover, lock: Arc<CatchUpLock>) -> Self {
-        let store = Store::new(&config, SharedControl::default());
-        Self { config, failover, lock, store, slot: None, source: None }
+    pub(super) fn new(config: Config, failover: Failover, owner: Arc<Owner>) -> Self {
+        Self { config, failover, owner, slot: None, source: None }
     }
 
     /// Takes the rows of the snapshot.
@@ -57,10 +54,10 @@ impl Servers {
 }
 
 impl Site for Servers {
-    type Store = Store;
+    type Store = Owner;
 
-    fn store(&self) -> &Store {
-        &self.store
+    fn store(&self) -> &Owner {
+        &self.owner
     }
 
     fn now(&self) -> Timestamp {
@@ -73,7 +70,9 @@ impl Site for Servers {
 
     async fn stream(&self) -> Result<StreamMark, Fault> {
         let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::mark(&client, &self.config.nats, self.subjects()).await
+        waljet_jetstream::mark(&client, &self.config.nats, self.subjects())
+            .await
+            .map(|stream| self.owner.own_part(stream))
     }
 
     async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
@@ -82,22 +81,24 @@ impl Site for Servers {
     }
 
     async fn look(&mut self) -> Result<Found, Fault> {
-        self.slot = slot::show(&self.config.source.connect, &self.config.source.slot).await?;
+        if !self.config.polls() {
+            self.slot = slot::show(&self.config.source.connect, &self.config.source.slot).await?;
+        }
         let slot = self.slot.as_ref().and_then(|slot| {
             let confirmed = slot.confirmed_flush?;
             Some(SlotPosition { confirmed, usable: slot.invalidated().is_none() })
         });
         let tables = &self.config.outbox.tables;
         Ok(Found {
-            server: self.lock.server().clone(),
+            server: self.owner.server().clone(),
             slot,
-            standby: self.lock.is_on_standby(),
+            standby: self.owner.is_on_standby(),
             rows_have_xid: tables.iter().all(|table| table.columns.xid.is_some()),
         })
     }
 
     async fn check_alone(&self) -> Result<(), Fault> {
-        self.lock.check().await
+        self.owner.check().await
     }
 
     async fn drop_slot(&mut self) -> Result<(), Fault> {
@@ -120,7 +121,7 @@ impl Site for Servers {
             let sequence = table.columns.sequence.clone().unwrap_or_default();
             TableRows { table: Clone::clone(name), sequence, stored: known, filter: filter.clone() }
         };
-        let tables = self.config.tables().zip(self.lock.filters()).map(rows).collect();
+        let tables = self.config.tables().zip(self.owner.filters()).map(rows).collect();
         let (slot, wait) = if kept {
             // Nothing can continue without the snapshot, so wait for older transactions even if they take long.
             (SlotLifetime::Temporary, OLDER_TRANSACTIONS)
@@ -128,7 +129,13 @@ impl Site for Servers {
             (SlotLifetime::Kept(self.config.source.slot.clone(), self.failover), DEFAULT_CREATE_WAIT)
         };
         let options = TableOptions { connect: self.config.source.connect.clone(), slot, tables, wait };
-        let (source, CatchUp { at, visible, rows }) = TableSource::create(options).await?;
+        let (source, CatchUp { at, visible, rows }) = match &*self.owner {
+            Owner::Slot(..) => TableSource::create(options).await?,
+            Owner::Poll(leased) => {
+                TableSource::without_slot(&options.connect, &options.tables, (&leased.database, self.owner.server()))
+                    .await?
+            }
+        };
         self.source = Some(source);
         Ok(Snapshot { at, visible, rows })
     }

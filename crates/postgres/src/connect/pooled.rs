@@ -1,0 +1,86 @@
+//! The settings of a connection that may lead through a pooler in transaction mode.
+//!
+//! Such a pooler refuses settings at the login, and gives each transaction another session, which other clients use, too. So the settings
+//! are sent at the start of each transaction, and end with it.
+
+use std::fmt::Write as _;
+
+use crate::connect::settings::{ALLOW_POLICIES, PINNED, STATEMENT_TIMEOUT};
+use crate::sql::quote_literal;
+
+/// The first query. It changes nothing. `path` is the search path without `pg_catalog`, which is then searched first.
+pub(crate) const FIRST_QUERY: &str = "\
+    SELECT pg_catalog.current_setting('server_version_num') AS num, pg_catalog.current_setting('server_version') AS version, \
+    extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, pg_catalog.pg_is_in_recovery() AS standby, \
+    EXISTS (SELECT FROM pg_catalog.pg_policy WHERE pg_catalog.row_security_active(polrelid)) AS policies, \
+    (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(s), ', ') \
+     FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog') AS path";
+
+/// The first version with `transaction_timeout`.
+const TRANSACTION_TIMEOUT: u32 = 170_000;
+
+/// What each transaction begins with.
+#[derive(Debug)]
+pub(crate) struct LocalSettings {
+    /// Names, and values as SQL.
+    values: Vec<(&'static str, String)>,
+    /// Whether the server accepts writes, whatever its default for transactions is.
+    pub(crate) writes: bool,
+    /// Whether policies of row-level security apply to the role.
+    pub(crate) policies: bool,
+    /// Whether a transaction is open that already has the settings.
+    pub(crate) in_transaction: bool,
+}
+
+impl LocalSettings {
+    /// Returns the same settings as a session of its own has. `path` comes from [`FIRST_QUERY`].
+    pub(crate) fn new(version: u32, path: Option<String>) -> Self {
+        let values = vec![("search_path", path.unwrap_or_else(|| "''".to_owned()))];
+        let mut settings = Self { values, writes: false, policies: false, in_transaction: false };
+        settings.set(PINNED);
+        // These come too late for a transaction that has begun.
+        settings.values.retain(|(name, _)| !name.starts_with("default_transaction"));
+        let limit = STATEMENT_TIMEOUT.as_millis().to_string();
+        settings.set(&[("synchronous_commit", "local"), ("statement_timeout", &limit), ("lock_timeout", &limit)]);
+        if version >= TRANSACTION_TIMEOUT {
+            settings.set(&[("transaction_timeout", "0")]);
+        }
+        settings
+    }
+
+    /// Changes settings for all later transactions.
+    pub(crate) fn set(&mut self, settings: &[(&'static str, &str)]) {
+        self.values.retain(|(name, _)| settings.iter().all(|(changed, _)| changed != name));
+        self.values.extend(settings.iter().map(|(name, value)| (*name, quote_literal(value))));
+    }
+
+    /// Returns the first statements of a transaction with this isolation level. They return no rows.
+    pub(crate) fn statements(&self, isolation: &str) -> String {
+        let access = if self.writes { "READ WRITE" } else { "READ ONLY" };
+        let mut sql = format!("SET LOCAL TRANSACTION ISOLATION LEVEL {isolation}, {access};");
+        for (name, value) in &self.values {
+            let _ = write!(sql, "SET LOCAL {name}={value};");
+        }
+        if self.policies {
+            let allow = ALLOW_POLICIES.replace("'on', false)", "'on', true)");
+            let _ = write!(sql, "SELECT FROM ({allow}) allowed WHERE set_config IS NULL;");
+        }
+        sql
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_setting_outlives_its_transaction() {
+        let mut settings = LocalSettings::new(180_000, None);
+        settings.policies = true;
+        settings.set(&[("statement_timeout", "0")]);
+        let sql = settings.statements("READ COMMITTED");
+        assert_eq!(sql.matches("SET ").count(), sql.matches("SET LOCAL ").count(), "{sql}");
+        assert!(sql.contains("set_config('row_security', 'on', true)"), "{sql}");
+        assert_eq!(sql.matches("statement_timeout").count(), 1, "{sql}");
+    }
+}

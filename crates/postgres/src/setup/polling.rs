@@ -1,0 +1,95 @@
+//! Creates and checks what a polling relay needs.
+
+pub(crate) mod conditions;
+pub(crate) mod objects;
+
+use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_pipeline::poll::never_started;
+
+use crate::connect::control::{Control, flag, text};
+use crate::connect::server_error::ServerError;
+use crate::error::{PRIVILEGE, STANDBY};
+use crate::options::{SourceOptions, TableName};
+use crate::sql::{quote_ident, quote_literal};
+
+/// Returns the fault for a standby.
+pub(crate) fn on_standby() -> Fault {
+    let what = "the server is a standby, which cannot be polled: its snapshots do not list the open transactions";
+    Fault::new(STANDBY, what).hint("connect to the primary")
+}
+
+/// Makes an error of the server about the relay's own tables more precise.
+pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
+    if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::is_behind(&fault, state)) {
+        let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
+        return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint("waljet init").cause(fault);
+    }
+    if fault.code == PRIVILEGE { fault.hint(own_grants(role)) } else { fault }
+}
+
+fn own_grants(role: &str) -> String {
+    let role = quote_ident(role);
+    format!(
+        "GRANT USAGE ON SCHEMA waljet TO {role}; GRANT SELECT, INSERT, UPDATE ON waljet.checkpoint TO {role}; \
+         GRANT SELECT, INSERT, DELETE ON waljet.round TO {role};"
+    )
+}
+
+/// Checks the relay's own tables, and that no slot is left over.
+pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+    let (name, role) = (&options.slot, options.connect.user());
+    let sql = format!(
+        "SELECT EXISTS (SELECT owner FROM waljet.checkpoint WHERE slot = {0}) AS started, (SELECT 1 FROM waljet.round LIMIT 0), \
+         has_table_privilege('waljet.checkpoint', 'UPDATE') AND has_table_privilege('waljet.round', 'INSERT') \
+         AND has_table_privilege('waljet.round', 'DELETE') AS granted, \
+         EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {0} AND database = current_database()) AS has_slot",
+        quote_literal(name)
+    );
+    let row = control.row("read the rounds", &sql).await.map_err(|fault| explain_own_tables(fault, role))?;
+    if !flag(&row, "granted") {
+        let what = format!("role {role:?} may not write waljet.checkpoint and waljet.round");
+        return Err(Fault::new(PRIVILEGE, what).hint(own_grants(role)));
+    }
+    if !flag(&row, "started") {
+        return Err(never_started(name));
+    }
+    let mut checks = vec![Check::good("source", "the tables are polled; no slot is needed")];
+    if flag(&row, "has_slot") {
+        let what = format!("slot {name:?} exists and keeps WAL, but a polling relay does not read it");
+        checks.push(Check::warning("slot", what, "waljet slot drop --yes"));
+    }
+    Ok(checks)
+}
+
+/// Returns why a relay with this role would refuse to poll the tables.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn polling_faults(options: &SourceOptions, role: Option<&str>) -> Result<Vec<Fault>, Fault> {
+    let control = Control::connect(&options.connect).await?;
+    let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
+    let fault = |check: Check| if let Finding::Fault(fault) = check.finding { Some(fault) } else { None };
+    Ok(checks.into_iter().filter_map(fault).collect())
+}
+
+/// Lets the connected role give up deleting from a table that it has just created for the relay of another role. Returns `false` for a
+/// superuser, who cannot.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn give_up_deleting(options: &SourceOptions, table: &TableName) -> Result<bool, Fault> {
+    let (control, context) = (Control::connect(&options.connect).await?, format!("revoke DELETE on {table}"));
+    let sql = format!(
+        "SELECT oid::regclass AS part FROM pg_class WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
+         AND current_setting('is_superuser') = 'off'",
+        table.oid()
+    );
+    let parts = control.rows(&context, &sql).await?;
+    for part in &parts {
+        control.rows(&context, &format!("REVOKE DELETE, TRUNCATE ON {} FROM CURRENT_USER", text(part, "part"))).await?;
+    }
+    Ok(!parts.is_empty())
+}

@@ -1,0 +1,221 @@
+//! The conditions under which polling a table loses and reorders nothing.
+
+use tokio_postgres::SimpleQueryRow;
+use waljet_fault::{Check, Fault};
+
+use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::settings::see_all_rows;
+use crate::error::{POLL_DELETE, POLL_SEQUENCE, POLL_XID, PRIVILEGE, ROW_SECURITY, TABLE_KIND};
+use crate::options::{PolledTable, TableName};
+use crate::sql::{quote_ident, quote_literal};
+
+/// The trigger that corrects transaction ids.
+pub(crate) const TRIGGER: &str = "waljet_xid";
+
+/// Checks all tables that exist, for a relay with this role; the default is the connected one.
+pub(crate) async fn check_all(
+    control: &Control,
+    tables: &[PolledTable],
+    role: Option<&str>,
+) -> Result<Vec<Check>, Fault> {
+    let mut checks = Vec::new();
+    for table in tables {
+        checks.extend(Conditions::read(control, table, role).await?.iter().flat_map(Conditions::checks));
+    }
+    Ok(checks)
+}
+
+/// What the catalogue says about a table.
+pub(crate) struct Conditions<'a> {
+    table: &'a PolledTable,
+    row: SimpleQueryRow,
+}
+
+impl<'a> Conditions<'a> {
+    /// Returns `None` if the table does not exist.
+    pub(crate) async fn read(
+        control: &Control,
+        table: &'a PolledTable,
+        role: Option<&str>,
+    ) -> Result<Option<Self>, Fault> {
+        let rows = control.rows(&format!("check that {} can be polled", table.name), &select(table, role)).await?;
+        Ok(rows.into_iter().next().map(|row| Self { table, row }))
+    }
+
+    pub(crate) fn has_index(&self) -> bool {
+        flag(&self.row, "indexed")
+    }
+
+    /// Returns a table or partition without a working trigger, as SQL.
+    pub(crate) fn without_trigger(&self) -> Option<String> {
+        optional(&self.row, "unguarded")
+    }
+
+    /// Returns the statement that turns off the cache of the sequence, if it has one.
+    pub(crate) fn uncache(&self) -> Option<String> {
+        let sequence = optional(&self.row, "sequence").filter(|_| text(&self.row, "cache") != "1")?;
+        Some(format!("ALTER SEQUENCE {sequence} CACHE 1;"))
+    }
+
+    /// Returns the faults that `waljet init` cannot fix.
+    pub(crate) fn before_init(&self) -> Vec<Fault> {
+        let is_ready = self.has_index() && self.without_trigger().is_none() && self.uncache().is_none();
+        let denied = (!is_ready && !flag(&self.row, "owns")).then(|| {
+            let what = format!("only the owner of table {} may prepare it for polling", self.table.name);
+            Fault::new(PRIVILEGE, what).hint("let the owner, or a superuser, run waljet init --grant-to ROLE")
+        });
+        [self.xid_column(), self.sequence_column(), denied].into_iter().flatten().collect()
+    }
+
+    fn checks(&self) -> Vec<Check> {
+        let PolledTable { name, xid, sequence, .. } = self.table;
+        let result = |what: &str, fault: Option<Fault>, good: String| match fault {
+            Some(fault) => Check::fault(what, fault),
+            None => Check::good(what, good),
+        };
+        let index = if self.has_index() {
+            Check::good("index", format!("{name} has an index on {xid}"))
+        } else {
+            let what = format!("{name} has no index on {xid}: each round reads the whole table");
+            Check::warning("index", what, "waljet init")
+        };
+        vec![
+            result("reading", self.reading(), format!("all rows of {name} can be read")),
+            result(
+                "xid",
+                self.xid_column().or_else(|| self.trigger()),
+                format!("{name}.{xid} is always the inserting transaction"),
+            ),
+            result(
+                "sequence",
+                self.sequence_column().or_else(|| self.cache()),
+                format!("{name}.{sequence} has a sequence without cache"),
+            ),
+            result("deleting", self.deleting(), format!("only the relay and superusers may delete from {name}")),
+            index,
+        ]
+    }
+
+    fn reading(&self) -> Option<Fault> {
+        let (name, role) = (&self.table.name, text(&self.row, "role"));
+        if let Some(part) = optional(&self.row, "unlogged") {
+            let what = format!("{part} is unlogged or foreign: its rows may be gone before they are read");
+            return Some(Fault::new(TABLE_KIND, what).hint(format!("ALTER TABLE {part} SET LOGGED; or detach it")));
+        }
+        if flag(&self.row, "hidden") {
+            let what = format!("row-level security may hide rows of {name} from role {role:?}");
+            return Some(Fault::new(ROW_SECURITY, what).hint(see_all_rows(role)));
+        }
+        let (schema, quoted) = (quote_ident(&name.schema), quote_ident(role));
+        (!flag(&self.row, "readable")).then(|| {
+            Fault::new(PRIVILEGE, format!("role {role:?} may not read table {name}")).hint(format!(
+                "GRANT USAGE ON SCHEMA {schema} TO {quoted}; GRANT SELECT ON {} TO {quoted};",
+                name.quoted()
+            ))
+        })
+    }
+
+    fn xid_column(&self) -> Option<Fault> {
+        let PolledTable { name, xid, .. } = self.table;
+        (!flag(&self.row, "has_xid")).then(|| {
+            let what = format!("table {name} has no column {xid:?} of type xid8 for the transaction that inserted a row");
+            Fault::new(POLL_XID, what).hint(format!(
+                "ALTER TABLE {} ADD COLUMN {} xid8 NOT NULL DEFAULT pg_current_xact_id(); or correct outbox.columns.xid",
+                name.quoted(),
+                quote_ident(xid)
+            ))
+        })
+    }
+
+    fn trigger(&self) -> Option<Fault> {
+        let what = format!(
+            "trigger {TRIGGER} of table {} is missing or not always enabled: a row that brings its own value for column {:?} is never published",
+            self.without_trigger()?,
+            self.table.xid
+        );
+        Some(Fault::new(POLL_XID, what).hint("waljet init creates it; then waljet verify finds rows that were missed"))
+    }
+
+    fn sequence_column(&self) -> Option<Fault> {
+        let PolledTable { name, sequence, .. } = self.table;
+        (!flag(&self.row, "ascends")).then(|| {
+            let what = format!(
+                "table {name} has no integer column {sequence:?} that is NOT NULL and gets its values from an ascending sequence without CYCLE"
+            );
+            Fault::new(POLL_SEQUENCE, what).hint(format!(
+                "set outbox.columns.sequence to such a column; to add one: ALTER TABLE {} ADD COLUMN seq bigint GENERATED ALWAYS AS IDENTITY;",
+                name.quoted()
+            ))
+        })
+    }
+
+    fn cache(&self) -> Option<Fault> {
+        let (sequence, cache) = (text(&self.row, "sequence"), text(&self.row, "cache"));
+        let what = format!(
+            "sequence {sequence}: expected CACHE 1, found CACHE {cache}, with which a later event can get a lower number"
+        );
+        Some(Fault::new(POLL_SEQUENCE, what).hint(self.uncache()?))
+    }
+
+    fn deleting(&self) -> Option<Fault> {
+        let what = format!(
+            "other roles than the relay's may delete rows of {} ({}): a row that is deleted before it was read is lost",
+            self.table.name,
+            optional(&self.row, "deleters")?
+        );
+        Some(Fault::new(POLL_DELETE, what).hint(text(&self.row, "revoke")))
+    }
+}
+
+/// Returns the query for [`Conditions`].
+fn select(table: &PolledTable, role: Option<&str>) -> String {
+    let (xid, sequence) = (quote_literal(&table.xid), quote_literal(&table.sequence));
+    let role = role.map_or_else(|| "current_user".to_owned(), |role| format!("{}::name", quote_literal(role)));
+    format!(
+        "WITH RECURSIVE tree AS (SELECT {oid} AS oid, 0 AS level UNION SELECT inhrelid, level + 1 FROM pg_inherits JOIN tree ON inhparent = oid), \
+         part AS (SELECT oid, level, relkind, relpersistence, coalesce(relacl, acldefault('r', relowner)) AS acl, \
+           format('%s.%I', relnamespace::regnamespace, relname) AS name FROM tree JOIN pg_class USING (oid)), \
+         deleter AS ({deleters}) \
+         SELECT {role} AS role, pg_has_role(c.relowner, 'USAGE') AS owns, \
+           has_table_privilege({role}, c.oid, 'SELECT') AND has_schema_privilege({role}, c.relnamespace, 'USAGE') AS readable, \
+           row_security_active(c.oid) AND current_setting('row_security') = 'off' AS hidden, \
+           (SELECT min(name) FROM part WHERE level > 0 AND (relkind = 'f' OR relpersistence <> 'p')) AS unlogged, \
+           x.atttypid = 'xid8'::regtype AS has_xid, \
+           EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indkey[0] = x.attnum AND indisvalid AND indpred IS NULL \
+             AND pg_index_column_has_property(indexrelid, 1, 'orderable')) AS indexed, \
+           (SELECT name FROM part WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = part.oid AND tgname = '{TRIGGER}' \
+             AND tgenabled = 'A' AND tgargs = convert_to({xid}, getdatabaseencoding()) || decode('00', 'hex')) ORDER BY level LIMIT 1) AS unguarded, \
+           s.attnotnull AND s.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) AND seqincrement > 0 AND NOT seqcycle AS ascends, \
+           (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = seqrelid) AS sequence, seqcache AS cache, \
+           (SELECT string_agg(DISTINCT who, ', ') FROM deleter) AS deleters, (SELECT string_agg(fix, ' ') FROM deleter) AS revoke \
+         FROM pg_class c LEFT JOIN pg_attribute x ON x.attrelid = c.oid AND x.attname = {xid} \
+         LEFT JOIN pg_attribute s ON s.attrelid = c.oid AND s.attname = {sequence} \
+         LEFT JOIN pg_sequence ON seqrelid = ANY (ARRAY( \
+           SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid AND refobjsubid = s.attnum AND deptype = 'i' \
+           UNION ALL SELECT refobjid FROM pg_attrdef d JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = d.oid \
+           WHERE adrelid = c.oid AND adnum = s.attnum)) \
+         WHERE c.oid = (SELECT oid FROM tree WHERE level = 0) AND c.relkind IN ('r', 'p')",
+        oid = table.name.oid(),
+        deleters = deleters(&role),
+    )
+}
+
+/// Returns the query for the other roles that may delete, each with the statement that prevents it.
+///
+/// Nothing can be revoked from superusers, nor from the administrators of managed services, who have `pg_write_all_data` through a group.
+/// A group whose only member is the relay's role counts as that role. If the owner of `waljet.round` runs the check, so do the roles that
+/// it has allowed to record rounds.
+fn deleters(role: &str) -> String {
+    let rounds = TableName::new("waljet", "round").oid();
+    format!(
+        "WITH other AS (SELECT oid, rolcanlogin FROM pg_roles r WHERE NOT rolsuper AND rolname <> {role} \
+           AND NOT (SELECT coalesce(bool_and(pg_get_userbyid(member) = {role}), false) AND NOT rolcanlogin FROM pg_auth_members WHERE roleid = r.oid) \
+           AND NOT EXISTS (SELECT FROM pg_class, aclexplode(relacl) WHERE pg_class.oid = {rounds} AND privilege_type = 'INSERT' \
+             AND grantee = r.oid AND grantee <> relowner AND pg_has_role({role}, relowner, 'USAGE'))) \
+         SELECT who, format('REVOKE DELETE, TRUNCATE ON %s FROM %s;', string_agg(DISTINCT name, ', '), who) AS fix \
+         FROM part, aclexplode(acl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') who \
+         WHERE privilege_type IN ('DELETE', 'TRUNCATE') AND (grantee = 0 OR grantee IN (SELECT oid FROM other)) GROUP BY who \
+         UNION ALL SELECT member::regrole::text, format('REVOKE pg_write_all_data FROM %s;', member::regrole) FROM pg_auth_members \
+         WHERE roleid = 'pg_write_all_data'::regrole AND member IN (SELECT oid FROM other WHERE rolcanlogin)"
+    )
+}

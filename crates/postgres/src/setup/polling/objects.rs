@@ -1,0 +1,115 @@
+//! Creates the objects of a polling relay.
+
+use std::time::Duration;
+
+use waljet_fault::Fault;
+use waljet_pipeline::poll::POLLED;
+
+use super::conditions::{Conditions, TRIGGER};
+use crate::connect::control::{Control, flag};
+use crate::connect::identify::{SYSTEM_ID, TIMELINE};
+use crate::options::{PolledTable, TableName};
+use crate::sql::{quote_ident, quote_literal, suffixed};
+
+/// The table of the rounds, which [`MIGRATION`] creates.
+pub(crate) const ROUND_TABLE: &str = "waljet.round";
+
+/// Creates the relay's own objects. It can be repeated.
+pub(crate) const MIGRATION: &str = include_str!("../../../../../migrations/0009_poll.up.sql");
+
+/// The index of a larger table is built while producers continue. That waits for all older transactions.
+const LARGE_TABLE_BYTES: u64 = 32 * 1024 * 1024;
+
+/// How long building an index may take.
+const INDEX_LIMIT: Duration = Duration::from_secs(24 * 3600);
+
+/// Returns whether the objects of [`MIGRATION`] exist.
+pub(crate) async fn is_migrated(control: &Control) -> Result<bool, Fault> {
+    let [rounds, checkpoint] = ["round", "checkpoint"].map(|name| TableName::new("waljet", name).oid());
+    let sql = format!(
+        "SELECT {rounds} IS NOT NULL AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'owner') \
+         AND EXISTS (SELECT FROM pg_proc WHERE proname = 'correct_xid' AND pronamespace = to_regnamespace('waljet')) AS present"
+    );
+    Ok(flag(&control.row(&format!("look for table {ROUND_TABLE}"), &sql).await?, "present"))
+}
+
+/// Returns the statements for the index and the trigger of a table.
+pub(crate) fn table_sql(table: &PolledTable) -> String {
+    format!("CREATE INDEX IF NOT EXISTS {};\n{}", index(table), trigger(&table.name.quoted(), &table.xid))
+}
+
+fn index_name(table: &TableName) -> TableName {
+    TableName::new(&table.schema, suffixed(&table.name, "_waljet_poll"))
+}
+
+fn index(PolledTable { name, xid, sequence, .. }: &PolledTable) -> String {
+    let index = quote_ident(&index_name(name).name);
+    format!("{index} ON {} ({}, {})", name.quoted(), quote_ident(xid), quote_ident(sequence))
+}
+
+fn trigger(table: &str, xid: &str) -> String {
+    format!(
+        "CREATE OR REPLACE TRIGGER {TRIGGER} BEFORE INSERT ON {table} FOR EACH ROW\n    \
+         WHEN (NEW.{} IS DISTINCT FROM pg_current_xact_id()) EXECUTE FUNCTION waljet.correct_xid({});\n\
+         ALTER TABLE {table} ENABLE ALWAYS TRIGGER {TRIGGER};",
+        quote_ident(xid),
+        quote_literal(xid)
+    )
+}
+
+/// Creates the index and the trigger of a table, and turns off the cache of its sequence. Returns whether anything was changed.
+pub(crate) async fn prepare_table(control: &Control, table: &PolledTable) -> Result<bool, Fault> {
+    let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
+    if let Some(fault) = found.before_init().into_iter().next() {
+        return Err(fault);
+    }
+    let context = format!("prepare table {} for polling", table.name);
+    // Partitions get the trigger from their table. Tables that inherit from it do not.
+    let (mut next, mut done) = (found.without_trigger().map(|_| table.name.quoted()), Vec::new());
+    while let Some(part) = next.filter(|part| !done.contains(part)) {
+        control.rows(&context, &trigger(&part, &table.xid)).await?;
+        done.push(part);
+        next = Conditions::read(control, table, None).await?.and_then(|found| found.without_trigger());
+    }
+    if let Some(sql) = found.uncache() {
+        control.rows(&context, &sql).await?;
+    }
+    if !found.has_index() {
+        create_index(control, &context, table).await?;
+    }
+    Ok(!done.is_empty() || found.uncache().is_some() || !found.has_index())
+}
+
+async fn create_index(control: &Control, context: &str, table: &PolledTable) -> Result<(), Fault> {
+    let (name, oid) = (index_name(&table.name), table.name.oid());
+    // A partitioned table has no size of its own, and does not support CONCURRENTLY.
+    let sql = format!(
+        "SELECT pg_relation_size({oid}) > {LARGE_TABLE_BYTES} AS large, \
+         EXISTS (SELECT FROM pg_index WHERE indexrelid = {} AND indrelid = {oid} AND NOT indisvalid) AS unfinished",
+        name.oid()
+    );
+    let found = control.row(context, &sql).await?;
+    if flag(&found, "unfinished") {
+        control.rows(context, &format!("DROP INDEX {}", name.quoted())).await?;
+    }
+    if flag(&found, "large") {
+        return control
+            .alone(context, &format!("CREATE INDEX CONCURRENTLY {}", index(table)), INDEX_LIMIT)
+            .await
+            .map(drop);
+    }
+    let sql = format!("SET LOCAL statement_timeout = 0; CREATE INDEX {}", index(table));
+    control.rows_within(context, &sql, INDEX_LIMIT).await.map(drop)
+}
+
+/// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did.
+pub(crate) fn start_sql(name: &str) -> String {
+    format!(
+        "WITH started AS (\n    \
+         INSERT INTO waljet.checkpoint (slot, system_id, timeline, publication, snapshot, confirmed_lsn, snapshot_after)\n    \
+         SELECT {}, {SYSTEM_ID},\n        {TIMELINE}, '{POLLED}', pg_current_snapshot(), lsn, lsn\n    \
+         FROM pg_current_wal_insert_lsn() lsn ON CONFLICT DO NOTHING RETURNING slot\n\
+         ), left_over AS (DELETE FROM {ROUND_TABLE} WHERE slot IN (TABLE started))\nTABLE started;",
+        quote_literal(name)
+    )
+}

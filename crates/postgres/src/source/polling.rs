@@ -1,0 +1,10 @@
+//! The database of a polling relay: the statements for the rules in [`waljet_pipeline::poll`].
+//!
+//! Each request is one transaction and leaves nothing in the session, so all of it works through a pooler in transaction mode.
+
+mod database;
+mod lease;
+mod rounds;
+mod rows;
+
+pub use database::PolledDatabase;

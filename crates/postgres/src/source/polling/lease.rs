@@ -1,0 +1,236 @@
+//! The lease in the checkpoint's row, and the statements that only its owner may run.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use tokio_postgres::SimpleQueryRow;
+use waljet_event::{History, Lsn, Timestamp};
+use waljet_fault::Fault;
+use waljet_pgoutput::Oid;
+use waljet_pipeline::error::DATABASE_CHANGED;
+use waljet_pipeline::poll::{Claim, LEASE, Lease, POLLED, Round, never_started};
+use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
+
+use super::database::PolledDatabase;
+use crate::connect::control::{flag, parsed, text};
+use crate::connect::identify::{SYSTEM_ID, TIMELINE};
+use crate::error::{self, CATCH_UP, SLOT_ACTIVE};
+use crate::setup::polling::explain_own_tables;
+use crate::sql::quote_literal;
+use crate::store::checkpoint::checkpoint;
+
+/// How often a relay that stands by tries to take the lease.
+const TRY_AGAIN: Duration = Duration::from_secs(1);
+
+/// The columns for [`checkpoint`].
+const CHECKPOINT: &str = "c.*, (extract(epoch FROM updated_at) * 1000000)::bigint AS at";
+
+/// The columns for [`round`].
+pub(super) const ROUND: &str = "lsn, (extract(epoch FROM found_at) * 1000000)::bigint AS at, snapshot, counts";
+
+/// Returns the condition that a relay has the lease. It ends early with its server process, and if the server's clock is set back.
+fn is_owned() -> String {
+    format!(
+        "coalesce(owner IS NOT NULL AND abs(extract(epoch FROM clock_timestamp() - renewed_at)) < {} \
+         AND (owner_pid IS NULL OR EXISTS (SELECT FROM pg_stat_get_activity(owner_pid))), false)",
+        LEASE.as_secs()
+    )
+}
+
+/// Returns the statement that stores a gap if the checkpoint comes from a dump of a cluster with the same system identifier, as clusters
+/// from one disk image have. Its snapshot would hide new rows. It is known by being written (`xmin`) before its own snapshot or position,
+/// which the next update would conceal.
+fn note_if_copied(name: &str) -> String {
+    format!(
+        "UPDATE waljet.checkpoint SET snapshot = NULL, confirmed_lsn = '0/0', \
+           gap = 'the checkpoint was restored from a cluster with later transaction ids [{DATABASE_CHANGED}]' \
+         WHERE slot = {name} AND publication = '{POLLED}' AND system_id = {SYSTEM_ID} AND (confirmed_lsn > pg_current_wal_insert_lsn() \
+           OR (SELECT since < 0 OR age(xmin)::bigint - age(next::xid) > since FROM pg_snapshot_xmax(pg_current_snapshot()) next, \
+             LATERAL (SELECT next::text::bigint - pg_snapshot_xmin(snapshot::pg_snapshot)::text::bigint AS since) used))"
+    )
+}
+
+impl PolledDatabase {
+    /// Returns whether any relay has the lease.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the database.
+    pub async fn is_owned(&self) -> Result<bool, Fault> {
+        let sql = format!("SELECT FROM waljet.checkpoint WHERE slot = {} AND {}", self.name, is_owned());
+        Ok(!self.own_rows("look for a running relay", &sql).await?.is_empty())
+    }
+
+    /// Stores a checkpoint that says that nothing is published yet, unless there is one. A backfill needs it for its lease.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the database.
+    pub async fn prepare_backfill(&self) -> Result<(), Fault> {
+        let sql = format!(
+            "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, publication, gap) \
+             VALUES ({}, {SYSTEM_ID}, {TIMELINE}, '0/0', '{POLLED}', 'a backfill was not finished [{CATCH_UP}]') ON CONFLICT DO NOTHING",
+            self.name
+        );
+        self.own_rows("store the checkpoint", &sql).await.map(drop)
+    }
+
+    /// Returns the condition for the checkpoint's row while this relay owns it.
+    pub(super) fn is_mine(&self) -> String {
+        format!("slot = {} AND owner = {}", self.name, self.token)
+    }
+
+    /// Returns the call that lets a new owner wait for a round that is being recorded. A row lock would write WAL for each round.
+    pub(super) fn lock_rounds(&self) -> String {
+        format!("pg_advisory_xact_lock(hashtextextended('waljet rounds of ' || {}, 0))", self.name)
+    }
+
+    fn taken(&self) -> Fault {
+        Fault::new(SLOT_ACTIVE, format!("another relay owns checkpoint {:?}", self.options.slot))
+            .hint(format!(
+                "this relay stands by, and takes over at most {} s after the other one has ended",
+                LEASE.as_secs() + 1
+            ))
+            .retry_within(TRY_AGAIN)
+    }
+
+    async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+        self.lease_rows(context, sql).await.map_err(|fault| explain_own_tables(fault, self.options.connect.user()))
+    }
+}
+
+impl Lease for PolledDatabase {
+    async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
+        let sql = format!("SELECT {CHECKPOINT} FROM waljet.checkpoint c WHERE slot = {}", self.name);
+        self.own_rows("read the checkpoint", &sql).await?.first().map(checkpoint).transpose()
+    }
+
+    async fn claim(&self) -> Result<Claim, Fault> {
+        let (name, token, mine) = (&self.name, &self.token, self.is_mine());
+        // A relay that reads a slot of this name uses the same row, and takes no lease.
+        let sql = format!(
+            "{copied}; UPDATE waljet.checkpoint SET owner = {token}, owner_pid = pg_backend_pid(), renewed_at = clock_timestamp(), \
+               owner_epoch = coalesce(owner_epoch, 0) + (owner IS DISTINCT FROM {token})::int \
+             WHERE slot = {name} AND (owner = {token} OR NOT {owned}) AND NOT EXISTS (SELECT FROM pg_replication_slots \
+               WHERE slot_name = {name} AND active AND database = current_database()) RETURNING slot; \
+             SELECT {lock} FROM waljet.checkpoint WHERE {mine}; \
+             SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {TIMELINE} AS timeline_now, pg_current_snapshot() AS snapshot_now, \
+               pg_current_wal_insert_lsn() AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
+               WHERE other.slot <> c.slot AND (other.stream = c.stream) IS NOT FALSE) AS shares FROM waljet.checkpoint c WHERE slot = {name}; \
+             SELECT {ROUND} FROM waljet.round WHERE slot = {name} \
+               AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
+            copied = note_if_copied(name),
+            owned = is_owned(),
+            lock = self.lock_rounds(),
+        );
+        let rows = self.own_rows("take the lease", &sql).await?;
+        let (row, rounds) = match rows.as_slice() {
+            [] => return Err(never_started(&self.options.slot)),
+            [updated, _locked, row, rounds @ ..] if !text(updated, "slot").is_empty() => (row, rounds),
+            _ => return Err(self.taken()),
+        };
+        // Behind a pooler, this may already run in another server process. Then the end of the first one must not end the lease.
+        self.renew().await?;
+        Ok(Claim {
+            history: History { system_id: parsed(row, "system_now")?, timeline: parsed(row, "timeline_now")? },
+            wal_end: parsed(row, "wal_end")?,
+            snapshot: parsed(row, "snapshot_now")?,
+            epoch: parsed(row, "owner_epoch")?,
+            checkpoint: checkpoint(row)?,
+            rounds: rounds.iter().map(round).collect::<Result<_, _>>()?,
+            shares_stream: flag(row, "shares"),
+        })
+    }
+
+    async fn renew(&self) -> Result<Lsn, Fault> {
+        let sql = format!(
+            "UPDATE waljet.checkpoint SET renewed_at = clock_timestamp(), \
+             owner_pid = CASE WHEN owner_pid = pg_backend_pid() THEN owner_pid END WHERE {} RETURNING confirmed_lsn",
+            self.is_mine()
+        );
+        parsed(self.own_rows("renew the lease", &sql).await?.first().ok_or_else(|| self.taken())?, "confirmed_lsn")
+    }
+
+    async fn release(&self) -> Result<(), Fault> {
+        let sql = format!("UPDATE waljet.checkpoint SET owner = NULL, owner_pid = NULL WHERE {}", self.is_mine());
+        self.own_rows("release the lease", &sql).await.map(drop)
+    }
+
+    async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
+        let (name, mine) = (&self.name, self.is_mine());
+        let stream = stream.map(|stream| format!(", {}", set_stream(Some(stream)))).unwrap_or_default();
+        // The lower limit skips rounds that were deleted before. While any transaction is open, PostgreSQL cannot remove them.
+        let sql = format!(
+            "WITH reached AS (SELECT snapshot FROM waljet.round WHERE slot = {name} AND lsn = '{end}'), \
+             moved AS (UPDATE waljet.checkpoint SET confirmed_lsn = '{end}', snapshot_after = '{end}', updated_at = now(), \
+               snapshot = coalesce((TABLE reached), snapshot){stream} WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL \
+               AND (confirmed_lsn = '{end}' OR confirmed_lsn < '{end}' AND EXISTS (TABLE reached)) RETURNING slot) \
+             DELETE FROM waljet.round WHERE slot = {name} AND lsn <= '{end}' AND EXISTS (TABLE moved) \
+               AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE slot = {name})"
+        );
+        self.own_rows("store the checkpoint", &sql).await.map(drop)
+    }
+
+    async fn note_gap(&self, gap: &str) -> Result<(), Fault> {
+        let (gap, mine) = (quote_literal(gap), self.is_mine());
+        let sql = format!(
+            "UPDATE waljet.checkpoint SET gap = {gap} WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL"
+        );
+        self.own_rows("store the gap", &sql).await.map(drop)
+    }
+
+    async fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> Result<(), Fault> {
+        let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
+        let (mine, visible) = (self.is_mine(), checkpoint.visible.as_ref());
+        let mut sql = format!(
+            "UPDATE waljet.checkpoint SET system_id = {system_id}, timeline = {timeline}, confirmed_lsn = '{lsn}', snapshot = {}, \
+             snapshot_after = {}, publication = {}, gap = {}, updated_at = now(), {} WHERE {mine} RETURNING slot; \
+             DELETE FROM waljet.round WHERE slot = (SELECT slot FROM waljet.checkpoint WHERE {mine})",
+            literal(visible.map(|visible| &visible.snapshot)),
+            literal(visible.map(|visible| visible.after)),
+            literal(checkpoint.publication.as_ref()),
+            literal(checkpoint.gap.as_ref()),
+            set_stream(checkpoint.stream.as_ref()),
+        );
+        for Round { end, at, snapshot, counts } in rounds {
+            let counts: Vec<String> = counts.iter().map(|(table, rows)| format!("{table}:{rows}")).collect();
+            sql.push_str(&format!(
+                "; INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
+                 SELECT slot, '{end}', timestamptz 'epoch' + {} * interval '1 microsecond', {}, '{}' FROM waljet.checkpoint WHERE {mine}",
+                at.unix_micros(),
+                quote_literal(snapshot),
+                counts.join(" ")
+            ));
+        }
+        if self.own_rows("store the checkpoint", &sql).await?.is_empty() { Err(self.taken()) } else { Ok(()) }
+    }
+}
+
+fn set_stream(stream: Option<&StreamMark>) -> String {
+    format!(
+        "stream = {}, stream_created = {}, stream_sequence = {}, stream_event = {}",
+        literal(stream.map(|stream| &stream.stream)),
+        literal(stream.map(|stream| &stream.created)),
+        literal(stream.map(|stream| stream.last_sequence)),
+        literal(stream.and_then(|stream| stream.event)),
+    )
+}
+
+fn literal(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "NULL".to_owned(), |value| quote_literal(&value.to_string()))
+}
+
+/// Reads the columns of [`ROUND`].
+pub(super) fn round(row: &SimpleQueryRow) -> Result<Round, Fault> {
+    let count = |count: &str| {
+        let (table, rows) = count.split_once(':')?;
+        Some((Oid(table.parse().ok()?), rows.parse().ok()?))
+    };
+    let counts: Option<_> = text(row, "counts").split_whitespace().map(count).collect();
+    Ok(Round {
+        end: parsed(row, "lsn")?,
+        at: Timestamp::from_unix_micros(parsed(row, "at")?),
+        snapshot: parsed(row, "snapshot")?,
+        counts: counts.ok_or_else(|| error::protocol("column counts of waljet.round is not a list of OID:rows"))?,
+    })
+}

@@ -1,0 +1,169 @@
+//! The queries for the rows of a round.
+
+use futures_util::StreamExt;
+use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
+use waljet_fault::Fault;
+use waljet_pgoutput::{Oid, Tuple, Value};
+use waljet_pipeline::poll::{Range, Section, Wanted};
+use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
+
+use super::database::OpenTable;
+use crate::connect::control::{Control, parsed, text};
+use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
+use crate::options::PolledTable;
+use crate::sql::{quote_ident, quote_literal};
+
+/// Returns a snapshot as SQL.
+pub(super) fn snapshot(text: &str) -> String {
+    format!("{}::pg_snapshot", quote_literal(text))
+}
+
+/// Returns the `FROM` clause for the columns of a table.
+fn attributes(table: &PolledTable) -> String {
+    let name = quote_literal(&table.name.quoted());
+    format!("FROM pg_attribute WHERE attrelid = to_regclass({name}) AND attnum > 0 AND NOT attisdropped")
+}
+
+/// Returns the query for [`OpenTable::fingerprint`].
+fn fingerprint(table: &PolledTable) -> String {
+    format!(
+        "SELECT array_agg((attrelid, attname, atttypid) ORDER BY attnum)::text AS fingerprint {}",
+        attributes(table)
+    )
+}
+
+impl OpenTable {
+    /// Reads the columns of a table from the catalogue.
+    pub(super) async fn read(control: &Control, table: &PolledTable) -> Result<Self, Fault> {
+        let name = &table.name;
+        let sql = format!(
+            "SELECT attrelid, attname, atttypid, ({}) {} ORDER BY attnum",
+            fingerprint(table),
+            attributes(table)
+        );
+        let rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
+        let Some(first) = rows.first() else {
+            return Err(Fault::new(TABLE_MISSING, format!("table {name} does not exist"))
+                .hint("if it was renamed, set outbox.table to its new name; otherwise create it with waljet init"));
+        };
+        let exists = |column: &str| rows.iter().any(|row| text(row, "attname") == column);
+        let names = &table.columns;
+        let under_any_name = |column: &str| {
+            exists(column) || names.earlier.iter().any(|(now, earlier)| now == column && exists(earlier))
+        };
+        let missing = names.required().find(|column| !under_any_name(column));
+        if let Some(column) =
+            missing.or_else(|| [&*table.xid, &table.sequence].into_iter().find(|column| !exists(column)))
+        {
+            return Err(Fault::new(COLUMN_MISSING, format!("table {name} has no column {column:?}"))
+                .hint("correct [outbox.columns] and restart the relay, or give the column its old name again"));
+        }
+        let mut columns = Vec::new();
+        for row in rows.iter().filter(|row| table.reads(text(row, "attname"))) {
+            columns.push(ColumnLayout {
+                name: parsed(row, "attname")?,
+                now: None,
+                type_oid: Oid(parsed(row, "atttypid")?),
+            });
+        }
+        let layout = TableLayout {
+            table: Oid(parsed(first, "attrelid")?),
+            outbox: Some(name.to_string()),
+            moves: Moves::Never,
+            columns,
+            unclear: Vec::new(),
+        };
+        Ok(Self { table: table.clone(), layout, fingerprint: parsed(first, "fingerprint")? })
+    }
+
+    /// Returns the condition for the rows of transactions that ended between two snapshots, which are SQL. The index is not searched for
+    /// transactions that are open in both.
+    pub(super) fn ended_between(&self, after: &str, up_to: &str) -> String {
+        let xid = quote_ident(&self.table.xid);
+        format!(
+            "({xid} >= pg_snapshot_xmax({after}) AND {xid} < pg_snapshot_xmax({up_to}) OR {xid} = ANY (ARRAY( \
+             SELECT ended FROM pg_snapshot_xip({after}) ended WHERE pg_visible_in_snapshot(ended, {up_to})))) AND {}",
+            self.is_visible(up_to)
+        )
+    }
+
+    /// Returns the condition that a snapshot shows the transaction of a row.
+    ///
+    /// A row from a dump of another cluster may have an id that this cluster only reaches later. It is not new then. Such a row was written
+    /// here (`xmin`) before its id was used, which is impossible for all others. The difference is taken modulo 2^32.
+    fn is_visible(&self, snapshot: &str) -> String {
+        let xid = quote_ident(&self.table.xid);
+        format!("pg_visible_in_snapshot({xid}, {snapshot}) AND (age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
+    }
+
+    /// Returns the query for the sections of a range. It needs no sort of the rows.
+    pub(super) fn sections_sql(&self, range: Range<'_>, width: u64) -> String {
+        let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
+        format!(
+            "SELECT min(s) AS first, max(s) AS last, min(x) AS oldest, max(x) AS newest, count(*) AS rows \
+             FROM (SELECT {sequence} AS s, {xid}::text::bigint AS x FROM {} WHERE {} OFFSET 0) new GROUP BY s / {width} ORDER BY 1",
+            self.table.name.quoted(),
+            self.ended_between(&snapshot(range.after), &snapshot(range.up_to))
+        )
+    }
+
+    fn page_sql(&self, range: Range<'_>, wanted: Wanted<'_>) -> String {
+        let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
+        let (after, up_to) = (snapshot(range.after), snapshot(range.up_to));
+        let condition = match wanted.section {
+            None => self.ended_between(&after, &up_to),
+            // A large transaction is the oldest one of many sections. Only with `=` can the index skip its other rows.
+            Some(Section { sequences, xids, .. }) => format!(
+                "({xid} = '{oldest}' OR {xid} > '{oldest}' AND {xid} <= '{newest}') AND {sequence} BETWEEN {} AND {} \
+                 AND NOT pg_visible_in_snapshot({xid}, {after}) AND {}",
+                sequences.start(),
+                sequences.end(),
+                self.is_visible(&up_to),
+                oldest = xids.start(),
+                newest = xids.end(),
+            ),
+        };
+        let names = || self.layout.columns.iter().map(|column| &column.name);
+        let list: Vec<String> = names().map(|name| quote_ident(name)).collect();
+        // Sequence values repeat if somebody sets them. With `+ 0`, the server does not walk along another index on that column.
+        let id = names()
+            .find(|name| **name == self.table.columns.id)
+            .map_or_else(|| "ctid".to_owned(), |id| quote_ident(id));
+        format!(
+            "SELECT {} FROM {} WHERE {condition} ORDER BY {sequence} + 0, {id} OFFSET {} LIMIT {}",
+            list.join(", "),
+            self.table.name.quoted(),
+            wanted.offset,
+            wanted.rows
+        )
+    }
+
+    /// Reads a page. `None` if the table has other columns now.
+    pub(super) async fn rows(
+        &self,
+        control: &Control,
+        context: &str,
+        range: Range<'_>,
+        wanted: Wanted<'_>,
+    ) -> Result<Option<Vec<Tuple>>, Fault> {
+        // The lock of the first query keeps the columns as they are until the second one has read them.
+        let sql = format!("{}; {}", self.page_sql(range, wanted), fingerprint(&self.table));
+        let mut messages = Box::pin(control.stream(context, &sql).await?);
+        let (mut rows, mut bytes, mut last) = (Vec::new(), 0, None);
+        while let Some(message) = messages.next().await {
+            if let SimpleQueryMessage::Row(next) = message.map_err(|error| control.failed(context, error))?
+                && let Some(row) = last.replace(next).filter(|_| bytes < wanted.bytes)
+            {
+                let row = tuple(&row)?;
+                bytes += row.data().len();
+                rows.push(row);
+            }
+        }
+        Ok(last.filter(|last| text(last, "fingerprint") == self.fingerprint).map(|_| rows))
+    }
+}
+
+fn tuple(row: &SimpleQueryRow) -> Result<Tuple, Fault> {
+    let value = |index| Ok(row.try_get(index)?.map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+    (0..row.len()).map(value).collect::<Result<_, tokio_postgres::Error>>().map_err(error::protocol)
+}

@@ -1,0 +1,62 @@
+//! The snapshot for the catch-up of a polling relay.
+
+use tokio::sync::watch;
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+use waljet_pipeline::poll::Lease;
+use waljet_pipeline::{Confirmed, Identity, Visible};
+
+use super::{CatchUp, Purpose, State, TableRows, TableSource, count, parts, stored_before};
+use crate::connect::control::{Control, REPEATABLE_READ, parsed};
+use crate::connect::options::ConnectOptions;
+
+impl TableSource {
+    /// Starts to read the tables with a snapshot after which polling can continue. It waits for no open transaction.
+    ///
+    /// # Errors
+    ///
+    /// A column is missing, the role may not read a table, or the lease was lost.
+    pub async fn without_slot(
+        connect: &ConnectOptions,
+        tables: &[TableRows],
+        (lease, server): (&impl Lease, &Identity),
+    ) -> Result<(Self, CatchUp), Fault> {
+        let control = Control::connect(connect).await?;
+        let remaining = parts(&control, tables).await?;
+        control.set(&[("statement_timeout", "0")]).await?;
+        control.begin("start to read", REPEATABLE_READ).await?;
+        // A table that is rewritten after the snapshot would seem to be empty.
+        let locks: String =
+            tables.iter().map(|rows| format!("LOCK {} IN ACCESS SHARE MODE;", rows.table.quoted())).collect();
+        control.rows("lock the tables", &locks).await?;
+        let sql = "SELECT pg_current_snapshot() AS snapshot, pg_current_wal_insert_lsn() AS at";
+        let row = control.row("read the snapshot", sql).await?;
+        let at: Lsn = parsed(&row, "at")?;
+        // This commit makes the snapshot durable. If the server has crashed in between, the next statement fails.
+        lease.renew().await?;
+        let role = connect.user().to_owned();
+        let about = CatchUp {
+            at: Confirmed { history: server.history, lsn: at },
+            visible: Visible { snapshot: parsed(&row, "snapshot")?, after: at },
+            rows: count(&control, &remaining, &role).await?,
+        };
+        let source = Self {
+            purpose: Purpose::CatchUp,
+            identity: Identity {
+                wal_end: at,
+                slot_confirmed: stored_before(tables, at),
+                publication: None,
+                ..server.clone()
+            },
+            at,
+            _snapshot: None,
+            control,
+            role,
+            remaining,
+            current: None,
+            state: State::Unconnected,
+            done: watch::Sender::new(false),
+        };
+        Ok((source, about))
+    }
+}
