@@ -13,7 +13,7 @@
 # With --pairs it also prints WALJET_PROMETHEUS=..., the folder with promtool and prometheus, which
 # a few tests need, and WALJET_CHROMIUM=..., a browser for the status page. If one is not available,
 # its line is missing, and ./test skips those tests. The same applies to WALJET_LANGUAGES=..., the
-# folder of a PostgreSQL that has translations; it also needs localedef.
+# folder of a PostgreSQL that has translations; it also needs localedef. And to WALJET_PGBOUNCER=...
 #
 # Use it as `export $(./tools.sh --pairs)`. It needs no root and no docker. It installs only the
 # browser, with apt-get, and only if it runs as root. Everything else that it fetches goes to one
@@ -346,6 +346,36 @@ prometheus() {
     return 1
 }
 
+# pooler_there: the program of PgBouncer.
+pooler_there() {
+    for program in "${WALJET_PGBOUNCER:-}" "$(command -v pgbouncer || :)" /usr/sbin/pgbouncer "$tools/pgbouncer-apt/run"; do
+        version "$program" >/dev/null && { echo "$program" && return 0; }
+    done
+    return 1
+}
+
+# pooler: the same, fetched with its libraries if it can be; a failure is remembered for a day.
+pooler() {
+    pooler_there && return 0
+    mkdir -p "$tools" 2>/dev/null && [ -w "$tools" ] || return 1
+    [ -z "$(find "$tools/.no-pgbouncer" -mtime -1 2>/dev/null)" ] || return 1
+    begin
+    pooler_there && return 0
+    say "fetching PgBouncer into $tools (1 MB)"
+    if from_apt pgbouncer pgbouncer-apt; then
+        # Where these packages have other names, the libraries may be installed.
+        from_apt libevent-2.1-7 pgbouncer-libevent || :
+        from_apt libc-ares2 pgbouncer-libcares || :
+        libraries=$(printf '%s:' "$tools"/pgbouncer-lib*/usr/lib/*)
+        printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "${libraries%:}" "$tools/pgbouncer-apt/usr/sbin/pgbouncer" >"$tools/pgbouncer-apt/run"
+        chmod +x "$tools/pgbouncer-apt/run"
+        pooler_there && return 0
+    fi
+    touch "$tools/.no-pgbouncer"
+    say "PgBouncer is not available: tests that need it are skipped; install it or set WALJET_PGBOUNCER to its program"
+    return 1
+}
+
 # languages: a PostgreSQL with translated messages, such as Debian's.
 languages() {
     command -v localedef >/dev/null && [ -e /usr/share/i18n/locales/de_DE ] || return 1
@@ -450,6 +480,7 @@ if [ -n "$pairs" ]; then
     if [ "${major:-99}" -le 16 ]; then old_pg=$(exact_postgres "$major"); else old_pg=$(oldest_postgres); fi
     old_nats=$(oldest_nats)
     prometheus=$(prometheus) || prometheus=
+    pooler=$(pooler) || pooler=
 else
     pg=$(newest_postgres 14)
     nats=$(newest_nats 209)
@@ -460,6 +491,7 @@ if [ -n "$pairs" ]; then
     echo "WALJET_OLD_PG_BIN=$old_pg"
     echo "WALJET_OLD_NATS_SERVER=$old_nats"
     [ -z "$prometheus" ] || echo "WALJET_PROMETHEUS=$prometheus"
+    [ -z "$pooler" ] || echo "WALJET_PGBOUNCER=$pooler"
     if languages=$(languages); then
         echo "WALJET_LANGUAGES=$languages"
     else

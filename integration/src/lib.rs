@@ -66,13 +66,18 @@ fn build() -> Result<PathBuf> {
     built.find(|path| path.ends_with("waljet")).context("cargo built no program waljet")
 }
 
-/// Returns the usual options for a rig on a pair of servers.
+/// Returns the usual options for a rig on a pair of servers. With `WALJET_SOURCE=poll`, the relay polls, and no slot is possible.
 ///
 /// # Errors
 ///
 /// The program does not build.
 pub fn options(pair: &Pair) -> Result<RigOptions> {
-    Ok(RigOptions::new(program()?, pair))
+    let mut options = RigOptions::new(program()?, pair);
+    if std::env::var_os("WALJET_SOURCE").is_some_and(|source| source == "poll") {
+        options.polls = true;
+        options.postgres.settings.push(("wal_level".into(), "replica".into()));
+    }
+    Ok(options)
 }
 
 /// Starts a rig on the newest servers; the relay is not started yet.
@@ -140,6 +145,9 @@ pub async fn walsender(client: &Client) -> Result<u32> {
 ///
 /// The slot stays in use.
 pub async fn slot_free(rig: &Rig) -> Result<()> {
+    if rig.polls() {
+        return Ok(());
+    }
     let client = connect(&rig.postgres.url()).await?;
     wait_for("the slot to be free", SLOT_FREE, async || {
         let sql = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1";

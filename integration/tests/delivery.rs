@@ -73,6 +73,10 @@ async fn every_header(mut rig: Rig) -> Result<()> {
         )
         .await?
         .get(0);
+    if rig.polls() {
+        // A polling relay only knows when it found the row.
+        rig.settle(LIMIT).await?;
+    }
     let after: i64 = client.query_one(clock, &[]).await?.get(0);
     rig.settle(LIMIT).await?;
     let message = message(&rig, 1).await?;
@@ -122,6 +126,10 @@ async fn payloads_pass_byte_for_byte() -> Result<()> {
         .await?;
     rig.set("outbox.table", "public.events")?;
     rig.set("outbox.preset", "debezium")?;
+    if rig.polls() {
+        client.batch_execute("ALTER TABLE events ADD seq bigserial, ADD xid xid8 DEFAULT pg_current_xact_id()").await?;
+        rig.set_raw("outbox.columns", r#"{ sequence = "seq", xid = "xid" }"#)?;
+    }
     rig.up().await?;
     let bodies: [Option<Vec<u8>>; 4] =
         [Some(vec![0, 0xff, 0x5c, 0x27]), Some(Vec::new()), None, Some((0..500_000).map(|n| (n * 7) as u8).collect())];
@@ -197,7 +205,12 @@ async fn a_prepared_transaction_is_published_when_it_is_committed_and_never_when
         let message = message(&rig, sequence).await?;
         Ok(message.headers.get("Aggregate-Id").context("the key")?.as_str().to_owned())
     };
-    assert_eq!((key(1).await?, key(2).await?), ("between".into(), "kept".into()));
+    let mut keys = [key(1).await?, key(2).await?];
+    if rig.polls() {
+        // Different aggregates have no order.
+        keys.sort();
+    }
+    assert_eq!(keys, ["between", "kept"]);
     assert_eq!(rig.stored().await?, 2);
     Ok(())
 }

@@ -122,7 +122,11 @@ async fn a_stream_that_is_full_holds_all_back_and_continues_when_room_is_made() 
     let workload = load(&rig, printed_seed()?).await?;
     not_ready_for(&rig, "stream-full").await?;
     let client = waljet_testbed::connect(&rig.postgres.url()).await?;
-    let confirmed = "SELECT confirmed_flush_lsn::text FROM pg_replication_slots";
+    let confirmed = if rig.polls() {
+        "SELECT confirmed_lsn::text FROM waljet.checkpoint"
+    } else {
+        "SELECT confirmed_flush_lsn::text FROM pg_replication_slots"
+    };
     // The events that fit are confirmed, if necessary after a read-back. Then the position stops moving.
     let position = async || Ok::<String, anyhow::Error>(client.query_one(confirmed, &[]).await?.get(0));
     wait_for("the position to stop moving", LIMIT, async || {
@@ -165,7 +169,7 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     let mut rig = newest().await?;
     rig.init().await?;
     let mut first = rig.second_relay()?;
-    wait_for("the first relay to stream", LIMIT, async || first.log().contains("replication started")).await?;
+    wait_for("the first relay to stream", LIMIT, async || first.log().contains("stream open")).await?;
     let workload = load(&rig, printed_seed()?).await?;
     rig.start_relay()?;
     not_ready_for(&rig, "slot-active").await?;

@@ -24,6 +24,7 @@ mod migration;
 mod modes;
 mod outbox;
 mod pages;
+mod polling;
 mod privileges;
 mod prometheus;
 mod readback;

@@ -15,6 +15,7 @@
 //! - [`Nats`] and [`NatsCluster`]: the same for nats-server with JetStream, alone or as three.
 //! - [`Authority`] and [`Operator`]: sign certificates, and the credentials of NATS users.
 //! - [`Proxy`]: a TCP proxy that delays, stalls, cuts, resets or refuses.
+//! - [`Pooler`]: PgBouncer in transaction mode.
 //! - [`Program`]: any other program, such as the relay.
 //! - [`Workload`], [`Comparison`] and [`Rig`]: a service that writes an outbox, the comparison of committed with stored events, and a setup of
 //!   all these parts.
@@ -41,6 +42,7 @@ mod comparison;
 mod folder;
 mod http;
 mod nats;
+mod pooler;
 mod port;
 mod postgres;
 mod process;
@@ -57,6 +59,7 @@ pub use binaries::Pair;
 pub use comparison::{Comparison, Copied, committed_ids, copies, stored_ids};
 pub use http::{HttpResponse, http_get, http_send};
 pub use nats::{JetStream, Nats, NatsCluster, NatsOptions, NatsUser, Operator, addresses};
+pub use pooler::Pooler;
 pub use port::PortLease;
 pub use postgres::{Auth, Durability, Postgres, PostgresOptions};
 pub use program::{Program, ProgramOptions};

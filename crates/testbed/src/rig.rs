@@ -37,13 +37,20 @@ pub struct RigOptions {
     pub postgres: PostgresOptions,
     /// The broker.
     pub nats: NatsOptions,
+    /// Whether the relay polls instead of reading a slot.
+    pub polls: bool,
 }
 
 impl RigOptions {
     /// Returns the default options for a pair of servers.
     #[must_use]
     pub fn new(program: impl Into<PathBuf>, pair: &Pair) -> Self {
-        Self { program: program.into(), postgres: PostgresOptions::new(pair), nats: NatsOptions::new(pair) }
+        Self {
+            program: program.into(),
+            postgres: PostgresOptions::new(pair),
+            nats: NatsOptions::new(pair),
+            polls: false,
+        }
     }
 }
 
@@ -89,7 +96,16 @@ impl Rig {
         rig.set("nats.stream", STREAM)?;
         let listen = format!("127.0.0.1:{}", rig.admin.port());
         rig.set("admin.listen", &listen)?;
+        if options.polls {
+            rig.set("postgres.source", "poll")?;
+        }
         Ok(rig)
+    }
+
+    /// Returns whether the relay is configured to poll.
+    #[must_use]
+    pub fn polls(&self) -> bool {
+        self.settings.get("postgres.source").is_some_and(|source| source.contains("poll"))
     }
 
     /// Sets a configuration key to a text. A running relay does not read it.
@@ -327,7 +343,7 @@ impl Rig {
     }
 
     /// Waits until the stream contains as many messages as the table has rows, and the slot's confirmed position has reached the end of
-    /// the WAL at the time of the call.
+    /// the WAL at the time of the call. Of a polling relay, the checkpoint must show all rows.
     ///
     /// # Errors
     ///
@@ -342,6 +358,13 @@ impl Rig {
             Ok::<_, anyhow::Error>(true)
         });
         stored.await.with_context(|| format!("its log:\n{}", tail(&self.log())))?;
+        if self.polls() {
+            let sql = "SELECT gap IS NULL AND NOT EXISTS (SELECT FROM outbox WHERE NOT pg_visible_in_snapshot(xid, snapshot::pg_snapshot))
+                       FROM waljet.checkpoint WHERE slot = $1";
+            let shown = async || Ok::<bool, anyhow::Error>(client.query_one(sql, &[&SLOT]).await?.try_get(0)?);
+            let confirmed = wait_for("the checkpoint to show all rows", limit, shown);
+            return confirmed.await.with_context(|| format!("its log:\n{}", tail(&self.log())));
+        }
         let sql = "SELECT confirmed_flush_lsn >= $1::text::pg_lsn, confirmed_flush_lsn::text
                    FROM pg_replication_slots WHERE slot_name = $2";
         let confirmed = wait_for("the slot's confirmed position to reach the end", limit, async || {

@@ -29,6 +29,8 @@ pub(crate) enum Contestant {
     OtherWaljet(&'static str),
     /// A WAL client crate as it comes, and a publish with a future per event.
     Straightforward,
+    /// The relay with `postgres.source = "poll"`.
+    PollingWaljet,
     /// A loop over the table.
     Polling,
     /// Debezium's engine, where its libraries are at hand.
@@ -70,6 +72,7 @@ impl Contestant {
             Self::OtherWaljet(_) => "other build (serial)",
             Self::WithoutTypeHeaders => "waljet (fast) without type headers",
             Self::Straightforward => "WAL client + publish",
+            Self::PollingWaljet => "waljet (poll)",
             Self::Polling => "SQL polling",
             Self::Debezium => "Debezium engine",
             Self::Walsender => "PostgreSQL alone",
@@ -102,6 +105,9 @@ impl Contestant {
                 rig.set_raw(key, "false")?;
             }
         }
+        if self == Self::PollingWaljet {
+            rig.set("postgres.source", "poll")?;
+        }
         rig.init().await?;
         if self == Self::Polling {
             let client = connect(&rig.postgres.url()).await?;
@@ -124,6 +130,7 @@ impl Contestant {
         Program::start(match self {
             Self::Waljet(_) | Self::OtherWaljet(_) | Self::WithoutTypeHeaders => rig.program_options(&["run"]),
             Self::Straightforward => own("straightforward", &[&postgres, &nats])?,
+            Self::PollingWaljet => rig.program_options(&["run"]),
             Self::Polling => own("polling", &[&postgres, &nats])?,
             Self::Debezium => debezium::options(rig)?,
             Self::Walsender => drain_walsender(rig).await?,

@@ -26,6 +26,7 @@ mod polling;
 mod report;
 mod straightforward;
 mod webhooks;
+mod without_slot;
 mod workload;
 
 use std::path::PathBuf;
@@ -39,6 +40,7 @@ const USAGE: &str = "\
 usage: ./bench [OPTION]...
        ./bench --consumers [OPTION]...   the crate waljet-consumer; see --consumers --help
        ./bench --webhooks [OPTION]...    waljet deliver; see --webhooks --help
+       ./bench --poll [OPTION]...        the source without a slot; see --poll --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -101,6 +103,9 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--consumers").is_some() {
         return Box::pin(consumers::run(args)).await;
+    }
+    if args.next_if_eq("--poll").is_some() {
+        return Box::pin(without_slot::run(args)).await;
     }
     if args.peek().is_some_and(|arg| matches!(arg.as_str(), "--help" | "-h")) {
         println!("{USAGE}");

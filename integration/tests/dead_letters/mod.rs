@@ -134,7 +134,13 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
         ensure!(reason.contains("dead letters: "), "{reason}");
         // Others flow, and nothing past the event is confirmed.
         stored(&rig, before + 1).await?;
-        ensure!(crate::wrong_things::confirmed_at_most(&rig, &confirmed).await?, "it was confirmed");
+        if rig.polls() {
+            let waiting =
+                "SELECT FROM outbox, waljet.checkpoint WHERE NOT pg_visible_in_snapshot(xid, snapshot::pg_snapshot)";
+            ensure!(locked.query(waiting, &[]).await?.len() >= 2, "it was confirmed");
+        } else {
+            ensure!(crate::wrong_things::confirmed_at_most(&rig, &confirmed).await?, "it was confirmed");
+        }
         locked.batch_execute(show).await?;
         rig.ready().await?;
         wait_for_dead_letters(&rig, 1, 0).await?;

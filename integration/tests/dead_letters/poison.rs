@@ -187,6 +187,9 @@ async fn a_hundred_poisonous_events_among_a_hundred_thousand_stop_nobody_else() 
     let mut rig = newest().await?;
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute(TABLE).await?;
+    if rig.polls() {
+        client.batch_execute("ALTER TABLE outbox ADD xid xid8 DEFAULT pg_current_xact_id()").await?;
+    }
     rig.set("outbox.payload_format", "json")?;
     rig.set("route.unsafe_token", "refuse")?;
     rig.up().await?;

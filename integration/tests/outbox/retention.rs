@@ -156,6 +156,10 @@ async fn bare_table(mut rig: Rig, keep: &str) -> Result<Rig> {
     )
     .await?;
     rig.set("outbox.preset", "debezium")?;
+    if rig.polls() {
+        sql_on(&rig, "ALTER TABLE outbox ADD seq bigserial, ADD xid xid8 DEFAULT pg_current_xact_id()").await?;
+        rig.set_raw("outbox.columns", r#"{ sequence = "seq", xid = "xid" }"#)?;
+    }
     clean_up_after(&mut rig, keep)?;
     rig.up().await?;
     Ok(rig)

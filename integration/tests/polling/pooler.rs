@@ -1,0 +1,93 @@
+//! All commands through PgBouncer in transaction mode.
+
+use anyhow::{Result, ensure};
+use waljet_integration::{progress, stored};
+use waljet_testbed::{Pooler, Workload, WorkloadOptions, connect};
+
+use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
+use crate::wrong_things::{LIMIT, fails, sql_on};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PgBouncer"]
+async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() -> Result<()> {
+    let mut rig = polled().await?;
+    let pooler = Pooler::start(&rig.postgres, &["postgres", "relay"]).await?;
+    rig.set("retention.mode", "delete")?;
+    rig.set("publisher.mode", "lanes")?;
+    init_for_role(&mut rig, pooler.port()).await?;
+    let defaults = "ALTER ROLE relay SET default_transaction_read_only = on; ALTER ROLE relay SET default_transaction_isolation = serializable";
+    sql_on(&rig, &format!("{defaults}; {}", events("old", 1, 3))).await?;
+    done(&rig, &["check"]).await?;
+    done(&rig, &["init", "--backfill"]).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+
+    let id = "018f6b1e-0000-7000-8000-000000000001";
+    let unfit = format!(
+        "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type) VALUES ('{id}', 'order', '1', E'a\\nb')"
+    );
+    sql_on(&rig, &format!("{unfit}; {}", events("1", 1, 2))).await?;
+    wait_for_count(&rig, "waljet.dead_letter WHERE open", 3).await?;
+    for command in [
+        "dead-letters list",
+        "dead-letters show 1",
+        "verify --since 1h",
+        "dead-letters edit 1 --set event_type=made --reason typo",
+        "dead-letters retry 1",
+        "retention",
+    ] {
+        done(&rig, &command.split(' ').collect::<Vec<_>>()).await?;
+    }
+    wait_for_count(&rig, "waljet.dead_letter WHERE open", 0).await?;
+    done(&rig, &["trace", id]).await?;
+    done(&rig, &["replay", "--aggregate", "order/old", "--yes"]).await?;
+    stored(&rig, 9).await?;
+    fails(&rig, &["replay", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
+    ensure!(done(&rig, &["status"]).await?.contains("polling"));
+    rig.relay()?.terminate(LIMIT)?;
+    ensure!(done(&rig, &["status"]).await?.contains("no relay has the lease"));
+
+    rig.set("retention.keep", "0s")?;
+    rig.set("retention.interval", "1s")?;
+    rig.start_relay()?;
+    wait_for_count(&rig, "outbox", 0).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    ensure!(!rig.log().contains("source lost") && !rig.log().contains("not cleaned up"), "{}", rig.log());
+
+    let left = "BEGIN; SELECT name FROM pg_settings WHERE source = 'session' AND name NOT IN ('application_name', 'client_encoding')
+                UNION ALL SELECT statement FROM pg_prepared_statements UNION ALL SELECT locktype FROM pg_locks WHERE locktype = 'advisory'";
+    let mut sessions = Vec::new();
+    for _ in 0..3 {
+        let client = connect(&url("relay", pooler.port())).await?;
+        for message in client.simple_query(left).await? {
+            if let tokio_postgres::SimpleQueryMessage::Row(row) = message {
+                anyhow::bail!("a session still has {:?}", row.get(0));
+            }
+        }
+        sessions.push(client);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PgBouncer"]
+async fn crashes_behind_a_pooler_lose_and_duplicate_nothing() -> Result<()> {
+    let mut rig = polled().await?;
+    rig.postgres.set(&[("synchronous_commit", "off"), ("wal_writer_delay", "10s")]).await?;
+    let pooler = Pooler::start(&rig.postgres, &["postgres", "relay"]).await?;
+    init_for_role(&mut rig, pooler.port()).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    let _second = rig.second_relay()?;
+    let workload =
+        Workload::start(WorkloadOptions { rate: Some(50.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+    for _ in 0..2 {
+        progress(&rig).await?;
+        rig.postgres.kill().await?;
+        rig.postgres.start_again().await?;
+    }
+    progress(&rig).await?;
+    rig.relay()?.kill()?;
+    workload.stop().await;
+    all_stored(&rig).await
+}
