@@ -5,13 +5,19 @@ import io.debezium.engine.DebeziumEngine.RecordCommitter;
 import java.io.BufferedInputStream;
 import java.io.BufferedOutputStream;
 import java.io.DataInputStream;
+import java.io.FileInputStream;
 import java.io.IOException;
 import java.io.OutputStream;
 import java.net.Socket;
 import java.net.URI;
+import java.security.GeneralSecurityException;
+import java.security.KeyStore;
+import java.security.cert.CertificateFactory;
 import java.util.List;
 import java.util.Properties;
 import java.util.UUID;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.TrustManagerFactory;
 import org.apache.kafka.connect.source.SourceRecord;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
@@ -23,16 +29,38 @@ import static java.nio.charset.StandardCharsets.UTF_8;
  * whole batch and then reads its acknowledgements, so that what is measured is what the engine can do.
  */
 public final class Debezium implements DebeziumEngine.ChangeConsumer<ChangeEvent<SourceRecord, SourceRecord>> {
+    /** The certificate of the authority of both servers; null without TLS. */
+    private static final String AUTHORITY = System.getenv("PGSSLROOTCERT");
+
     private final DataInputStream in;
     private final OutputStream out;
     private final String inbox = "_INBOX." + UUID.randomUUID();
 
-    private Debezium(URI nats) throws IOException {
+    private Debezium(URI nats) throws IOException, GeneralSecurityException {
         Socket socket = new Socket(nats.getHost(), nats.getPort());
         socket.setTcpNoDelay(true);
+        if (AUTHORITY != null) {
+            socket = secure(socket, nats);
+        }
         in = new DataInputStream(new BufferedInputStream(socket.getInputStream(), 1 << 16));
         out = new BufferedOutputStream(socket.getOutputStream(), 1 << 16);
         write("CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true}\r\nSUB " + inbox + " 1\r\n");
+    }
+
+    private static Socket secure(Socket socket, URI nats) throws IOException, GeneralSecurityException {
+        // The broker's first line is never encrypted.
+        DataInputStream plain = new DataInputStream(socket.getInputStream());
+        while (plain.readByte() != '\n') {}
+        KeyStore trusted = KeyStore.getInstance(KeyStore.getDefaultType());
+        trusted.load(null);
+        try (FileInputStream file = new FileInputStream(AUTHORITY)) {
+            trusted.setCertificateEntry("authority", CertificateFactory.getInstance("X.509").generateCertificate(file));
+        }
+        TrustManagerFactory trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
+        trust.init(trusted);
+        SSLContext context = SSLContext.getInstance("TLS");
+        context.init(null, trust.getTrustManagers(), null);
+        return context.getSocketFactory().createSocket(socket, nats.getHost(), nats.getPort(), true);
     }
 
     @Override
@@ -104,7 +132,7 @@ public final class Debezium implements DebeziumEngine.ChangeConsumer<ChangeEvent
     }
 
     /** Takes the URLs of the two servers, the slot and the publication. */
-    public static void main(String[] args) throws IOException {
+    public static void main(String[] args) throws IOException, GeneralSecurityException {
         URI postgres = URI.create(args[0]);
         Properties options = new Properties();
         String[][] all = {
@@ -116,6 +144,7 @@ public final class Debezium implements DebeziumEngine.ChangeConsumer<ChangeEvent
             {"database.port", Integer.toString(postgres.getPort())},
             {"database.user", postgres.getUserInfo()},
             {"database.dbname", postgres.getPath().substring(1)},
+            {"database.sslmode", AUTHORITY == null ? "disable" : "require"},
             {"plugin.name", "pgoutput"},
             {"slot.name", args[2]},
             {"publication.name", args[3]},

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 use waljet_integration::options;
 use waljet_testbed::{Durability, Pair, Program, ProgramOptions, Rig, RigOptions, SLOT, connect};
 
+use crate::connect::{AUTHORITY, nats_client, postgres_client, uses_tls};
 use crate::workload::Backlog;
 use crate::{debezium, jetstream, polling, straightforward};
 
@@ -16,6 +17,31 @@ pub(crate) const PUBLICATION: &str = "waljet";
 /// The program of another build that takes part.
 fn other_build() -> Option<PathBuf> {
     std::env::var_os("WALJET_OTHER_BUILD").map(PathBuf::from)
+}
+
+/// How a contestant reaches the servers.
+#[derive(Debug)]
+pub(crate) struct Access {
+    pub(crate) postgres: String,
+    pub(crate) nats: String,
+    /// With TLS, the authority that has signed the certificates of both.
+    pub(crate) authority: Option<PathBuf>,
+    /// The folder with `pg_recvlogical`.
+    pub(crate) postgres_programs: PathBuf,
+}
+
+impl Access {
+    /// On loopback, without TLS.
+    pub(crate) fn direct(rig: &Rig) -> Result<Self> {
+        let postgres_programs = Pair::newest()?.postgres;
+        Ok(Self { postgres: rig.postgres.url(), nats: rig.nats.url(), authority: None, postgres_programs })
+    }
+
+    fn variables(&self) -> impl Iterator<Item = (OsString, OsString)> {
+        let urls = [("WALJET_POSTGRES__URL", &self.postgres), ("WALJET_NATS__URL", &self.nats)];
+        let trust = |path: &PathBuf| [AUTHORITY, "WALJET_NATS__TLS__CA"].map(|name| (name.into(), path.into()));
+        urls.into_iter().map(|(name, url)| (name.into(), url.into())).chain(self.authority.iter().flat_map(trust))
+    }
 }
 
 /// One of those that take turns.
@@ -87,14 +113,24 @@ impl Contestant {
 
     /// Starts the servers with an empty outbox.
     pub(crate) async fn rig(self) -> Result<Rig> {
+        self.rig_with(self.rig_options(&Pair::newest()?)?).await
+    }
+
+    /// Returns the options of its servers.
+    pub(crate) fn rig_options(self, pair: &Pair) -> Result<RigOptions> {
         let mut options = match (self, other_build()) {
-            (Self::OtherWaljet(_), Some(program)) => RigOptions::new(program, &Pair::newest()?),
-            _ => options(&Pair::newest()?)?,
+            (Self::OtherWaljet(_), Some(program)) => RigOptions::new(program, pair),
+            _ => options(pair)?,
         };
         options.postgres.durability = Durability::Durable;
         options.postgres.settings.extend(
             [("shared_buffers", "512MB"), ("max_wal_size", "8GB")].map(|(key, value)| (key.into(), value.into())),
         );
+        Ok(options)
+    }
+
+    /// Like [`rig`](Self::rig), with other options.
+    pub(crate) async fn rig_with(self, options: RigOptions) -> Result<Rig> {
         let mut rig = Rig::start(options).await?;
         if let Self::Waljet(mode) | Self::OtherWaljet(mode) = self {
             rig.set("publisher.mode", mode)?;
@@ -122,38 +158,46 @@ impl Contestant {
 
     /// Starts it on a rig; `backlog` is what waits there.
     pub(crate) async fn start(self, rig: &Rig, backlog: Option<&Backlog>) -> Result<Program> {
-        let (postgres, nats) = (rig.postgres.url(), rig.nats.url());
+        self.start_with(rig, &Access::direct(rig)?, backlog).await
+    }
+
+    /// Like [`start`](Self::start), with another way to the servers.
+    pub(crate) async fn start_with(self, rig: &Rig, access: &Access, backlog: Option<&Backlog>) -> Result<Program> {
+        let Access { postgres, nats, .. } = access;
         let own = |name: &str, args: &[&str]| -> Result<ProgramOptions> {
             let args = ["contestant", name].iter().chain(args).map(OsString::from).collect();
             Ok(ProgramOptions { program: std::env::current_exe()?, args, ..rig.program_options(&[]) })
         };
-        Program::start(match self {
-            Self::Waljet(_) | Self::OtherWaljet(_) | Self::WithoutTypeHeaders => rig.program_options(&["run"]),
-            Self::Straightforward => own("straightforward", &[&postgres, &nats])?,
-            Self::PollingWaljet => rig.program_options(&["run"]),
-            Self::Polling => own("polling", &[&postgres, &nats])?,
-            Self::Debezium => debezium::options(rig)?,
-            Self::Walsender => drain_walsender(rig).await?,
+        let mut options = match self {
+            Self::Waljet(_) | Self::OtherWaljet(_) | Self::WithoutTypeHeaders | Self::PollingWaljet => {
+                rig.program_options(&["run"])
+            }
+            Self::Straightforward => own("straightforward", &[postgres, nats])?,
+            Self::Polling => own("polling", &[postgres, nats])?,
+            Self::Debezium => debezium::options(rig, access)?,
+            Self::Walsender => drain_walsender(rig, access).await?,
             Self::JetStream => {
                 let Backlog { events, payload, .. } = backlog.context("the broker alone has no steady load")?;
-                own("jetstream", &[&nats, &events.to_string(), &payload.to_string()])?
+                own("jetstream", &[nats, &events.to_string(), &payload.to_string()])?
             }
-        })
+        };
+        options.env.extend(access.variables());
+        Program::start(options)
     }
 }
 
 /// `pg_recvlogical` up to the end that the WAL has now.
-async fn drain_walsender(rig: &Rig) -> Result<ProgramOptions> {
+async fn drain_walsender(rig: &Rig, access: &Access) -> Result<ProgramOptions> {
     let client = connect(&rig.postgres.url()).await?;
     let end: String = client.query_one("SELECT pg_current_wal_flush_lsn()::text", &[]).await?.get(0);
     // The server says that it is there only once there is more.
     client.batch_execute("SELECT pg_logical_emit_message(true, 'bench', 'end')").await?;
     let options = ["proto_version=1".to_owned(), format!("publication_names={PUBLICATION}")];
-    let mut args = vec!["--dbname".to_owned(), rig.postgres.url(), "--slot".to_owned(), SLOT.to_owned()];
+    let mut args = vec!["--dbname".to_owned(), access.postgres.clone(), "--slot".to_owned(), SLOT.to_owned()];
     args.extend(["--start", "--no-loop", "--fsync-interval=0", "--file=/dev/null"].map(str::to_owned));
     args.extend(options.map(|option| format!("--option={option}")));
     args.push(format!("--endpos={end}"));
-    let program = Pair::newest()?.postgres.join("pg_recvlogical");
+    let program = access.postgres_programs.join("pg_recvlogical");
     Ok(ProgramOptions { program, args: args.into_iter().map(OsString::from).collect(), ..rig.program_options(&[]) })
 }
 
@@ -162,6 +206,9 @@ pub(crate) async fn run(args: &[String]) -> Result<()> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match *args {
         ["straightforward", postgres, nats] => straightforward::run(postgres, nats).await,
+        ["polling", postgres, nats] if uses_tls() => {
+            polling::relay(postgres_client(postgres).await?, nats_client(nats).await?).await
+        }
         ["polling", postgres, nats] => polling::run(postgres, nats).await,
         ["jetstream", nats, events, payload] => jetstream::run(nats, events.parse()?, payload.parse()?).await,
         _ => bail!("there is no contestant {args:?}"),

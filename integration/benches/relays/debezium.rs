@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use waljet_testbed::{ProgramOptions, Rig, SLOT};
 
-use crate::contestant::PUBLICATION;
+use crate::contestant::{Access, PUBLICATION};
 
 /// Returns the folder with the libraries, if one is named.
 pub(crate) fn libraries() -> Option<PathBuf> {
@@ -30,11 +30,11 @@ pub(crate) fn compile(rig: &Rig) -> Result<()> {
 }
 
 /// Returns what starts it.
-pub(crate) fn options(rig: &Rig) -> Result<ProgramOptions> {
+pub(crate) fn options(rig: &Rig, access: &Access) -> Result<ProgramOptions> {
     let options = rig.program_options(&[]);
     let path = std::env::join_paths([options.dir.clone(), class_path()?])?;
     // Without a limit, the heap grows with the machine's memory.
     let mut args = vec!["-Xmx512m".into(), "-cp".into(), path, "Debezium".into()];
-    args.extend([&rig.postgres.url(), &rig.nats.url(), SLOT, PUBLICATION].map(OsString::from));
+    args.extend([&access.postgres, &access.nats, SLOT, PUBLICATION].map(OsString::from));
     Ok(ProgramOptions { program: "java".into(), args, ..options })
 }

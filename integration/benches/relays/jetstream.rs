@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+
+use crate::connect;
 
 /// Messages that wait for their acknowledgement at once.
 const WINDOW: u32 = 1024;
@@ -13,13 +14,9 @@ const WINDOW: u32 = 1024;
 const TOGETHER: u32 = 128;
 
 pub(crate) async fn run(nats: &str, events: u32, payload: u32) -> Result<()> {
-    let address = nats.strip_prefix("nats://").context("the broker's URL begins with nats://")?;
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    let (reader, mut writer) = stream.into_split();
+    let (reader, mut writer) = tokio::io::split(connect::nats(nats).await?);
     let mut reader = BufReader::with_capacity(64 * 1024, reader);
     let mut line = String::new();
-    reader.read_line(&mut line).await?;
     let options =
         r#"{"verbose":false,"pedantic":false,"headers":true,"no_responders":true,"lang":"bench","version":"0"}"#;
     writer.write_all(format!("CONNECT {options}\r\nSUB _INBOX.bench.* 1\r\n").as_bytes()).await?;
@@ -38,6 +35,7 @@ pub(crate) async fn run(nats: &str, events: u32, payload: u32) -> Result<()> {
             waiting.push_back(until);
             sent = until;
         }
+        writer.flush().await?;
         // All of a write are in with its last message.
         let next = waiting.pop_front().context("nothing is on its way")?;
         while stored < next {
@@ -56,7 +54,7 @@ pub(crate) async fn run(nats: &str, events: u32, payload: u32) -> Result<()> {
 fn write_message(out: &mut String, n: u32, payload: &str) -> Result<()> {
     let headers = format!(
         "NATS/1.0\r\nNats-Msg-Id: 00000000-0000-4000-8000-{n:012}\r\nWaljet-Position: 7500000000000000000:1:0/{n:08X}:0\r\n\
-         Waljet-Commit-Time: 2026-01-01T00:00:00.000000Z\r\nAggregate-Id: {}\r\n\r\n",
+         Waljet-Commit-Time: 2026-01-01T00:00:00.000000Z\r\nAggregate-Id: {}\r\nAggregate-Type: order\r\nEvent-Type: paid\r\n\r\n",
         n % 1000
     );
     write!(

@@ -9,9 +9,9 @@ use async_nats::jetstream::consumer::push::{Ordered, OrderedConfig};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use tokio::time::MissedTickBehavior;
-use waljet_testbed::{Rig, STREAM, connect, wait_for};
+use waljet_testbed::{Program, Rig, STREAM, connect, wait_for};
 
-use crate::contestant::Contestant;
+use crate::contestant::{Access, Contestant};
 use crate::meter::{Cpu, peak_memory, present_memory, ran};
 use crate::workload::Steady;
 
@@ -44,15 +44,7 @@ type Times = Arc<Mutex<Vec<(Option<Instant>, Option<Instant>)>>>;
 
 pub(crate) async fn measure(contestant: Contestant, steady: &Steady, shrink: u32) -> Result<Seen> {
     let rig = contestant.rig().await?;
-    let client = connect(&rig.postgres.url()).await?;
-    client.execute(INSERT, &[&-1_i32]).await?;
-    let mut stream = jetstream::new(async_nats::connect(rig.nats.url()).await?).get_stream(STREAM).await?;
-    let began = Instant::now();
-    let program = contestant.start(&rig, None).await?;
-    while stream.info().await?.state.messages == 0 {
-        ensure!(began.elapsed() < LIMIT, "nothing comes:\n{}", program.log());
-    }
-    let first = began.elapsed();
+    let (program, first) = start(contestant, &rig, &Access::direct(&rig)?, &rig.nats.url()).await?;
 
     // What a start leaves to be done is none of it.
     tokio::time::sleep(SETTLED).await;
@@ -62,19 +54,69 @@ pub(crate) async fn measure(contestant: Contestant, steady: &Steady, shrink: u32
     let idle_memory = present_memory(program.pid())?;
     let quiet = Cpu::of(program.pid())?;
 
+    let waits = load(&rig, &rig.nats.url(), steady, shrink).await.with_context(|| program.log())?;
+    let busy = Cpu::of(program.pid())?.since(quiet).total() / waits.during.as_secs_f64();
+    Ok(Seen {
+        first: first.as_secs_f64() * 1e3,
+        half: waits.at(0.5),
+        most: waits.at(0.99),
+        nearly_all: waits.at(0.999),
+        idle: idle / IDLE.as_secs_f64() * 100.0,
+        busy: busy * 100.0,
+        idle_memory,
+        memory: peak_memory(program.pid())?,
+    })
+}
+
+/// Starts a contestant, and returns it with the time until its first event was stored.
+pub(crate) async fn start(
+    contestant: Contestant,
+    rig: &Rig,
+    access: &Access,
+    broker: &str,
+) -> Result<(Program, Duration)> {
+    let client = connect(&rig.postgres.url()).await?;
+    client.execute(INSERT, &[&-1_i32]).await?;
+    let mut stream = jetstream::new(async_nats::connect(broker).await?).get_stream(STREAM).await?;
+    let began = Instant::now();
+    let program = contestant.start_with(rig, access, None).await?;
+    while stream.info().await?.state.messages == 0 {
+        ensure!(began.elapsed() < LIMIT, "nothing comes:\n{}", program.log());
+    }
+    Ok((program, began.elapsed()))
+}
+
+/// The times from commit to consumer.
+#[derive(Debug)]
+pub(crate) struct Waits {
+    sorted: Vec<Duration>,
+    /// How long all events took.
+    during: Duration,
+}
+
+impl Waits {
+    /// Returns the milliseconds within which this share of the events came.
+    pub(crate) fn at(&self, share: f64) -> f64 {
+        let index = (self.sorted.len() as f64 * share) as usize;
+        self.sorted.get(index).or(self.sorted.last()).map_or(0.0, |wait| wait.as_secs_f64() * 1e3)
+    }
+}
+
+/// Commits events at a steady rate, and waits until a consumer has all of them.
+pub(crate) async fn load(rig: &Rig, broker: &str, steady: &Steady, shrink: u32) -> Result<Waits> {
     let events = steady.rate * (steady.seconds / shrink).max(2);
     let times: Times = Arc::new(Mutex::new(vec![(None, None); events as usize]));
-    let consumer = tokio::spawn(note(consume(&rig.nats.url()).await?, Arc::clone(&times)));
+    let consumer = tokio::spawn(note(consume(broker).await?, Arc::clone(&times)));
     let loaded = Instant::now();
-    produce(&rig, steady, events, &times).await?;
-    let busy = Cpu::of(program.pid())?.since(quiet).total() / loaded.elapsed().as_secs_f64();
+    produce(rig, steady, events, &times).await?;
     let all = wait_for("all events to come", LIMIT, async || {
         let missing =
             times.lock().map_err(|_| anyhow::anyhow!("a task failed"))?.iter().filter(|time| time.1.is_none()).count();
         ensure!(missing == 0, "{missing} are missing");
         Ok::<_, anyhow::Error>(true)
     });
-    all.await.with_context(|| program.log())?;
+    all.await?;
+    let during = loaded.elapsed();
     consumer.abort();
 
     let times = times.lock().map_err(|_| anyhow::anyhow!("a task failed"))?;
@@ -82,20 +124,7 @@ pub(crate) async fn measure(contestant: Contestant, steady: &Steady, shrink: u32
     let mut waits: Vec<Duration> =
         times.iter().filter_map(|(committed, came)| Some((*came)?.saturating_duration_since((*committed)?))).collect();
     waits.sort_unstable();
-    let at = |share: f64| {
-        let index = (waits.len() as f64 * share) as usize;
-        waits.get(index.min(waits.len() - 1)).map_or(0.0, |wait| wait.as_secs_f64() * 1e3)
-    };
-    Ok(Seen {
-        first: first.as_secs_f64() * 1e3,
-        half: at(0.5),
-        most: at(0.99),
-        nearly_all: at(0.999),
-        idle: idle / IDLE.as_secs_f64() * 100.0,
-        busy: busy * 100.0,
-        idle_memory,
-        memory: peak_memory(program.pid())?,
-    })
+    Ok(Waits { sorted: waits, during })
 }
 
 const INSERT: &str = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)

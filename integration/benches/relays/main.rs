@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! ./bench [--quick] [--rounds N] [--workload PART]... [--contestant PART]... [--json FILE] [--plot FILE]
+//! ./bench --as-run [--quick] [--rounds N] [--workload PART]... [--setting PART]... [--contestant PART]...
 //! ./bench --consumers [--long] [--rounds N] [--events N] [--only PART]...
 //! ```
 //!
@@ -14,6 +15,9 @@
     reason = "the figures go to standard output, progress to standard error"
 )]
 
+#[cfg(target_os = "linux")]
+mod as_run;
+mod connect;
 mod consumers;
 mod contestant;
 mod debezium;
@@ -38,12 +42,14 @@ use crate::report::Report;
 
 const USAGE: &str = "\
 usage: ./bench [OPTION]...
+       ./bench --as-run [OPTION]...      with TLS, network delay and three replicas, on Linux; see --as-run --help
        ./bench --consumers [OPTION]...   the crate waljet-consumer; see --consumers --help
        ./bench --webhooks [OPTION]...    waljet deliver; see --webhooks --help
        ./bench --poll [OPTION]...        the source without a slot; see --poll --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
+  --shrink N         divides the number of events
   --workload PART    only workloads with this in their names; may be given several times
   --contestant PART  only contestants with this in their names; may be given several times
   --json FILE        write each run's figures there
@@ -70,6 +76,11 @@ fn is_asked(parts: &[String], name: &str) -> bool {
     parts.is_empty() || parts.iter().any(|part| name.contains(part))
 }
 
+/// Reads the value of `--shrink`.
+fn shrink(value: &str) -> Result<u32> {
+    value.parse().ok().filter(|by| (1..=1000).contains(by)).context("--shrink wants a number from 1 to 1000")
+}
+
 impl Options {
     fn parse(mut args: impl Iterator<Item = String>) -> Result<Self> {
         let mut options =
@@ -81,6 +92,7 @@ impl Options {
                 "--bench" => {}
                 "--quick" => (options.rounds, options.shrink) = (1, 10),
                 "--rounds" => options.rounds = value()?.parse().context("--rounds wants a number")?,
+                "--shrink" => options.shrink = shrink(&value()?)?,
                 "--workload" => options.workloads.push(value()?),
                 "--contestant" => options.contestants.push(value()?),
                 "--json" => options.json = Some(value()?.into()),
@@ -100,6 +112,10 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--webhooks").is_some() {
         return Box::pin(webhooks::run(args)).await;
+    }
+    #[cfg(target_os = "linux")]
+    if args.next_if_eq("--as-run").is_some() {
+        return Box::pin(as_run::run(args)).await;
     }
     if args.next_if_eq("--consumers").is_some() {
         return Box::pin(consumers::run(args)).await;

@@ -1,6 +1,7 @@
 //! What a process used, by what the kernel counts.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context, Result};
 
@@ -64,9 +65,22 @@ impl Stat {
 
 /// Seconds that the threads of a process have run, to the nanosecond: for those that hardly do.
 pub(crate) fn ran(pid: u32) -> Result<f64> {
+    threads_ran(pid, |_| true)
+}
+
+/// Seconds that a thread of this process has run.
+pub(crate) fn thread_ran(name: &str) -> Result<f64> {
+    threads_ran(std::process::id(), |task| fs::read_to_string(task.join("comm")).is_ok_and(|own| own.trim() == name))
+}
+
+fn threads_ran(pid: u32, counts: impl Fn(&Path) -> bool) -> Result<f64> {
     let mut nanos = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).context("list the threads of a process")? {
-        let stat = fs::read_to_string(task?.path().join("schedstat")).context("read how long a thread ran")?;
+        let task = task?.path();
+        if !counts(&task) {
+            continue;
+        }
+        let stat = fs::read_to_string(task.join("schedstat")).context("read how long a thread ran")?;
         let ran = stat.split_whitespace().next().context("the kernel does not tell how long threads run")?;
         nanos += ran.parse::<f64>()?;
     }

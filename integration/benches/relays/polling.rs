@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use async_nats::{HeaderMap, jetstream};
-use tokio_postgres::NoTls;
+use tokio_postgres::{Client, NoTls};
 
 /// What it needs besides the table.
 pub(crate) const SCHEMA: &str = "ALTER TABLE outbox ADD published_at timestamptz;
@@ -14,9 +14,13 @@ pub(crate) const SCHEMA: &str = "ALTER TABLE outbox ADD published_at timestamptz
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(postgres: &str, nats: &str) -> Result<()> {
-    let (mut client, connection) = tokio_postgres::connect(postgres, NoTls).await?;
+    let (client, connection) = tokio_postgres::connect(postgres, NoTls).await?;
     tokio::spawn(connection);
-    let jetstream = jetstream::new(async_nats::connect(nats).await?);
+    relay(client, async_nats::connect(nats).await?).await
+}
+
+pub(crate) async fn relay(mut client: Client, nats: async_nats::Client) -> Result<()> {
+    let jetstream = jetstream::new(nats);
     let select = client
         .prepare(
             "SELECT id::text, aggregate_type, event_type, payload::text FROM outbox WHERE published_at IS NULL

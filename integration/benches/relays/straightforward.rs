@@ -2,6 +2,8 @@
 //!
 //! It is what a first version of a relay looks like. It promises little: what fails in the middle of a window leaves a gap.
 
+mod client;
+
 use std::collections::HashMap;
 use std::pin::Pin;
 
@@ -10,12 +12,11 @@ use async_nats::{HeaderMap, jetstream};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use pgwire_replication::{Lsn, ReplicationClient, ReplicationConfig, ReplicationEvent};
-use tokio_postgres::config::Host;
+use pgwire_replication::{Lsn, ReplicationEvent};
 use waljet_pgoutput::{Message, Tuple, Value};
-use waljet_testbed::SLOT;
 
-use crate::contestant::PUBLICATION;
+use self::client::Client;
+use crate::connect;
 
 /// A message that is on its way, or the end of a transaction behind its messages.
 type Pending = Pin<Box<dyn Future<Output = Result<Option<Lsn>>>>>;
@@ -24,8 +25,8 @@ type Pending = Pin<Box<dyn Future<Output = Result<Option<Lsn>>>>>;
 const WINDOW: usize = 4096;
 
 pub(crate) async fn run(postgres: &str, nats: &str) -> Result<()> {
-    let mut client = ReplicationClient::connect(config(postgres)?).await?;
-    let jetstream = jetstream::new(async_nats::connect(nats).await?);
+    let mut client = Client::connect(postgres).await?;
+    let jetstream = jetstream::new(connect::nats_client(nats).await?);
     let mut pending = FuturesOrdered::<Pending>::new();
     loop {
         tokio::select! {
@@ -66,13 +67,4 @@ async fn publish(jetstream: &jetstream::Context, row: &Tuple) -> Result<jetstrea
     }
     let subject = format!("outbox.{}.{}", text(1)?, text(3)?);
     Ok(jetstream.publish_with_headers(subject, headers, column(4)).await?)
-}
-
-fn config(url: &str) -> Result<ReplicationConfig> {
-    let parsed: tokio_postgres::Config = url.parse()?;
-    let Some(Host::Tcp(host)) = parsed.get_hosts().first() else { anyhow::bail!("{url} names no host") };
-    let user = parsed.get_user().context("the URL names no user")?;
-    let mut config = ReplicationConfig::new(host, user, "", parsed.get_dbname().unwrap_or(user), SLOT, PUBLICATION);
-    config.port = parsed.get_ports().first().copied().unwrap_or(5432);
-    Ok(config)
 }

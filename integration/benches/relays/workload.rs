@@ -44,7 +44,8 @@ impl Backlog {
     /// The same with fewer events.
     pub(crate) fn shrunk(self, by: u32) -> Self {
         let events = self.events / by.max(1);
-        Self { events, together: self.together.min(events), ..self }
+        let together = self.together.min(events).max(1);
+        Self { events: events - events % together, together, ..self }
     }
 
     /// Commits the events.
