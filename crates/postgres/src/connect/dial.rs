@@ -12,7 +12,6 @@ use postgres_protocol::message::frontend::ssl_request;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::timeout;
-use tokio_rustls::client::TlsStream;
 use waljet_fault::Fault;
 use waljet_tls::Witness;
 
@@ -36,7 +35,7 @@ pub(crate) enum Stream {
     /// A unix socket.
     Unix(UnixStream),
     /// TLS on a TCP connection.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<tls::Encrypted>),
 }
 
 /// Opens a session at one address. If `sslmode` allows sessions with and without TLS, tries both in its order.
@@ -251,12 +250,16 @@ pub(crate) fn set_option(
 impl Stream {
     /// Returns the IP address of the server, or `None` for a Unix socket.
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        let address = match self {
-            Self::Tcp(stream) => stream.peer_addr(),
-            Self::Tls(stream) => stream.get_ref().0.peer_addr(),
-            Self::Unix(_) => return None,
-        };
-        address.ok().map(|address| address.ip())
+        self.tcp()?.peer_addr().ok().map(|address| address.ip())
+    }
+
+    /// Returns the socket, unless it is a Unix socket.
+    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Tcp(stream) => Some(stream),
+            Self::Tls(stream) => Some(stream.get_ref().0.get_ref()),
+            Self::Unix(_) => None,
+        }
     }
 
     /// Returns the digest of the server's certificate, which binds a login to this TLS session.

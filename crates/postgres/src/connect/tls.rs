@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -21,12 +22,18 @@ const NAMES: Names = Names {
     any_name: Some("sslmode=verify-ca"),
 };
 
+/// How much is read from the socket at once. Without a buffer, rustls makes a system call for each 4 KiB.
+const READ_BLOCK: usize = 64 * 1024;
+
+/// A connection with TLS.
+pub(crate) type Encrypted = TlsStream<BufReader<TcpStream>>;
+
 /// Starts TLS on a connection. The server has agreed to it before.
 pub(crate) async fn handshake(
     options: &ConnectOptions,
     host: &str,
     stream: TcpStream,
-) -> Result<(TlsStream<TcpStream>, Witness), Fault> {
+) -> Result<(Encrypted, Witness), Fault> {
     let session = Session {
         verify: match (options.ssl_mode, &options.ssl_root_cert) {
             (SslMode::VerifyFull, _) => Verify::Name,
@@ -43,6 +50,7 @@ pub(crate) async fn handshake(
     prepared.config.alpn_protocols = vec![b"postgresql".to_vec()];
     let name = ServerName::try_from(host.to_owned())
         .map_err(|error| Fault::new(TLS, format!("{host:?} is not a valid name for a certificate")).cause(error))?;
+    let stream = BufReader::with_capacity(READ_BLOCK, stream);
     let connected = TlsConnector::from(Arc::new(prepared.config)).connect(name, stream).await;
     match connected {
         Ok(stream) => Ok((stream, prepared.witness)),

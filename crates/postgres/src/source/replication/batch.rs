@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
-use waljet_event::Lsn;
+use waljet_event::{Lsn, Timestamp};
+use waljet_pgoutput::Message;
 
 /// Frames that were read together.
 #[derive(Debug, Default)]
@@ -13,6 +14,18 @@ pub(crate) struct Batch {
     pub(crate) frames: Vec<Received>,
     /// Their size, which counts towards the budget.
     pub(crate) bytes: usize,
+}
+
+impl Batch {
+    /// Returns the commit time of the last transaction that begins here.
+    pub(crate) fn last_commit_time(&self) -> Option<Timestamp> {
+        let begin = self.frames.iter().rev().find_map(|frame| match frame {
+            Received::Message { data, .. } if data.first() == Some(&b'B') => Some(data),
+            _ => None,
+        })?;
+        let Ok(Message::Begin(begin)) = Message::decode(begin.clone()) else { return None };
+        Some(begin.commit_time)
+    }
 }
 
 /// A message of the server.

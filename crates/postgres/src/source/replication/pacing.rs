@@ -1,48 +1,73 @@
 //! Reads fast data in large blocks, which saves CPU time on both sides.
 //!
-//! The server writes each message to the socket at once. If the kernel wakes the reader for each message of a few hundred bytes, this costs more
-//! than decoding the message. So while data arrives fast, the kernel wakes the reader only when a whole block is in the buffer (`SO_RCVLOWAT`,
-//! `socket(7)`). If no block arrives in a few milliseconds, the reader takes what is there.
+//! The server writes each message to the socket at once. For small messages, a packet costs it more than making the message. But while the
+//! receive buffer is full, its kernel collects messages and then sends them together. So the receive buffer is hardly larger than the round
+//! trip requires, and while data arrives fast, the reader pauses whenever no message waits at the server any more.
 //!
-//! With small transactions, sending a message costs the server more than making it. While the receive buffer is full, the server collects
-//! messages and sends them together. So the receive buffer is small, and the reader pauses after it has emptied the buffer. A read that returns
-//! little data shows that the buffer is empty.
+//! With large messages, or without a small buffer, the kernel wakes the reader only when a whole block is in the buffer (`SO_RCVLOWAT`,
+//! `socket(7)`). If no block arrives in a few milliseconds, the reader takes what is there.
 //!
 //! If the reader cannot read for a longer time, the buffer must become large again. Linux drops packets that do not fit into a full buffer. These
 //! packets also acknowledge our statuses. Without them no status arrives, and the server ends the session after `wal_sender_timeout`.
 
+mod length;
+mod queue;
+
 use std::time::Duration;
 
 use tokio::time::Instant;
+use waljet_event::Timestamp;
 
+use self::length::PauseLength;
+use self::queue::{Found, ServerQueue};
 use super::receive_buffer::ReceiveBuffer;
 
 /// Data is fast from this many bytes per second: about 15,000 transactions with one small row.
 const FAST: f64 = 8.0 * 1024.0 * 1024.0;
-/// Data must be fast for this time before the reader waits for blocks.
+/// The same for a backlog. A slow server reaches more only after it has begun to collect messages.
+const FAST_BACKLOG: f64 = FAST / 4.0;
+/// Data must be fast for this time before the reader waits.
 const FAST_AFTER: Duration = Duration::from_millis(5);
-/// Data must be slow for this time before the reader stops waiting for blocks. It is longer, since on a busy machine either side may pause for some
+/// Data must be slow for this time before the reader stops waiting. It is longer, since on a busy machine either side may pause for some
 /// milliseconds.
 const SLOW_AFTER: Duration = Duration::from_millis(25);
 /// The size of a block.
 const BLOCK: usize = 32 * 1024;
-/// The longest time to wait for a block.
-const BLOCK_TIMEOUT: Duration = Duration::from_millis(5);
-/// The reader waits at most for the time in which this many bytes arrive. This is enough for the server to collect messages.
-const COLLECTED: f64 = 128.0 * 1024.0;
-/// Messages are small up to this average size. `Begin` and `Commit` have about 50 bytes.
-const SMALL: usize = 320;
+/// The longest wait for a block, and the longest pause without a backlog.
+const LONGEST_WAIT: Duration = Duration::from_millis(5);
+/// There is a backlog if the server sends transactions this long after their commit.
+const BACKLOG: Duration = Duration::from_millis(500);
+/// The longest pause with a backlog.
+const LONGEST_PAUSE: Duration = Duration::from_millis(150);
+/// The reader waits at most until this many buffers or blocks have been written. The server's socket usually has room for that.
+const COLLECTED: usize = 4;
 /// Messages are large from this average size. For large messages, a small buffer costs more than it saves.
 const LARGE: usize = 1024;
-/// If a read returns less than this, the buffer is empty.
-const EMPTY: usize = 8 * 1024;
 /// If the reader cannot read for this time, the buffer becomes large. This is longer than a delay of the broker's disk, and much shorter than any
 /// useful `wal_sender_timeout`.
 const BLOCKED_LIMIT: Duration = Duration::from_millis(500);
-/// The size of the receive buffer at first.
+/// If messages wait at the server for this time although the reader is ready for them, the buffer is too small for the network.
+const STARVED_LIMIT: Duration = Duration::from_secs(2);
+/// Passing on a batch takes less than this, unless the consumer is slow.
+const HAND_OVER: Duration = Duration::from_millis(1);
+/// A server with a shorter round trip is on this machine. Its socket has room for the messages of two pauses.
+const LOCAL: Duration = Duration::from_micros(50);
+/// The size of the small buffer without the part for the round trip.
 const SMALL_BUFFER: usize = 32 * 1024;
-/// Its size for large messages: the largest size that Linux allows by default.
-const LARGE_BUFFER: usize = 208 * 1024;
+/// The small buffer allows this many bytes per second. A server decodes fewer small messages.
+const CAPACITY: f64 = 128.0 * 1024.0 * 1024.0;
+/// A larger buffer than this would not fill during a pause.
+const LARGEST_SMALL_BUFFER: usize = 1024 * 1024;
+
+/// The result of one read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Read {
+    pub(crate) bytes: usize,
+    /// The number of complete messages.
+    pub(crate) messages: usize,
+    /// The commit time of the last transaction that began in them.
+    pub(crate) committed: Option<Timestamp>,
+}
 
 /// Decides when to read, by the speed of the data.
 #[derive(Debug)]
@@ -51,57 +76,115 @@ pub(crate) struct ReadPacing {
     bytes: usize,
     messages: usize,
     fast: bool,
-    small_messages: bool,
-    block_timeout: Duration,
-    /// Whether the receive buffer is small.
-    small_buffer: bool,
+    backlog: bool,
+    is_local: bool,
+    /// The length of a pause, or the time limit for a block.
+    wait: Duration,
+    /// The size of the receive buffer while it is small.
+    small_buffer: Option<usize>,
+    /// Whether the small buffer fills during a pause.
+    collects: bool,
+    queue: ServerQueue,
+    length: PauseLength,
+    /// When the server wrote the last message of the current read.
+    written: Option<Timestamp>,
     /// How many bytes must be in the buffer before the kernel wakes the reader.
     wake_threshold: usize,
-    /// The time of the last data, while the reader waits for a block or pauses.
-    waiting_since: Option<Instant>,
+    /// The end of the pause, or of the wait for a block.
+    waits_until: Option<Instant>,
     pauses: bool,
     /// Since when the reader cannot read, because the consumer is slow. Only set while the receive buffer is small.
     blocked_since: Option<Instant>,
+    /// Since when all messages have waited at the server although the reader could read, and their bytes.
+    starved: Option<(Instant, usize)>,
 }
 
 impl ReadPacing {
     pub(crate) fn new(now: Instant, stream: &impl ReceiveBuffer) -> Self {
-        let small_buffer = stream.set_size(SMALL_BUFFER);
+        let round_trip = stream.round_trip();
+        let size = round_trip.map(|round_trip| SMALL_BUFFER + (CAPACITY * round_trip.as_secs_f64()) as usize);
         Self {
             since: now,
             bytes: 0,
             messages: 0,
             fast: false,
-            small_messages: false,
-            block_timeout: BLOCK_TIMEOUT,
-            small_buffer,
+            backlog: false,
+            is_local: round_trip.is_some_and(|round_trip| round_trip < LOCAL),
+            wait: LONGEST_WAIT,
+            small_buffer: size.filter(|size| *size <= LARGEST_SMALL_BUFFER && stream.set_size(*size)),
+            collects: false,
+            queue: ServerQueue::new(now, round_trip.unwrap_or_default()),
+            length: PauseLength::new(),
+            written: None,
             wake_threshold: 1,
-            waiting_since: None,
+            waits_until: None,
             pauses: false,
             blocked_since: None,
+            starved: None,
         }
     }
 
-    /// Records a read of this many bytes and complete messages.
-    pub(crate) fn read(&mut self, bytes: usize, messages: usize, now: Instant, stream: &impl ReceiveBuffer) {
-        self.bytes += bytes;
-        self.messages += messages;
-        let span = now.duration_since(self.since);
-        if span >= if self.fast { SLOW_AFTER } else { FAST_AFTER } {
-            let rate = self.bytes as f64 / span.as_secs_f64();
-            self.fast = rate >= FAST;
-            self.block_timeout = BLOCK_TIMEOUT.min(Duration::from_secs_f64(COLLECTED / rate.max(FAST)));
-            self.small_messages = self.bytes <= self.messages * SMALL;
-            if self.small_buffer && self.fast && self.bytes >= self.messages * LARGE {
-                // The buffer stays large: data that was sent for a large buffer does not fit into a small one.
-                self.small_buffer = !stream.set_size(LARGE_BUFFER);
-            }
-            (self.since, self.bytes, self.messages) = (now, 0, 0);
+    /// Records when the server wrote a message.
+    #[inline]
+    pub(crate) fn message(&mut self, written: Timestamp) {
+        self.written = Some(written);
+        self.length.message(written);
+    }
+
+    /// Records a read, after its messages.
+    pub(crate) fn read(&mut self, read: Read, now: Instant, stream: &impl ReceiveBuffer) {
+        let written = self.written.take();
+        self.bytes += read.bytes;
+        self.messages += read.messages;
+        if let (Some(written), Some(committed)) = (written, read.committed) {
+            self.backlog = written.0.saturating_sub(committed.0) >= BACKLOG.as_micros() as i64;
         }
-        let collects = self.small_buffer && self.fast && self.small_messages;
-        self.pauses = collects && bytes < EMPTY;
-        self.set_wake_threshold(if self.fast && !collects { BLOCK } else { 1 }, stream);
-        self.waiting_since = (self.pauses || self.wake_threshold > 1).then_some(now);
+        // The speed is an average over several pauses.
+        if now - self.since >= if self.fast { SLOW_AFTER.max(4 * self.wait) } else { FAST_AFTER } {
+            self.adapt(now, stream);
+        }
+        if !self.backlog {
+            self.wait = self.wait.min(LONGEST_WAIT);
+        }
+        // Messages that are left at the server fill the buffer at once, so that none is sent alone at the start of a pause.
+        let left = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
+        let found = written.map(|written| self.queue.arrived(written, now, left));
+        match (found, self.small_buffer) {
+            (Some(Found::Waiting) | None, Some(size)) => {
+                let (since, bytes) = self.starved.get_or_insert((now, 0));
+                *bytes += read.bytes;
+                if *since + STARVED_LIMIT <= now && *bytes > COLLECTED * size {
+                    self.remove_limit(stream);
+                }
+            }
+            _ => self.starved = None,
+        }
+        self.pauses = self.collects && found == Some(Found::Short);
+        self.set_wake_threshold(if self.fast && !self.collects { BLOCK } else { 1 }, stream);
+        self.waits_until = if self.pauses {
+            Some(now + self.length.begin(self.wait, self.queue.server_time(now)))
+        } else {
+            (self.wake_threshold > 1).then_some(now + self.wait)
+        };
+    }
+
+    /// Chooses how to wait, by the data since the last call.
+    fn adapt(&mut self, now: Instant, stream: &impl ReceiveBuffer) {
+        let rate = self.bytes as f64 / (now - self.since).as_secs_f64();
+        let (fast, longest) = if self.backlog { (FAST_BACKLOG, LONGEST_PAUSE) } else { (FAST, LONGEST_WAIT) };
+        let time_for = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate.max(fast));
+        self.fast = rate >= fast;
+        if self.fast && self.bytes >= self.messages * LARGE {
+            self.remove_limit(stream);
+        }
+        let filled = self.small_buffer.filter(|size| self.fast && time_for(*size) < longest);
+        self.collects = filled.is_some();
+        self.wait = match filled {
+            // A low rate may be the result of long pauses, and must not make them ever longer.
+            Some(size) => Duration::from_secs_f64((COLLECTED * size) as f64 / rate.max(2.0 * FAST)).min(longest),
+            None => time_for(COLLECTED * BLOCK).min(LONGEST_WAIT),
+        };
+        (self.since, self.bytes, self.messages) = (now, 0, 0);
     }
 
     /// Returns whether the reader should not read until [`next_update`](Self::next_update).
@@ -112,26 +195,36 @@ impl ReadPacing {
     /// Returns when to call [`update`](Self::update).
     pub(crate) fn next_update(&self) -> Option<Instant> {
         let still = self.blocked_since.map(|since| since + BLOCKED_LIMIT);
-        self.waiting_since.map(|last| last + self.block_timeout).into_iter().chain(still).min()
+        self.waits_until.into_iter().chain(still).min()
     }
 
-    /// Ends the wait for a block after its time. Makes the receive buffer large if the reader was not allowed to read (`may_read`) for too long.
+    /// Ends a wait after its time. Makes the receive buffer large if the reader was not allowed to read (`may_read`) for too long.
     pub(crate) fn update(&mut self, now: Instant, may_read: bool, stream: &impl ReceiveBuffer) {
-        if self.waiting_since.is_some_and(|last| last + self.block_timeout <= now) {
+        if self.waits_until.is_some_and(|until| until <= now) {
             self.stop(stream);
         }
-        self.blocked_since = (self.small_buffer && !may_read).then(|| self.blocked_since.unwrap_or(now));
+        // Messages wait because of the consumer then.
+        if self.blocked_since.is_some_and(|since| since + HAND_OVER <= now) {
+            self.starved = None;
+        }
+        self.blocked_since = (self.small_buffer.is_some() && !may_read).then(|| self.blocked_since.unwrap_or(now));
         if self.blocked_since.is_some_and(|since| since + BLOCKED_LIMIT <= now) {
-            // The buffer stays large: data that was sent for a large buffer does not fit into a small one.
-            stream.remove_limit();
-            (self.small_buffer, self.blocked_since) = (false, None);
+            self.remove_limit(stream);
         }
     }
 
     /// Reads every byte at once again, because the last answers of a server are short.
     pub(crate) fn stop(&mut self, stream: &impl ReceiveBuffer) {
-        (self.pauses, self.waiting_since) = (false, None);
+        (self.pauses, self.waits_until) = (false, None);
         self.set_wake_threshold(1, stream);
+    }
+
+    /// Makes the buffer large. It stays so: data that was sent for a large buffer does not fit into a small one.
+    fn remove_limit(&mut self, stream: &impl ReceiveBuffer) {
+        if self.small_buffer.take().is_some() {
+            stream.remove_limit();
+            (self.collects, self.blocked_since, self.wait) = (false, None, self.wait.min(LONGEST_WAIT));
+        }
     }
 
     fn set_wake_threshold(&mut self, bytes: usize, stream: &impl ReceiveBuffer) {
@@ -142,104 +235,4 @@ impl ReadPacing {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use super::*;
-
-    /// The last values that were set.
-    #[derive(Default)]
-    struct Recorded {
-        set_wake_threshold: Cell<usize>,
-        set_size: Cell<usize>,
-        remove_limit: Cell<bool>,
-    }
-
-    impl ReceiveBuffer for Recorded {
-        fn set_wake_threshold(&self, bytes: usize) {
-            self.set_wake_threshold.set(bytes);
-        }
-
-        fn set_size(&self, bytes: usize) -> bool {
-            self.set_size.set(bytes);
-            true
-        }
-
-        fn remove_limit(&self) {
-            self.remove_limit.set(true);
-        }
-    }
-
-    #[test]
-    fn blocks_are_waited_for_while_data_comes_fast_and_no_longer() {
-        let (begin, stream) = (Instant::now(), Recorded::default());
-        let mut pacing = ReadPacing::new(begin, &stream);
-        let at = |millis| begin + Duration::from_millis(millis);
-        // A thousand events per second.
-        for millis in 0..20 {
-            pacing.read(600, 3, at(millis), &stream);
-        }
-        assert_eq!((stream.set_wake_threshold.get(), pacing.next_update()), (0, None));
-        for millis in 20..30 {
-            pacing.read(20_000, 40, at(millis), &stream);
-        }
-        assert_eq!(
-            (stream.set_wake_threshold.get(), pacing.next_update(), pacing.pauses()),
-            (BLOCK, Some(at(34)), false)
-        );
-        pacing.update(at(33), true, &stream);
-        assert_eq!(stream.set_wake_threshold.get(), BLOCK);
-        pacing.update(at(34), true, &stream);
-        assert_eq!((stream.set_wake_threshold.get(), pacing.next_update()), (1, None));
-        // After a pause of some milliseconds, data is still fast.
-        pacing.read(1_500, 3, at(36), &stream);
-        assert_eq!((stream.set_wake_threshold.get(), pacing.next_update()), (BLOCK, Some(at(41))));
-        pacing.update(at(41), true, &stream);
-        pacing.read(1_500, 3, at(60), &stream);
-        assert_eq!((stream.set_wake_threshold.get(), pacing.next_update()), (1, None));
-    }
-
-    #[test]
-    fn a_block_is_waited_for_no_longer_than_several_take_to_come() {
-        let (begin, stream) = (Instant::now(), Recorded::default());
-        let mut pacing = ReadPacing::new(begin, &stream);
-        let last = begin + FAST_AFTER;
-        pacing.read(BLOCK * 20, 1_000, last, &stream);
-        let wait = pacing.next_update().map(|at| at - last);
-        assert!(wait.is_some_and(|wait| (FAST_AFTER / 20..BLOCK_TIMEOUT / 2).contains(&wait)), "{wait:?}");
-    }
-
-    #[test]
-    fn small_messages_gather_at_the_server_and_large_ones_have_room() {
-        let (begin, stream) = (Instant::now(), Recorded::default());
-        let mut pacing = ReadPacing::new(begin, &stream);
-        let at = |millis| begin + Duration::from_millis(millis);
-        for millis in 0..10 {
-            pacing.read(20_000, 120, at(millis), &stream);
-        }
-        // The buffer was not empty after the last read.
-        assert_eq!((pacing.pauses(), pacing.next_update(), stream.set_wake_threshold.get()), (false, None, 0));
-        pacing.read(5_000, 30, at(10), &stream);
-        assert!(pacing.pauses());
-        pacing.update(at(15), true, &stream);
-        assert_eq!((pacing.pauses(), stream.set_size.get()), (false, SMALL_BUFFER));
-        for millis in 15..60 {
-            pacing.read(if millis % 2 == 0 { 60_000 } else { 5_000 }, 3, at(millis), &stream);
-        }
-        assert_eq!((pacing.pauses(), stream.set_size.get()), (false, LARGE_BUFFER));
-    }
-
-    #[test]
-    fn a_reader_that_is_frozen_keeps_more_than_little() {
-        let (begin, stream) = (Instant::now(), Recorded::default());
-        let mut pacing = ReadPacing::new(begin, &stream);
-        // Short interruptions do not count.
-        for (millis, may_read) in [(0, false), (490, false), (510, true), (520, false), (1019, false)] {
-            pacing.update(begin + Duration::from_millis(millis), may_read, &stream);
-        }
-        assert!(!stream.remove_limit.get());
-        assert_eq!(pacing.next_update(), Some(begin + Duration::from_millis(1020)));
-        pacing.update(begin + Duration::from_millis(1020), false, &stream);
-        assert_eq!((stream.remove_limit.get(), pacing.next_update()), (true, None));
-    }
-}
+mod tests;

@@ -23,7 +23,7 @@ use crate::connect::server_error::ServerError;
 use crate::error;
 use crate::error::{CONNECTION_LOST, PUBLICATION_MISSING, SILENT, UNAVAILABLE};
 use crate::source::replication::batch::{Batch, Budget, Received};
-use crate::source::replication::pacing::ReadPacing;
+use crate::source::replication::pacing::{Read, ReadPacing};
 use crate::source::replication::receive_buffer::ReceiveBuffer;
 use crate::source::replication::watch::Proof;
 
@@ -222,7 +222,9 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
                 self.clock.last_ping = None;
                 // All frames of the previous read were forwarded.
                 self.process_frames();
-                self.pacing.read(bytes, self.pending.frames.len(), self.clock.last_received, &self.stream);
+                let (messages, committed) = (self.pending.frames.len(), self.pending.last_commit_time());
+                let read = Read { bytes, messages, committed };
+                self.pacing.read(read, self.clock.last_received, &self.stream);
             }
         }
     }
@@ -247,11 +249,13 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
             COPY_DATA_TAG => match ReplicationMessage::decode(message.payload).map_err(error::protocol)? {
                 ReplicationMessage::XLogData(data) => {
                     self.positions.received = self.positions.received.max(data.wal_end);
+                    self.pacing.message(data.server_time);
                     self.pending.bytes += data.data.len() + FRAME_OVERHEAD;
                     self.pending.frames.push(Received::Message { wal_end: data.wal_end, data: data.data });
                     Ok(())
                 }
                 ReplicationMessage::PrimaryKeepalive(keepalive) => {
+                    self.pacing.message(keepalive.server_time);
                     self.process_keepalive(&keepalive);
                     Ok(())
                 }

@@ -13,6 +13,10 @@ const SECOND: Duration = Duration::from_secs(1);
 impl ReceiveBuffer for DuplexStream {
     fn set_wake_threshold(&self, _bytes: usize) {}
 
+    fn round_trip(&self) -> Option<Duration> {
+        None
+    }
+
     fn set_size(&self, _bytes: usize) -> bool {
         false
     }

@@ -1,9 +1,11 @@
 //! The receive buffer of a socket: its size, and how full it must be before the kernel wakes the reader.
 
-use std::net::SocketAddr;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
+#[cfg(target_os = "linux")]
+use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
 
 use crate::connect::dial::Stream;
@@ -15,35 +17,70 @@ pub(crate) trait ReceiveBuffer {
     /// Sets how many bytes must be in the buffer before the kernel wakes the reader.
     fn set_wake_threshold(&self, bytes: usize);
 
-    /// Sets the size of the buffer. Returns whether this was done. It is only done if the server runs on this machine, since a network needs a larger
-    /// buffer, and not with TLS, because then one read does not empty the buffer.
+    /// Returns the shortest round trip so far, if the kernel tells it.
+    fn round_trip(&self) -> Option<Duration>;
+
+    /// Sets the size of the buffer, unless the kernel allows only a smaller one. Returns whether this was done.
     fn set_size(&self, bytes: usize) -> bool;
 
     /// Removes the limit that [`set_size`](Self::set_size) has set, so that the kernel chooses the size again.
     fn remove_limit(&self);
 }
 
+/// The kernel ignores these options for Unix sockets.
 impl ReceiveBuffer for Stream {
     fn set_wake_threshold(&self, bytes: usize) {
-        match self {
-            Self::Tcp(stream) => set_wake_threshold(stream, bytes),
-            Self::Tls(stream) => set_wake_threshold(stream.get_ref().0, bytes),
-            // The kernel ignores this option for Unix sockets.
-            Self::Unix(_) => {}
+        if let Some(stream) = self.tcp() {
+            set_wake_threshold(stream, bytes);
         }
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        round_trip(self.tcp()?)
     }
 
     fn set_size(&self, bytes: usize) -> bool {
-        let Self::Tcp(stream) = self else { return false };
-        let is_local = |peer: SocketAddr| stream.local_addr().is_ok_and(|local| local.ip() == peer.ip());
-        stream.peer_addr().is_ok_and(is_local) && set_size(stream, bytes)
+        self.tcp().is_some_and(|stream| is_allowed(bytes) && set_size(stream, bytes))
     }
 
     fn remove_limit(&self) {
-        if let Self::Tcp(stream) = self {
+        if let Some(stream) = self.tcp() {
             remove_limit(stream);
         }
     }
+}
+
+/// See `TCP_INFO` in `tcp(7)`.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "the standard library has no function for this option")]
+fn round_trip(stream: &TcpStream) -> Option<Duration> {
+    let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: the structure has only numbers, for which zero is valid, and the kernel writes at most `len` bytes into it.
+    let info = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut len);
+        info
+    };
+    // It is still zero if the call has failed, or if the kernel does not have this field.
+    (info.tcpi_min_rtt > 0).then(|| Duration::from_micros(info.tcpi_min_rtt.into()))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn round_trip(_stream: &TcpStream) -> Option<Duration> {
+    None
+}
+
+/// Returns whether `net.core.rmem_max` allows this size. It is tried on another socket, since an older kernel cannot undo it.
+#[cfg(target_os = "linux")]
+fn is_allowed(bytes: usize) -> bool {
+    let (Ok(socket), Ok(bytes)) = (TcpSocket::new_v4(), u32::try_from(bytes)) else { return false };
+    // The kernel doubles the size for its own data.
+    socket.set_recv_buffer_size(bytes).and_then(|()| socket.recv_buffer_size()).is_ok_and(|size| size / 2 >= bytes)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_allowed(_bytes: usize) -> bool {
+    false
 }
 
 /// See `SO_RCVLOWAT` in `socket(7)`. Errors are ignored: this option and [`set_size`] only save work.
@@ -82,3 +119,20 @@ fn remove_limit(stream: &TcpStream) {
 
 #[cfg(not(target_os = "linux"))]
 fn remove_limit(_stream: &TcpStream) {}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_round_trip_is_known_and_a_size_beyond_the_kernels_limit_is_not_set() -> std::io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let stream = Stream::Tcp(TcpStream::connect(listener.local_addr()?).await?);
+        assert!(stream.round_trip().is_some());
+        assert!(!stream.set_size(i32::MAX as usize));
+        assert!(stream.set_size(32 * 1024));
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+//! Shortens pauses that stop the server.
+//!
+//! A pause must end before the server's socket is full. Its size is unknown here. But if it was full, the server wrote nothing at the end of
+//! the pause, which the times in its messages show.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use waljet_event::Timestamp;
+
+/// A pause at whose end the server was idle adds this many points, and any other takes one away. One such pause means little: now and then
+/// the server waits for a core, or reads a transaction.
+const IDLE: u32 = 3;
+/// With this many points, pauses are too long.
+const TOO_LONG: u32 = 4 * IDLE;
+/// The factors by which pauses then become shorter, and by which they grow again otherwise.
+const SHORTER: f64 = 0.75;
+const LONGER: f64 = 1.01;
+/// With this share of a pause, not even the receive buffer fills.
+const LEAST: f64 = 0.1;
+
+/// The share of the wanted pause that the server can use.
+#[derive(Debug)]
+pub(super) struct PauseLength {
+    share: f64,
+    /// The last tenth of each pause, by the server's clock, until a message from then or later has arrived.
+    ends: VecDeque<(i64, i64)>,
+    idle: u32,
+}
+
+impl PauseLength {
+    pub(super) fn new() -> Self {
+        Self { share: 1.0, ends: VecDeque::new(), idle: 0 }
+    }
+
+    /// Returns the part of a pause that the server can use.
+    pub(super) fn of(&self, wanted: Duration) -> Duration {
+        wanted.mul_f64(self.share)
+    }
+
+    /// Returns the length of a pause that begins at this time of the server.
+    pub(super) fn begin(&mut self, wanted: Duration, now: Timestamp) -> Duration {
+        let length = self.of(wanted);
+        let micros = length.as_micros() as i64;
+        // Messages from the end of an earlier pause may still wait at the server.
+        self.ends.push_back((now.0.saturating_add(micros - micros / 10), now.0.saturating_add(micros)));
+        length
+    }
+
+    /// Records when the server wrote the next message.
+    #[inline]
+    pub(super) fn message(&mut self, written: Timestamp) {
+        while let Some(&(from, end)) = self.ends.front()
+            && written.0 >= from
+        {
+            self.ends.pop_front();
+            self.judge(written, end);
+        }
+    }
+
+    /// Judges a pause by the first message from its last tenth or later.
+    #[cold]
+    fn judge(&mut self, written: Timestamp, end: i64) {
+        if written.0 <= end {
+            (self.share, self.idle) = ((self.share * LONGER).min(1.0), self.idle.saturating_sub(1));
+        } else if self.idle + IDLE < TOO_LONG {
+            self.idle += IDLE;
+        } else {
+            (self.share, self.idle) = ((self.share * SHORTER).max(LEAST), 0);
+        }
+    }
+}

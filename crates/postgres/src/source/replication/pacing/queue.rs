@@ -1,0 +1,72 @@
+//! Finds out whether messages wait in the server's socket.
+//!
+//! Each message states when the server has written it. The shortest time until one arrived is the way over the network plus the difference
+//! between the two clocks. A message that took longer has waited. The size of a read would not show this: a network delivers a long queue in
+//! small pieces, too.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use waljet_event::Timestamp;
+
+/// How fast two clocks may drift apart: NTP's limit.
+const DRIFT: f64 = 0.0005;
+/// A message that took this much longer than the fastest one, and half a round trip, has not waited.
+const JITTER: Duration = Duration::from_micros(500);
+/// How often the shortest time is measured without pauses. Otherwise a slowly growing queue would look like the drift of a clock.
+const MEASURE_EVERY: Duration = Duration::from_secs(1);
+
+/// What a message says about the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    /// It has waited, so later ones probably wait, too.
+    Waiting,
+    /// It has waited no longer than was allowed.
+    Short,
+    /// The same, but the reader must continue, so that the shortest time is measured.
+    Measuring,
+}
+
+/// The queue in the server's socket, as seen from here.
+#[derive(Debug)]
+pub(super) struct ServerQueue {
+    began: Instant,
+    tolerance: Duration,
+    /// The shortest time of a message, in seconds from any origin.
+    shortest: f64,
+    measured: Instant,
+}
+
+impl ServerQueue {
+    pub(super) fn new(now: Instant, round_trip: Duration) -> Self {
+        Self { began: now, tolerance: JITTER + round_trip / 2, shortest: f64::INFINITY, measured: now }
+    }
+
+    /// Records the arrival of a message that was written at this time of the server.
+    pub(super) fn arrived(&mut self, written: Timestamp, now: Instant, allowed: Duration) -> Found {
+        let took = self.seconds(now) - written.0 as f64 / 1e6;
+        self.shortest = self.shortest.min(took);
+        let waited = took - self.shortest - self.tolerance.as_secs_f64();
+        if waited > allowed.as_secs_f64() {
+            return Found::Waiting;
+        }
+        if waited <= 0.0 && now >= self.measured + MEASURE_EVERY {
+            self.measured = now;
+        }
+        if (4 * self.tolerance..MEASURE_EVERY).contains(&(now - self.measured)) {
+            Found::Short
+        } else {
+            Found::Measuring
+        }
+    }
+
+    /// Returns the time in a message that arrives now without having waited.
+    pub(super) fn server_time(&self, now: Instant) -> Timestamp {
+        Timestamp(((self.seconds(now) - self.shortest) * 1e6) as i64)
+    }
+
+    /// Reads our clock as if it were as slow as it can be.
+    fn seconds(&self, now: Instant) -> f64 {
+        (now - self.began).as_secs_f64() * (1.0 - DRIFT)
+    }
+}
