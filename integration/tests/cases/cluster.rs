@@ -1,10 +1,10 @@
-//! Three brokers: a follower that hangs, a rolling restart, and no quorum.
+//! Three brokers: the way to the leader, a follower that hangs, a rolling restart, and no quorum.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{confirmed, leader_first, options, progress};
-use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOptions, connect};
+use waljet_integration::{commit_singly, confirmed, leader_first, options, progress};
+use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOptions, connect, http_get};
 
 use super::{END, position};
 use crate::wrong_things::insert;
@@ -68,4 +68,32 @@ async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
         waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some)).await?;
     println!("{comparison}");
     comparison.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_go_directly_to_the_leader_of_the_stream() -> Result<()> {
+    const EVENTS: u32 = 300;
+    const STARTS: u32 = 8;
+    let pair = Pair::newest()?;
+    let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+    let mut rig = Rig::start(options(&pair)?).await?;
+    rig.use_broker(&cluster.url())?;
+    rig.set_raw("nats.replicas", "3")?;
+    rig.init().await?;
+    let nodes = leader_first(&cluster).await?;
+    rig.set("nats.url", &nodes[1].url())?;
+    let (client, mut direct) = (connect(&rig.postgres.url()).await?, 0);
+    for _ in 0..STARTS {
+        commit_singly(&client, EVENTS).await?;
+        rig.start_relay()?;
+        rig.settle(LIMIT).await?;
+        let leader = leader_first(&cluster).await?[0];
+        let clients: serde_json::Value = serde_json::from_str(&http_get(leader.monitor_port(), "/connz")?.body)?;
+        let clients = clients["connections"].as_array().context("the leader's clients")?;
+        direct += u32::from(clients.iter().any(|client| client["in_msgs"].as_u64() >= Some(EVENTS.into())));
+        rig.relay()?.terminate(LIMIT)?;
+    }
+    // Chance would choose the leader at every third start. On a busy machine, the relay may give up the search.
+    ensure!(direct >= STARTS - 2, "{direct} of {STARTS} starts have used the leader");
+    rig.compare().await?.check()
 }

@@ -23,7 +23,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
 pub(crate) use self::consumed::Consumed;
-pub(crate) use self::dial::open;
+pub(crate) use self::dial::{open, open_named};
 use self::output::Output;
 pub(crate) use self::protocol::Delivery;
 use self::protocol::{ServerInfo, ServerMessage};
@@ -82,6 +82,8 @@ pub(crate) struct Link {
     stream: Box<dyn Duplex>,
     /// The server's address, for messages.
     server: String,
+    /// The server's name in its cluster.
+    pub(crate) server_name: String,
     input: BytesMut,
     output: Output,
     /// Whether written bytes may still be in the buffer of the TLS session.
@@ -107,6 +109,7 @@ impl Link {
         Self {
             stream,
             server,
+            server_name: String::new(),
             input: BytesMut::new(),
             output: Output::default(),
             unflushed: false,

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use async_nats::Client;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Opened, PublisherMode, ReadBack, StreamMark};
 
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::client::{Connection, Reconnect};
-use crate::connect::link;
+use crate::connect::client::{Connection, Reconnect, addresses};
+use crate::connect::link::{self, Link};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, shown};
 use crate::publish::atomic::Units;
 use crate::publish::fast::{Batches, Rules};
@@ -30,6 +30,8 @@ use crate::{error, subject};
 const STATE_ATTEMPTS: u32 = 10;
 /// How long to wait before each of these attempts.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
+/// How long connecting to the stream's leader may delay a generation. Any other server will do, too.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl JetStreamSink {
     /// Opens a generation.
@@ -138,8 +140,21 @@ impl JetStreamSink {
             self.remember_servers(&link.servers);
         }
         let mut link = link::open(&self.nats, &self.known_servers).await?;
+        if let Ok(Some(direct)) = timeout(LEADER_TIMEOUT, Box::pin(self.link_to_leader(&link.server_name))).await {
+            link = direct;
+        }
         link.subscribe(filter, limit).await?;
         Ok(self.link.insert(link).max_payload)
+    }
+
+    /// Connects to the server that leads the stream, unless it is the `current` one. Any other server must forward each event to it.
+    async fn link_to_leader(&mut self, current: &str) -> Option<Link> {
+        if addresses(&self.nats, &self.known_servers).ok()?.len() < 2 {
+            return None;
+        }
+        let info = self.api(LEADER_TIMEOUT)?.stream_info(&self.stream.stream).await.ok()?;
+        let leader = info.cluster?.leader.filter(|leader| leader != current)?;
+        link::open_named(&self.nats, &self.known_servers, &leader).await
     }
 
     /// Remembers the servers that the cluster has announced, without the configured ones.

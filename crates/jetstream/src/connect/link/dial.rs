@@ -7,6 +7,8 @@ use async_nats::rustls::pki_types::ServerName;
 use async_nats::{Auth, ServerAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -44,6 +46,19 @@ pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link
     Err(last.unwrap_or_else(|| client::unreachable(options, "no server is configured")))
 }
 
+/// Connects to the server with this name, if it can be reached. A cluster does not announce which address has which name, so all are tried.
+pub(crate) async fn open_named(options: &NatsOptions, known: &[String], name: &str) -> Option<Link> {
+    let servers = addresses(options, known).ok()?;
+    let credentials = Credentials::read(options, &servers).ok()?;
+    let mut attempts: FuturesUnordered<_> =
+        servers.iter().map(|server| log_in(options, &credentials, server)).collect();
+    loop {
+        if let Some(link) = attempts.next().await?.ok().filter(|link| link.server_name == name) {
+            return Some(link);
+        }
+    }
+}
+
 /// Connects to one server and logs in.
 async fn log_in(options: &NatsOptions, credentials: &Credentials, server: &ServerAddr) -> Result<Link, Fault> {
     let unreachable = |error: Error| client::unreachable(options, error);
@@ -74,6 +89,7 @@ async fn log_in(options: &NatsOptions, credentials: &Credentials, server: &Serve
     let proof = credentials.clone().answer(info.nonce.as_bytes())?;
     let login = Login::new(options, server, &proof);
     link.take_note(&info);
+    link.server_name.clone_from(&info.server_name);
     // A structure of texts always has a JSON form.
     link.output.text(&format!("CONNECT {}\r\n", serde_json::to_string(&login).unwrap_or_default()));
     link.ping();

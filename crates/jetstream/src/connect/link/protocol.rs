@@ -43,6 +43,7 @@ pub(crate) struct Delivery {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct ServerInfo {
+    pub(crate) server_name: String,
     pub(crate) max_payload: usize,
     pub(crate) tls_required: bool,
     /// The text that the client must sign.
@@ -144,9 +145,14 @@ mod tests {
 
     #[test]
     fn all_other_server_messages_are_single_lines() {
-        let info =
-            ServerInfo { max_payload: 7, tls_required: true, nonce: "n".into(), connect_urls: vec!["b:4222".into()] };
-        let input = "INFO {\"max_payload\":7,\"tls_required\":true,\"nonce\":\"n\",\"connect_urls\":[\"b:4222\"],\"x\":[]} \r\nPING\r\nPONG\r\n+OK\r\n\
+        let info = ServerInfo {
+            server_name: "n1".into(),
+            max_payload: 7,
+            tls_required: true,
+            nonce: "n".into(),
+            connect_urls: vec!["b:4222".into()],
+        };
+        let input = "INFO {\"server_name\":\"n1\",\"max_payload\":7,\"tls_required\":true,\"nonce\":\"n\",\"connect_urls\":[\"b:4222\"],\"x\":[]} \r\nPING\r\nPONG\r\n+OK\r\n\
                      -ERR 'Slow Consumer'\r\n";
         let expected = [
             ServerMessage::Info(Box::new(info)),
