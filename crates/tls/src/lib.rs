@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+mod ciphers;
 mod explain;
 mod public_key;
 mod text;
@@ -87,7 +88,7 @@ impl Session<'_> {
     ///
     /// As for [`prepare`](Self::prepare).
     pub fn prepare_for(&self, hosts: &[&str]) -> Result<Prepared, Fault> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(ciphers::provider());
         let asked = Arc::new(AtomicBool::new(false));
         let key = match self.identity {
             None => None,
