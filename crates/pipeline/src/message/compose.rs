@@ -194,12 +194,14 @@ impl Composer {
         };
         write(text, headers::MSG_ID, event.id);
         let mut lines = 1 + stamp.write(&position, time, text);
-        let of_row = event.row_headers.iter().filter(|(name, _)| !taken(name)).chain(&derived);
-        // Unlike a loop, `for_each` does not ask at each step which part of a chain it is in.
-        own().chain(of_row.map(|(name, value)| (&**name, &**value))).for_each(|(name, value)| {
+        for (name, value) in own() {
             write(text, name, value);
             lines += 1;
-        });
+        }
+        for (name, value) in event.row_headers.iter().filter(|(name, _)| !taken(name)).chain(&derived) {
+            write(text, name, value);
+            lines += 1;
+        }
         let key = OrderingKey::of(event.aggregate_type, event.aggregate_id);
         let id = headers::MSG_ID.len() + ": ".len();
         let id = id..id + event.id.len();

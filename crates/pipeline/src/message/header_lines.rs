@@ -70,10 +70,11 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Headers {
 /// once.
 fn ends(text: &[u8]) -> usize {
     let of_piece = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count + u8::from(matches!(byte, b'\r' | b'\n')));
-    text.chunks(255).map(|piece| usize::from(of_piece(piece))).sum()
+    text.chunks(224).map(|piece| usize::from(of_piece(piece))).sum()
 }
 
 /// Writes one header without encoding its value.
+#[inline(always)]
 pub(crate) fn line(text: &mut String, name: &str, value: &str) {
     // Reserving space once makes this four times faster.
     text.reserve(name.len() + value.len() + 4);

@@ -428,8 +428,16 @@ impl fmt::Display for Route {
 
 /// Returns whether a value is allowed as a token without changes. Most values are plain ASCII, which is checked faster.
 fn is_token(value: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_graphic() & !matches!(byte, b'.' | b'*' | b'>' | b'%');
-    value.bytes().fold(true, |all, byte| all & plain(byte)) || !value.chars().any(is_unsafe)
+    // Most values are too short for vector instructions, so a table is faster than comparisons.
+    static SAFE: [bool; 256] = {
+        let (mut safe, mut byte) = ([false; 256], b'!');
+        while byte <= b'~' {
+            safe[byte as usize] = !matches!(byte, b'.' | b'*' | b'>' | b'%');
+            byte += 1;
+        }
+        safe
+    };
+    value.bytes().all(|byte| SAFE[usize::from(byte)]) || !value.chars().any(is_unsafe)
 }
 
 fn is_unsafe(c: char) -> bool {

@@ -162,7 +162,11 @@ fn twin_of(path: &str) -> Option<&'static Key> {
 
 /// Returns the key that an unknown key was probably meant to be, unless that key is set, too.
 fn meant(unknown: &Given, given: &[Given]) -> Option<String> {
-    let near = nearest(&unknown.path).filter(|_| !is_known(&unknown.path))?;
+    // The search takes a millisecond for each key.
+    if is_known(&unknown.path) {
+        return None;
+    }
+    let near = nearest(&unknown.path)?;
     let key = near.strip_suffix("_file").filter(|_| Key::find(&near).is_none()).unwrap_or(&near).to_owned();
     let is_set = given.iter().any(|given| given.path == key || given.path.strip_suffix("_file") == Some(&key));
     (!is_set).then_some(key)

@@ -132,38 +132,26 @@ impl Mapping {
     /// Reads the mapped columns of a row, and returns what is wrong with them, if anything.
     pub(crate) fn pack<'a>(&'a self, origin: &EventOrigin, row: &'a Tuple) -> (PackedRow, Option<EventError>) {
         let mut first = None;
-        let mut take = |place: Option<&'a FieldSource>, name: Option<&str>| {
-            let (index, type_oid) = match place? {
-                FieldSource::Constant(value) => return Some(Cow::Borrowed(value.as_bytes())),
-                FieldSource::Column(index, type_oid) => (*index, *type_oid),
-            };
-            let name = name?;
-            let found = row.get(index);
-            // Nearly every value is used as it is.
-            if let Some(Value::Text(bytes)) = found.filter(|_| type_oid != BPCHAR) {
-                return Some(Cow::Borrowed(bytes));
-            }
-            let value = value(found, type_oid, name).unwrap_or_else(|error| {
-                first.get_or_insert(error);
-                None
-            });
-            if type_oid == BPCHAR && name != self.names.payload { value.map(unpadded) } else { value }
-        };
         let names = &self.names;
         let mut event = RawEvent {
-            id: take(Some(&self.id), Some(&names.id)).map(|id| origin.ids.of_row(id)),
-            aggregate_type: take(Some(&self.aggregate_type), Some(&names.aggregate_type)),
-            aggregate_id: take(Some(&self.aggregate_id), Some(&names.aggregate_id)),
-            event_type: take(Some(&self.event_type), Some(&names.event_type)),
-            payload: take(Some(&self.payload), Some(&names.payload)),
-            headers: take(self.headers.as_ref(), names.headers.as_deref()),
-            tenant_id: take(self.tenant_id.as_ref(), names.tenant_id.as_deref()),
-            schema_version: take(self.schema_version.as_ref(), names.schema_version.as_deref()),
+            id: self.field(row, &self.id, &names.id, &mut first).map(|id| origin.ids.of_row(id)),
+            aggregate_type: self.field(row, &self.aggregate_type, &names.aggregate_type, &mut first),
+            aggregate_id: self.field(row, &self.aggregate_id, &names.aggregate_id, &mut first),
+            event_type: self.field(row, &self.event_type, &names.event_type, &mut first),
+            payload: self.field(row, &self.payload, &names.payload, &mut first),
+            headers: self.optional(row, self.headers.as_ref(), names.headers.as_deref(), &mut first),
+            tenant_id: self.optional(row, self.tenant_id.as_ref(), names.tenant_id.as_deref(), &mut first),
+            schema_version: self.optional(
+                row,
+                self.schema_version.as_ref(),
+                names.schema_version.as_deref(),
+                &mut first,
+            ),
             context: None,
         };
         let (mut further, mut invalid) = (Vec::new(), None);
         for (name, place) in &self.further {
-            let Some(value) = take(Some(place), Some(name)) else { continue };
+            let Some(value) = self.field(row, place, name, &mut first) else { continue };
             match std::str::from_utf8(&value) {
                 Ok(text) => further.push((name.clone(), text.to_owned())),
                 Err(_) => drop(invalid.get_or_insert_with(|| EventError::NotUtf8(name.clone()))),
@@ -181,6 +169,56 @@ impl Mapping {
             }
         }
         (PackedRow::new(row.data(), event), first)
+    }
+
+    /// Returns the value of a field. `first` keeps the first error of the row. A call would cost more than the usual cases.
+    #[inline(always)]
+    fn field<'a>(
+        &self,
+        row: &'a Tuple,
+        place: &'a FieldSource,
+        name: &str,
+        first: &mut Option<EventError>,
+    ) -> Option<Cow<'a, [u8]>> {
+        match place {
+            FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
+            FieldSource::Column(index, type_oid) => match row.get(*index) {
+                Some(Value::Text(bytes)) if *type_oid != BPCHAR => Some(Cow::Borrowed(bytes)),
+                Some(Value::Null) => None,
+                found => self.converted(found, *type_oid, name, first),
+            },
+        }
+    }
+
+    /// The same for a field that a table need not have.
+    #[inline(always)]
+    fn optional<'a>(
+        &self,
+        row: &'a Tuple,
+        place: Option<&'a FieldSource>,
+        name: Option<&str>,
+        first: &mut Option<EventError>,
+    ) -> Option<Cow<'a, [u8]>> {
+        match place? {
+            FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
+            column @ FieldSource::Column(..) => self.field(row, column, name?, first),
+        }
+    }
+
+    /// Returns a value that cannot be used as it was received.
+    #[cold]
+    fn converted<'a>(
+        &self,
+        found: Option<Value<'a>>,
+        type_oid: Oid,
+        name: &str,
+        first: &mut Option<EventError>,
+    ) -> Option<Cow<'a, [u8]>> {
+        let value = value(found, type_oid, name).unwrap_or_else(|error| {
+            first.get_or_insert(error);
+            None
+        });
+        if type_oid == BPCHAR && name != self.names.payload { value.map(unpadded) } else { value }
     }
 }
 
