@@ -226,7 +226,7 @@ impl Control {
     /// Puts the settings before statements that begin a transaction, unless the session has them.
     fn with_settings<'a>(&self, isolation: &str, sql: &'a str) -> Cow<'a, str> {
         match self.local().filter(|local| !local.in_transaction) {
-            Some(local) => Cow::Owned(local.statements(isolation) + sql),
+            Some(local) => Cow::Owned(local.statements(isolation, "") + sql),
             None => Cow::Borrowed(sql),
         }
     }
@@ -252,7 +252,13 @@ impl Control {
 
     /// Begins a transaction that lasts for several requests.
     pub(crate) async fn begin(&self, context: &str, isolation: &str) -> Result<(), Fault> {
-        let sql = format!("BEGIN ISOLATION LEVEL {isolation};{}", self.with_settings(isolation, ""));
+        self.begin_locked(context, isolation, "").await
+    }
+
+    /// Like [`begin`](Self::begin), and runs `LOCK` statements before the transaction takes its snapshot.
+    pub(crate) async fn begin_locked(&self, context: &str, isolation: &str, locks: &str) -> Result<(), Fault> {
+        let first = self.local().map_or_else(|| locks.to_owned(), |local| local.statements(isolation, locks));
+        let sql = format!("BEGIN ISOLATION LEVEL {isolation};{first}");
         if let Some(mut local) = self.local() {
             local.in_transaction = true;
         }

@@ -54,13 +54,15 @@ impl LocalSettings {
         self.values.extend(settings.iter().map(|(name, value)| (*name, quote_literal(value))));
     }
 
-    /// Returns the first statements of a transaction with this isolation level. They return no rows.
-    pub(crate) fn statements(&self, isolation: &str) -> String {
+    /// Returns the first statements of a transaction with this isolation level. They return no rows. `locks` runs before any of them
+    /// takes a snapshot.
+    pub(crate) fn statements(&self, isolation: &str, locks: &str) -> String {
         let access = if self.writes { "READ WRITE" } else { "READ ONLY" };
         let mut sql = format!("SET LOCAL TRANSACTION ISOLATION LEVEL {isolation}, {access};");
         for (name, value) in &self.values {
             let _ = write!(sql, "SET LOCAL {name}={value};");
         }
+        sql.push_str(locks);
         if self.policies {
             let allow = ALLOW_POLICIES.replace("'on', false)", "'on', true)");
             let _ = write!(sql, "SELECT FROM ({allow}) allowed WHERE set_config IS NULL;");
@@ -74,11 +76,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn tables_are_locked_before_the_policies_are_read() {
+        let settings = LocalSettings { policies: true, ..LocalSettings::new(180_000, None) };
+        let sql = settings.statements("REPEATABLE READ", "LOCK t;");
+        assert!(sql.split_once("SELECT").is_some_and(|(before, _)| before.ends_with("LOCK t;")), "{sql}");
+    }
+
+    #[test]
     fn no_setting_outlives_its_transaction() {
         let mut settings = LocalSettings::new(180_000, None);
         settings.policies = true;
         settings.set(&[("statement_timeout", "0")]);
-        let sql = settings.statements("READ COMMITTED");
+        let sql = settings.statements("READ COMMITTED", "");
         assert_eq!(sql.matches("SET ").count(), sql.matches("SET LOCAL ").count(), "{sql}");
         assert!(sql.contains("set_config('row_security', 'on', true)"), "{sql}");
         assert_eq!(sql.matches("statement_timeout").count(), 1, "{sql}");

@@ -24,11 +24,10 @@ impl TableSource {
         let control = Control::connect(connect).await?;
         let remaining = parts(&control, tables).await?;
         control.set(&[("statement_timeout", "0")]).await?;
-        control.begin("start to read", REPEATABLE_READ).await?;
         // A table that is rewritten after the snapshot would seem to be empty.
         let locks: String =
             tables.iter().map(|rows| format!("LOCK {} IN ACCESS SHARE MODE;", rows.table.quoted())).collect();
-        control.rows("lock the tables", &locks).await?;
+        control.begin_locked("lock the tables", REPEATABLE_READ, &locks).await?;
         let sql = "SELECT pg_current_snapshot() AS snapshot, pg_current_wal_insert_lsn() AS at";
         let row = control.row("read the snapshot", sql).await?;
         let at: Lsn = parsed(&row, "at")?;
