@@ -8,6 +8,7 @@ use waljet_pipeline::poll::POLLED;
 use super::conditions::{Conditions, TRIGGER};
 use crate::connect::control::{Control, flag};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
+use crate::connect::server_error::ServerError;
 use crate::options::{PolledTable, TableName};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 
@@ -93,10 +94,18 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
         control.rows(context, &format!("DROP INDEX {}", name.quoted())).await?;
     }
     if flag(&found, "large") {
-        return control
-            .alone(context, &format!("CREATE INDEX CONCURRENTLY {}", index(table)), INDEX_LIMIT)
-            .await
-            .map(drop);
+        // It runs outside a transaction, so the role's time limits apply. A plain SET would stay in a session of a pooler.
+        let sql = format!("CREATE INDEX CONCURRENTLY {}", index(table));
+        return control.alone(context, &sql, INDEX_LIMIT).await.map(drop).map_err(|fault| {
+            if !["57014", "55P03"].iter().any(|state| ServerError::is_behind(&fault, state)) {
+                return fault;
+            }
+            fault.hint(format!(
+                "run these one by one on a connection without a pooler, then repeat waljet init: SET statement_timeout = 0; \
+                 SET lock_timeout = 0; DROP INDEX CONCURRENTLY IF EXISTS {}; {sql};",
+                name.quoted()
+            ))
+        });
     }
     let sql = format!("SET LOCAL statement_timeout = 0; CREATE INDEX {}", index(table));
     control.rows_within(context, &sql, INDEX_LIMIT).await.map(drop)
