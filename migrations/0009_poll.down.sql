@@ -6,4 +6,5 @@ ALTER TABLE IF EXISTS waljet.checkpoint
     DROP COLUMN IF EXISTS owner,
     DROP COLUMN IF EXISTS owner_pid,
     DROP COLUMN IF EXISTS owner_epoch,
+    DROP COLUMN IF EXISTS tables,
     DROP COLUMN IF EXISTS renewed_at;

@@ -5,6 +5,7 @@ ALTER TABLE waljet.checkpoint
     ADD COLUMN IF NOT EXISTS owner       text,
     ADD COLUMN IF NOT EXISTS owner_pid   integer,
     ADD COLUMN IF NOT EXISTS owner_epoch bigint,
+    ADD COLUMN IF NOT EXISTS tables      regclass[],
     ADD COLUMN IF NOT EXISTS renewed_at  timestamptz;
 
 -- A round is written before its events are published, and deleted when they are stored. So every relay gives an event the same
@@ -35,6 +36,7 @@ COMMENT ON COLUMN waljet.checkpoint.owner IS 'The relay that polls; NULL if none
 COMMENT ON COLUMN waljet.checkpoint.owner_pid IS 'Its server process; NULL if a pooler gives it several.';
 COMMENT ON COLUMN waljet.checkpoint.owner_epoch IS 'How often the owner has changed.';
 COMMENT ON COLUMN waljet.checkpoint.renewed_at IS 'When the owner last renewed its lease.';
+COMMENT ON COLUMN waljet.checkpoint.tables IS 'The polled tables. The snapshot says nothing about the rows of others.';
 COMMENT ON TABLE waljet.round IS 'The rounds of a polling relay whose events are not confirmed yet.';
 COMMENT ON COLUMN waljet.round.lsn IS 'The position that is confirmed when its events are stored.';
 COMMENT ON COLUMN waljet.round.snapshot IS 'Its events are visible in this snapshot, and not in that of the round before.';

@@ -88,7 +88,7 @@ pub const STREAM_WENT_BACK: Code = Code::gap("stream-went-back");
 pub const CATCH_UP: Code = Code::retry("catch-up-unfinished");
 /// A catch-up cannot find out which events are stored.
 pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
-/// The checkpoint is not that of a polling relay.
+/// The checkpoint does not show where polling can begin.
 pub const POLL_START: Code = Code::gap("poll-start");
 /// A recorded round has other rows now.
 pub const POLL_ROWS: Code = Code::gap("poll-rows-changed");
@@ -258,7 +258,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         POLL_START,
-        "`postgres.source` is `poll`, but the checkpoint comes from a relay that read a slot. `waljet run --catch-up` publishes \
+        "`postgres.source` is `poll`, but the checkpoint comes from a relay that read a slot, was created after a relay had run, \
+         or does not cover a table that has rows. `waljet run --catch-up` publishes \
          the rows that the stream lacks, and then polls: see [Change the source](polling.md#change-the-source).",
     ),
     (

@@ -1,5 +1,6 @@
 //! `postgres.source = "poll"`, on servers without logical replication. `./test --poll` runs the other main suites with it, too.
 
+mod changes;
 mod delivery;
 mod history;
 mod pooler;

@@ -12,9 +12,10 @@ use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
 use waljet_fault::Fault;
+use waljet_pipeline::poll::POLLED;
 
 use crate::connect::control::{Control, READ_COMMITTED, flag, text};
-use crate::connect::identify::identify_at;
+use crate::connect::identify::{SYSTEM_ID, TIMELINE, identify_at};
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::connect::settings::STATEMENT_TIMEOUT;
@@ -58,6 +59,8 @@ pub struct CleanUp<'a> {
     pub stored: &'a str,
     /// The ids of dead letters, and of events that wait for one. Their rows are kept.
     pub dead: Vec<&'a str>,
+    /// The name of the checkpoint, if the table is polled.
+    pub polled: Option<&'a str>,
 }
 
 impl CleanUp<'_> {
@@ -189,6 +192,20 @@ impl Cleaner {
         self.history
     }
 
+    /// Returns the condition for rows that may be deleted on this server. The checkpoint must cover a polled table, and each statement
+    /// checks the history: a connection to a pooler can survive a failover.
+    fn condition(&self, clean_up: &CleanUp<'_>) -> String {
+        let Some(name) = clean_up.polled else { return clean_up.condition() };
+        let History { system_id, timeline } = self.history;
+        format!(
+            "{} AND EXISTS (SELECT FROM waljet.checkpoint WHERE slot = {} AND publication = '{POLLED}' AND {} = ANY (tables::oid[]) \
+             AND {SYSTEM_ID} = {system_id} AND {TIMELINE} = {timeline})",
+            clean_up.condition(),
+            quote_literal(name),
+            clean_up.table.oid()
+        )
+    }
+
     /// Counts the rows, and those that may be deleted.
     ///
     /// # Errors
@@ -196,7 +213,7 @@ impl Cleaner {
     /// The role may not read the table, or any fault of the connection.
     pub async fn estimate(&self, clean_up: &CleanUp<'_>) -> Result<CleanUpEstimate, Fault> {
         self.control.check_policies().await?;
-        let condition = clean_up.condition();
+        let condition = self.condition(clean_up);
         let table = clean_up.table.quoted();
         let sql = format!(
             "SELECT count(*) AS rows, count(*) FILTER (WHERE {condition}) AS due, \
@@ -243,7 +260,7 @@ impl Cleaner {
 
     /// Deletes rows from parts of a table.
     async fn delete_from(&mut self, clean_up: &CleanUp<'_>, ranges: &[DeleteRange]) -> Result<u64, Fault> {
-        let (condition, context) = (clean_up.condition(), clean_up.context());
+        let (condition, context) = (self.condition(clean_up), clean_up.context());
         let mut total = 0;
         for DeleteRange { table, pages, batch } in ranges {
             for page in (0..*pages).step_by(usize::try_from(*batch).unwrap_or(1)) {
@@ -367,7 +384,7 @@ impl Cleaner {
 
     /// Returns whether all rows of an old partition may be deleted.
     async fn is_droppable(&self, clean_up: &CleanUp<'_>, name: &str, quoted: &str) -> Result<bool, Fault> {
-        let condition = CleanUp { created_at: None, ..clean_up.clone() }.condition();
+        let condition = self.condition(&CleanUp { created_at: None, ..clean_up.clone() });
         let sql = format!("SELECT EXISTS (SELECT FROM {quoted} WHERE ({condition}) IS NOT TRUE) AS needed");
         let needed = self.without_limit(&format!("check the rows of {name}"), &sql).await;
         let needed = needed.map_err(|fault| self.explain_privilege(fault, quoted, "SELECT"))?;
@@ -483,6 +500,7 @@ mod tests {
             keep: Duration::from_secs(90),
             stored: "5:9:6",
             dead: vec!["a'b"],
+            polled: None,
         };
         let (known, rest) =
             clean_up.condition().split_once(" AND \"at\" < ").map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();

@@ -27,7 +27,7 @@ impl Snapshot {
     }
 
     /// Returns the condition that the oldest open transaction of the snapshot, or a later one, wrote the row in this cluster.
-    fn written_since(&self) -> String {
+    pub(crate) fn written_since(&self) -> String {
         self.is_from("xmin")
     }
 

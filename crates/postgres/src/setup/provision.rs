@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
+use waljet_event::Position;
 use waljet_fault::Fault;
 
 use crate::connect::control::{Control, READ_COMMITTED, flag, text};
@@ -65,6 +66,8 @@ pub struct ProvisionOptions {
     pub create_slot: bool,
     /// The tables once more, if they are polled. Then there is neither a publication nor a slot.
     pub polled: Option<Vec<PolledTable>>,
+    /// The last event in the stream. If there is one, the first checkpoint of a polling relay has a gap.
+    pub last_stored: Option<Position>,
 }
 
 /// An outbox table.
@@ -107,6 +110,7 @@ impl ProvisionOptions {
             dead_letters: true,
             create_slot: true,
             polled: None,
+            last_stored: None,
         }
     }
 
@@ -206,7 +210,8 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         }
         if options.create_slot {
             let name = &options.slot;
-            plan.push(statement(Kind::FirstCheckpoint, format!("checkpoint {name}"), objects::start_sql(name)));
+            let sql = objects::start_sql(name, tables, options.last_stored.is_some());
+            plan.push(statement(Kind::FirstCheckpoint, format!("checkpoint {name}"), sql));
         }
         return plan;
     }

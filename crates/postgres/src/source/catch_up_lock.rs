@@ -11,6 +11,7 @@ use crate::connect::wire::Wire;
 use crate::error::{CATCH_UP, SLOT_ACTIVE};
 use crate::options::SourceOptions;
 use crate::setup::publication::Published;
+use crate::source::polling::check_not_polled;
 use crate::source::replication::watch::LOOK_AGAIN;
 use crate::sql::quote_literal;
 
@@ -42,6 +43,7 @@ impl CatchUpLock {
             let what = format!("another relay runs a catch-up for slot {slot:?}");
             return Err(Fault::new(SLOT_ACTIVE, what));
         }
+        check_not_polled(&control, slot).await?;
         let published = Published::read(&control, options).await?;
         if let Some(fault) = published.fault(options) {
             // The server would skip further rows after the catch-up.

@@ -2,9 +2,11 @@
 //!
 //! Each request is one transaction and leaves nothing in the session, so all of it works through a pooler in transaction mode.
 
+mod coverage;
 mod database;
 mod lease;
 mod rounds;
 mod rows;
 
 pub use database::PolledDatabase;
+pub(crate) use lease::check_not_polled;

@@ -145,7 +145,8 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles, flag
     }
     created?;
     if config.polls() {
-        return warn_of_polling(config, roles, if new_slot { &unsent } else { &[] }).await;
+        let gap = if options.create_slot { Box::pin(gap::moved(config)).await } else { None };
+        return warn_of_polling(config, roles, if new_slot && gap.is_none() { &unsent } else { &[] }, gap).await;
     }
     if !new_slot {
         return Ok(());
@@ -175,8 +176,14 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles, flag
 }
 
 /// Says what keeps a polling relay from starting, and which rows it will not publish.
-async fn warn_of_polling(config: &Config, roles: &Roles, unsent: &[ExistingRows]) -> Result<(), Failure> {
-    for fault in waljet_postgres::polling_faults(&config.source, roles.grant_to.as_deref()).await? {
+async fn warn_of_polling(
+    config: &Config,
+    roles: &Roles,
+    unsent: &[ExistingRows],
+    gap: Option<Fault>,
+) -> Result<(), Failure> {
+    let faults = waljet_postgres::polling_faults(&config.source, roles.grant_to.as_deref()).await?;
+    for fault in faults.into_iter().chain(gap) {
         let Fault { message, code, hint, .. } = fault;
         note(&format!("warning: the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default()));
     }
@@ -231,6 +238,8 @@ async fn create_all(
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(config) {
         print_done(&bucket.init(&config.stream).await?)?;
     }
+    let last_stored = if config.polls() { Box::pin(gap::read_last_stored(config)).await? } else { None };
+    let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut written, mut new_tables) = (Ok(()), Vec::new());
     let each = |done: &Done| {
         // The slot is created last. Otherwise it would skip rows that were written before both the table and the publication exist.

@@ -44,9 +44,14 @@ pub(crate) async fn look(config: &Config, checks: &mut [Check]) {
 
 /// Reads the position of the last event that the stream holds; `None` if it holds none or does not answer.
 pub(crate) async fn last_stored(config: &Config) -> Option<Position> {
-    let client = waljet_jetstream::connect(&config.nats).await.ok()?;
+    read_last_stored(config).await.ok()?
+}
+
+/// Like [`last_stored`], but fails if the stream does not answer.
+pub(crate) async fn read_last_stored(config: &Config) -> Result<Option<Position>, Fault> {
+    let client = waljet_jetstream::connect(&config.nats).await?;
     let (stream, space) = (&config.stream.stream, &config.stream.subject_space);
-    waljet_jetstream::read_tail(&client, &config.nats, stream, space).await.ok()?.position
+    Ok(waljet_jetstream::read_tail(&client, &config.nats, stream, space).await?.position)
 }
 
 /// Detects a slot that is past the stored checkpoint, a checkpoint of another cluster, a gap that was found earlier, and a changed

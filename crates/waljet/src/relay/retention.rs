@@ -124,7 +124,7 @@ pub(crate) async fn dead_letter_ids(config: &Config) -> Result<Vec<String>, Faul
 
 /// Returns which rows of a table may be removed; `None` if no snapshot is old enough yet.
 pub(crate) fn clean_up<'a>(
-    config: &Config,
+    config: &'a Config,
     (table, name): (&'a OutboxTable, &'a TableName),
     stored: &'a Stored,
     dead: &'a [String],
@@ -142,6 +142,7 @@ pub(crate) fn clean_up<'a>(
         created_at,
         keep,
         stored: snapshot?,
+        polled: config.polls().then_some(config.source.slot.as_str()),
         // A dead letter may be older than the table's id prefix. Then it has the id of its row.
         dead: dead.iter().map(|id| ids.row_id(id).unwrap_or(id)).collect(),
     })

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waljet_fault::Fault;
+use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
 use super::conditions::{Conditions, TRIGGER};
@@ -28,7 +29,7 @@ const INDEX_LIMIT: Duration = Duration::from_secs(24 * 3600);
 pub(crate) async fn is_migrated(control: &Control) -> Result<bool, Fault> {
     let [rounds, checkpoint] = ["round", "checkpoint"].map(|name| TableName::new("waljet", name).oid());
     let sql = format!(
-        "SELECT {rounds} IS NOT NULL AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'owner') \
+        "SELECT {rounds} IS NOT NULL AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'tables') \
          AND EXISTS (SELECT FROM pg_proc WHERE proname = 'correct_xid' AND pronamespace = to_regnamespace('waljet')) AS present"
     );
     Ok(flag(&control.row(&format!("look for table {ROUND_TABLE}"), &sql).await?, "present"))
@@ -111,14 +112,26 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
     control.rows_within(context, &sql, INDEX_LIMIT).await.map(drop)
 }
 
+/// Returns the value for the checkpoint's column `tables`. Its type follows a table through a rename, a dump and `pg_upgrade`.
+pub(crate) fn table_array(tables: &[PolledTable]) -> String {
+    let oids: Vec<String> = tables.iter().map(|table| table.name.oid()).collect();
+    format!("ARRAY[{}]::regclass[]", oids.join(", "))
+}
+
 /// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did.
-pub(crate) fn start_sql(name: &str) -> String {
+///
+/// If a slot or the stream shows that a relay ran before, the checkpoint has a gap: rows may have been committed since that relay stopped.
+pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: bool) -> String {
+    let (name, tables) = (quote_literal(name), table_array(tables));
     format!(
-        "WITH started AS (\n    \
-         INSERT INTO waljet.checkpoint (slot, system_id, timeline, publication, snapshot, confirmed_lsn, snapshot_after)\n    \
-         SELECT {}, {SYSTEM_ID},\n        {TIMELINE}, '{POLLED}', pg_current_snapshot(), lsn, lsn\n    \
-         FROM pg_current_wal_insert_lsn() lsn ON CONFLICT DO NOTHING RETURNING slot\n\
-         ), left_over AS (DELETE FROM {ROUND_TABLE} WHERE slot IN (TABLE started))\nTABLE started;",
-        quote_literal(name)
+        "WITH beginning AS (\n    \
+         SELECT pg_current_snapshot() AS snapshot, pg_current_wal_insert_lsn() AS lsn WHERE NOT {stream_has_events}\n    \
+         AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {name} AND database = current_database())\n\
+         ), started AS (\n    \
+         INSERT INTO waljet.checkpoint (slot, system_id, timeline, publication, snapshot, confirmed_lsn, snapshot_after, tables, gap)\n    \
+         SELECT {name}, {SYSTEM_ID},\n        {TIMELINE}, '{POLLED}', snapshot, coalesce(lsn, '0/0'), lsn,\n        {tables},\n        \
+         CASE WHEN lsn IS NULL THEN 'a slot or the stream shows that a relay ran before this checkpoint was created [{POLL_START}]' END\n    \
+         FROM (SELECT) one LEFT JOIN beginning ON true ON CONFLICT DO NOTHING RETURNING slot\n\
+         ), left_over AS (DELETE FROM {ROUND_TABLE} WHERE slot IN (TABLE started))\nTABLE started;"
     )
 }

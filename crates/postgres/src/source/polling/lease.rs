@@ -12,10 +12,11 @@ use waljet_pipeline::poll::{Claim, LEASE, Lease, POLLED, Round, never_started};
 use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
 use super::database::PolledDatabase;
-use crate::connect::control::{flag, parsed, text};
+use crate::connect::control::{Control, flag, parsed, text};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
-use crate::error::{self, CATCH_UP, SLOT_ACTIVE};
+use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
 use crate::setup::polling::explain_own_tables;
+use crate::setup::polling::objects::{is_migrated, table_array};
 use crate::sql::quote_literal;
 use crate::store::checkpoint::checkpoint;
 
@@ -48,6 +49,22 @@ fn note_if_copied(name: &str) -> String {
            OR (SELECT since < 0 OR age(xmin)::bigint - age(next::xid) > since FROM pg_snapshot_xmax(pg_current_snapshot()) next, \
              LATERAL (SELECT next::text::bigint - pg_snapshot_xmin(snapshot::pg_snapshot)::text::bigint AS since) used))"
     )
+}
+
+/// Fails if a polling relay has the lease of the checkpoint that a relay with this slot would use.
+pub(crate) async fn check_not_polled(control: &Control, slot: &str) -> Result<(), Fault> {
+    if control.standby || !is_migrated(control).await? {
+        return Ok(());
+    }
+    let sql = format!("SELECT FROM waljet.checkpoint WHERE slot = {} AND {}", quote_literal(slot), is_owned());
+    match control.rows("look for a polling relay", &sql).await {
+        Ok(rows) if rows.is_empty() => Ok(()),
+        Ok(_) => Err(Fault::new(SLOT_ACTIVE, format!("a polling relay owns checkpoint {slot:?}"))
+            .hint("stop it, or give all relays the same postgres.source")),
+        // This role keeps its checkpoint elsewhere.
+        Err(fault) if fault.code == PRIVILEGE => Ok(()),
+        Err(fault) => Err(fault),
+    }
 }
 
 impl PolledDatabase {
@@ -94,7 +111,7 @@ impl PolledDatabase {
             .retry_within(TRY_AGAIN)
     }
 
-    async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+    pub(super) async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         self.lease_rows(context, sql).await.map_err(|fault| explain_own_tables(fault, self.options.connect.user()))
     }
 }
@@ -131,12 +148,14 @@ impl Lease for PolledDatabase {
         };
         // Behind a pooler, this may already run in another server process. Then the end of the first one must not end the lease.
         self.renew().await?;
+        let mut checkpoint = checkpoint(row)?;
+        Box::pin(self.cover_tables(&mut checkpoint)).await?;
         Ok(Claim {
             history: History { system_id: parsed(row, "system_now")?, timeline: parsed(row, "timeline_now")? },
             wal_end: parsed(row, "wal_end")?,
             snapshot: parsed(row, "snapshot_now")?,
             epoch: parsed(row, "owner_epoch")?,
-            checkpoint: checkpoint(row)?,
+            checkpoint,
             rounds: rounds.iter().map(round).collect::<Result<_, _>>()?,
             shares_stream: flag(row, "shares"),
         })
@@ -182,9 +201,12 @@ impl Lease for PolledDatabase {
     async fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> Result<(), Fault> {
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
         let (mine, visible) = (self.is_mine(), checkpoint.visible.as_ref());
+        // Without a gap, a catch-up has read all tables, or the operator does without their rows.
+        let tables =
+            if checkpoint.gap.is_none() { table_array(self.options.polled_tables()) } else { "tables".to_owned() };
         let mut sql = format!(
             "UPDATE waljet.checkpoint SET system_id = {system_id}, timeline = {timeline}, confirmed_lsn = '{lsn}', snapshot = {}, \
-             snapshot_after = {}, publication = {}, gap = {}, updated_at = now(), {} WHERE {mine} RETURNING slot; \
+             snapshot_after = {}, publication = {}, gap = {}, tables = {tables}, updated_at = now(), {} WHERE {mine} RETURNING slot; \
              DELETE FROM waljet.round WHERE slot = (SELECT slot FROM waljet.checkpoint WHERE {mine})",
             literal(visible.map(|visible| &visible.snapshot)),
             literal(visible.map(|visible| visible.after)),

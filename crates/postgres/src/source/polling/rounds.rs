@@ -50,13 +50,15 @@ impl PolledDatabase {
     /// Returns the statements of a round. The second one sees exactly what its snapshot shows. It takes its own transaction id and the
     /// end of the WAL after that snapshot, so its commit is after everything that the snapshot knows.
     fn record_sql(&self, history: History, after: &Round, when: Record) -> String {
-        let (mut counts, mut same_tables) = (String::new(), String::new());
+        let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
         for table in &self.state().tables {
             let (oid, name) = (table.layout.table, table.table.name.quoted());
             let new = table.ended_between(&snapshot(&after.snapshot), "(SELECT pg_current_snapshot())");
+            oids.push(oid.to_string());
             counts.push_str(&format!(", (SELECT '{oid}:' || nullif(count(*), 0) FROM {name} WHERE {new})"));
             same_tables.push_str(&format!(" AND {}::regclass::oid = '{oid}'", quote_literal(&name)));
         }
+        same_tables.push_str(&format!(" AND tables = '{{{}}}'", oids.join(",")));
         format!(
             "SELECT {lock}; \
              WITH found AS MATERIALIZED (SELECT concat_ws(' '{counts}) AS counts FROM waljet.checkpoint \

@@ -36,6 +36,7 @@ impl Owner {
         database.open().await?;
         database.prepare_backfill().await?;
         let claim = database.claim().await?;
+        let compare = if database.is_covered_by(&claim.checkpoint).await? { compare } else { Compare::All };
         Ok(Self::Poll(Box::new(Leased {
             database,
             server: claim.identity(),

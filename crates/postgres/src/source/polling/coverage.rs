@@ -1,0 +1,73 @@
+//! Which tables the snapshot of the checkpoint covers. A round moves it past the rows of all tables, also of those that it did not read.
+
+use waljet_fault::Fault;
+use waljet_pipeline::Checkpoint;
+use waljet_pipeline::error::POLL_START;
+use waljet_pipeline::poll::{Lease, POLLED, Tables};
+
+use super::database::PolledDatabase;
+use crate::connect::control::text;
+use crate::options::{PolledTable, TableName};
+use crate::outbox::writer::Snapshot;
+use crate::setup::polling::objects::table_array;
+use crate::sql::quote_literal;
+
+impl PolledDatabase {
+    /// Returns whether the snapshot of the claimed checkpoint shows which rows of all tables are stored.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the database.
+    pub async fn is_covered_by(&self, checkpoint: &Checkpoint) -> Result<bool, Fault> {
+        let Some(visible) = &checkpoint.visible else { return Ok(false) };
+        if checkpoint.publication.as_deref() == Some(POLLED) {
+            return Ok(self.uncovered_with_rows().await?.is_none());
+        }
+        // If the column was added after the snapshot of a slot, rows that were published long ago look new.
+        let since = Snapshot::new(&visible.snapshot).written_since();
+        let added = |table: &PolledTable| {
+            let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
+            format!("SELECT FROM pg_attribute WHERE attrelid = {oid} AND attname = {xid} AND {since};")
+        };
+        let sql: String = self.options.polled_tables().iter().map(added).collect();
+        Ok(self.table_rows("look for new columns", &sql).await?.is_empty())
+    }
+
+    /// Stores this relay's tables in the claimed checkpoint, or a gap if rounds may have passed rows of one of them.
+    pub(super) async fn cover_tables(&self, checkpoint: &mut Checkpoint) -> Result<(), Fault> {
+        if checkpoint.gap.is_some() || checkpoint.publication.as_deref() != Some(POLLED) {
+            return Ok(());
+        }
+        let (tables, mine) = (table_array(self.options.polled_tables()), self.is_mine());
+        // A missing table may only have another name for a moment. No round is recorded meanwhile.
+        let sql = format!(
+            "SELECT wanted::oid[] AS oids FROM waljet.checkpoint, (SELECT {tables} AS wanted) configured \
+             WHERE {mine} AND tables IS DISTINCT FROM wanted AND array_position(wanted, NULL) IS NULL"
+        );
+        let Some(changed) = self.own_rows("compare the polled tables", &sql).await?.pop() else { return Ok(()) };
+        self.open().await?;
+        if let Some(name) = self.uncovered_with_rows().await? {
+            let gap = format!("table {name} has rows, and the last relay did not poll it [{POLL_START}]");
+            return self.note_gap(checkpoint.gap.insert(gap)).await;
+        }
+        let oids = quote_literal(text(&changed, "oids"));
+        let sql = format!("UPDATE waljet.checkpoint SET tables = {oids} WHERE {mine}");
+        self.own_rows("store the polled tables", &sql).await.map(drop)
+    }
+
+    /// Returns a table that has rows and is not in the checkpoint. An empty one gets all its rows after the recorded rounds.
+    async fn uncovered_with_rows(&self) -> Result<Option<&TableName>, Fault> {
+        for PolledTable { name, .. } in self.options.polled_tables() {
+            let sql = format!(
+                "SELECT FROM waljet.checkpoint WHERE slot = {} AND ({} = ANY (tables::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",
+                self.name,
+                name.oid(),
+                name.quoted()
+            );
+            if !self.table_rows(&format!("look for rows of {name}"), &sql).await?.is_empty() {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+}

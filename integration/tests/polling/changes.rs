@@ -1,0 +1,118 @@
+//! Changes of the configuration after which the checkpoint does not show which rows are stored.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use waljet_integration::{slot_free, stored};
+use waljet_testbed::{Rig, wait_for};
+
+use super::{all_stored, count, done, events, polled, wait_for_count};
+use crate::wrong_things::{LIMIT, insert, rig, run_cli, run_ends, settings, sql_on};
+
+async fn with_logical_wal(source: &str) -> Result<Rig> {
+    let mut rig = rig(|options| settings(options, &[("wal_level", "logical")])).await?;
+    rig.set("postgres.source", source)?;
+    rig.set("nats.duplicate_window", "100ms")?;
+    Ok(rig)
+}
+
+/// Runs a catch-up, after which the stream has this many events.
+async fn catch_up(rig: &mut Rig, events: u64) -> Result<()> {
+    // The broker must not hide duplicates.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    wait_for_count(rig, "waljet.checkpoint WHERE publication <> 'poll' OR gap IS NOT NULL", 0).await?;
+    rig.ready().await?;
+    assert_eq!(rig.stored().await?, events);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_of_a_table_that_was_not_polled_are_kept_and_published() -> Result<()> {
+    let mut rig = polled().await?;
+    rig.set("retention.keep", "0s")?;
+    rig.set("nats.duplicate_window", "100ms")?;
+    rig.set("outbox.table", "public.second")?;
+    rig.up().await?;
+    sql_on(&rig, &events("b", 1, 2).replace("outbox", "second")).await?;
+    stored(&rig, 2).await?;
+    rig.relay()?.terminate(LIMIT)?;
+
+    // An empty table is no gap. Its rounds pass the new rows of the other one.
+    rig.set("outbox.table", "public.outbox")?;
+    rig.up().await?;
+    sql_on(&rig, &events("b", 3, 5).replace("outbox", "second")).await?;
+    insert(&rig, 1..=1).await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+
+    rig.set("outbox.table", "public.second")?;
+    done(&rig, &["retention", "--yes"]).await?;
+    assert_eq!(count(&rig, "second").await?, 5);
+    run_ends(&mut rig, 4, "gap-pending").await?.says(&["public.second has rows"]).hints(&["waljet run --catch-up"]);
+    catch_up(&mut rig, 6).await?;
+    done(&rig, &["retention", "--yes"]).await?;
+    assert_eq!(count(&rig, "second").await?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_checkpoint_has_a_gap_if_a_relay_ran_before() -> Result<()> {
+    let mut rig = with_logical_wal("wal").await?;
+    rig.set("checkpoint.store", "nats")?;
+    rig.init().await?;
+    rig.set("checkpoint.store", "postgres")?;
+    rig.set("postgres.source", "poll")?;
+    // First only the slot shows it, then only the stream.
+    for (name, last) in [("waljet", 5), ("renamed", 10)] {
+        insert(&rig, last - 4..=last).await?;
+        rig.set("postgres.slot", name)?;
+        let printed = run_cli(&rig, &["init"]).await?;
+        ensure!(printed.code == 0 && printed.err.contains("waljet run --catch-up"), "{}", printed.err);
+        run_ends(&mut rig, 4, "gap-pending").await?;
+        catch_up(&mut rig, last.into()).await?;
+        rig.relay()?.terminate(LIMIT)?;
+    }
+    rig.compare().await?.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn columns_that_are_added_for_polling_duplicate_nothing() -> Result<()> {
+    let mut rig = with_logical_wal("wal").await?;
+    rig.init().await?;
+    sql_on(&rig, "ALTER TABLE outbox DROP xid, DROP seq").await?;
+    rig.start_relay()?;
+    insert(&rig, 1..=10).await?;
+    stored(&rig, 10).await?;
+    sql_on(&rig, "CREATE TABLE later AS SELECT pg_current_wal_insert_lsn() AS lsn").await?;
+    // A new snapshot is stored after an event.
+    insert(&rig, 11..=11).await?;
+    wait_for_count(&rig, "waljet.checkpoint, later WHERE snapshot_after >= lsn", 1).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    insert(&rig, 12..=15).await?;
+    sql_on(&rig, "ALTER TABLE outbox ADD xid xid8 NOT NULL DEFAULT pg_current_xact_id()").await?;
+    sql_on(&rig, "ALTER TABLE outbox ADD seq bigint GENERATED ALWAYS AS IDENTITY").await?;
+    rig.set("postgres.source", "poll")?;
+    rig.init().await?;
+    catch_up(&mut rig, 15).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_catch_up_for_a_slot_waits_for_a_polling_relay() -> Result<()> {
+    let mut rig = with_logical_wal("poll").await?;
+    rig.up().await?;
+    sql_on(&rig, "CREATE PUBLICATION waljet FOR TABLE outbox WITH (publish = 'insert')").await?;
+    insert(&rig, 1..=5).await?;
+    all_stored(&rig).await?;
+    rig.set("postgres.source", "wal")?;
+    rig.set("postgres.on_gap", "catch-up")?;
+    let second = rig.second_relay()?;
+    let tried = async || second.log().matches("publishing the missing events").count() >= 3;
+    wait_for("several attempts", LIMIT, tried).await.with_context(|| second.log())?;
+    assert_eq!(count(&rig, "pg_replication_slots").await?, 0);
+    rig.relay()?.terminate(LIMIT)?;
+    insert(&rig, 6..=10).await?;
+    stored(&rig, 10).await.with_context(|| second.log())?;
+    rig.compare().await?.check()
+}
