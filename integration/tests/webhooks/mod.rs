@@ -8,6 +8,7 @@ mod examples;
 mod failures;
 mod many;
 mod monitoring;
+mod polling;
 mod requests;
 mod targets;
 mod world;
