@@ -84,13 +84,13 @@ async fn columns_that_are_added_for_polling_duplicate_nothing() -> Result<()> {
     rig.start_relay()?;
     insert(&rig, 1..=10).await?;
     stored(&rig, 10).await?;
-    sql_on(&rig, "CREATE TABLE later AS SELECT pg_current_wal_insert_lsn() AS lsn").await?;
-    // A new snapshot is stored after an event.
-    insert(&rig, 11..=11).await?;
-    wait_for_count(&rig, "waljet.checkpoint, later WHERE snapshot_after >= lsn", 1).await?;
+    let shown = "outbox o, waljet.checkpoint WHERE pg_visible_in_snapshot(o.xmin::text::xid8, snapshot::pg_snapshot)";
+    wait_for_count(&rig, shown, 10).await?;
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
-    insert(&rig, 12..=15).await?;
+    // The relay itself gets there only after a minute.
+    sql_on(&rig, "UPDATE waljet.checkpoint SET snapshot_after = confirmed_lsn").await?;
+    insert(&rig, 11..=15).await?;
     sql_on(&rig, "ALTER TABLE outbox ADD xid xid8 NOT NULL DEFAULT pg_current_xact_id()").await?;
     sql_on(&rig, "ALTER TABLE outbox ADD seq bigint GENERATED ALWAYS AS IDENTITY").await?;
     rig.set("postgres.source", "poll")?;
