@@ -137,7 +137,14 @@ pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<S
         Some(text) => text.split([',', ' ', '\n']).map(str::trim).filter(|server| !server.is_empty()).collect(),
         None => options.servers.iter().map(String::as_str).collect(),
     };
-    listed.into_iter().chain(known.iter().map(String::as_str)).map(address).collect()
+    let mut servers: Vec<ServerAddr> = listed.into_iter().map(address).collect::<Result<_, _>>()?;
+    // A cluster announces addresses without a scheme. They must not turn off the encryption that the configured ones ask for.
+    let needs_tls = servers.iter().any(ServerAddr::tls_required);
+    for server in known {
+        let host = server.split_once("://").map_or(server.as_str(), |(_, host)| host);
+        servers.push(if needs_tls { address(&format!("tls://{host}")) } else { address(server) }?);
+    }
+    Ok(servers)
 }
 
 /// Parses a server's address.

@@ -36,7 +36,7 @@ pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link
     fastrand::shuffle(&mut servers);
     let mut last = None;
     for server in &servers {
-        let opened = timeout(options.connect_timeout, log_in(options, &credentials, server)).await;
+        let opened = timeout(options.connect_timeout, log_in(options, &credentials, server, None)).await;
         match opened.unwrap_or_else(|_| Err(client::silent(options))) {
             Ok(link) => return Ok(link),
             Err(fault) if fault.code == error::AUTHENTICATION => return Err(fault),
@@ -51,16 +51,21 @@ pub(crate) async fn open_named(options: &NatsOptions, known: &[String], name: &s
     let servers = addresses(options, known).ok()?;
     let credentials = Credentials::read(options, &servers).ok()?;
     let mut attempts: FuturesUnordered<_> =
-        servers.iter().map(|server| log_in(options, &credentials, server)).collect();
+        servers.iter().map(|server| log_in(options, &credentials, server, Some(name))).collect();
     loop {
-        if let Some(link) = attempts.next().await?.ok().filter(|link| link.server_name == name) {
+        if let Ok(link) = attempts.next().await? {
             return Some(link);
         }
     }
 }
 
-/// Connects to one server and logs in.
-async fn log_in(options: &NatsOptions, credentials: &Credentials, server: &ServerAddr) -> Result<Link, Fault> {
+/// Connects to one server and logs in. If a name is wanted, a server with another one does not get the credentials.
+async fn log_in(
+    options: &NatsOptions,
+    credentials: &Credentials,
+    server: &ServerAddr,
+    wanted: Option<&str>,
+) -> Result<Link, Fault> {
     let unreachable = |error: Error| client::unreachable(options, error);
     let tcp = TcpStream::connect((server.host(), server.port())).await.map_err(unreachable)?;
     tcp.set_nodelay(true).map_err(unreachable)?;
@@ -83,6 +88,9 @@ async fn log_in(options: &NatsOptions, credentials: &Credentials, server: &Serve
         ServerMessage::Info(info) if info.max_payload > 0 => info,
         _ => return Err(client::unreachable(options, "it is not a NATS server")),
     };
+    if wanted.is_some_and(|name| name != info.server_name) {
+        return Err(client::unreachable(options, "it is another server"));
+    }
     if !options.tls.first && (options.tls.required || info.tls_required || server.tls_required()) {
         (link, witness) = secure(options, server, link).await?;
     }

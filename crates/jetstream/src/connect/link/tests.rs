@@ -98,3 +98,24 @@ async fn the_servers_of_the_cluster_are_known_after_the_connection_was_lost() {
     assert_eq!(link.next().await.unwrap_err().code, error::DISCONNECTED);
     assert_eq!((link.max_payload, &*link.servers), (9, &["b:1".to_owned(), "c:1".to_owned()][..]));
 }
+
+#[tokio::test]
+async fn only_the_wanted_server_gets_a_login_and_only_with_the_configured_encryption() {
+    for (scheme, name, logs_in) in [("nats", "leader", true), ("nats", "other", false), ("tls", "leader", false)] {
+        let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (configured, announced) = (bind().await, bind().await);
+        let servers = vec![format!("{scheme}://{}", configured.local_addr().unwrap())];
+        let options = crate::options::NatsOptions { servers, ..Default::default() };
+        let known = [announced.local_addr().unwrap().to_string()];
+        let serve = async {
+            drop(configured.accept().await);
+            let (mut socket, _) = announced.accept().await.unwrap();
+            let info = serde_json::json!({ "server_name": name, "max_payload": 1000 });
+            socket.write_all(format!("INFO {info}\r\n").as_bytes()).await.unwrap();
+            let mut first = [0; 7];
+            socket.read_exact(&mut first).await.is_ok() && first == *b"CONNECT"
+        };
+        let (_, got_login) = tokio::join!(open_named(&options, &known, "leader"), serve);
+        assert_eq!(got_login, logs_in, "{scheme}, {name}");
+    }
+}
