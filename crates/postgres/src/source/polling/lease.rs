@@ -99,7 +99,7 @@ impl PolledDatabase {
 
     /// Returns the call that lets a new owner wait for a round that is being recorded. A row lock would write WAL for each round.
     pub(super) fn lock_rounds(&self) -> String {
-        format!("pg_advisory_xact_lock(hashtextextended('waljet rounds of ' || {}, 0))", self.name)
+        format!("pg_advisory_xact_lock(hashtextextended('waljet.round of ' || {}, 0))", self.name)
     }
 
     fn taken(&self) -> Fault {
