@@ -11,7 +11,9 @@ fn without_the_program_of_the_demo_its_command_says_how_to_get_it() -> Result<()
     let folder = std::env::temp_dir().join(format!("waljet-installed-{}", std::process::id()));
     std::fs::create_dir_all(&folder)?;
     let waljet = folder.join("waljet");
-    std::fs::copy(waljet_integration::program()?, &waljet).context("install waljet alone")?;
+    // By another process: a child that another test starts meanwhile would inherit the open file, which then cannot be run.
+    waljet_integration::copy(&waljet_integration::program()?.canonicalize()?, &waljet)
+        .context("install waljet alone")?;
     let output = Command::new(&waljet).args(["demo", "--short", "--json"]).output();
     std::fs::remove_dir_all(&folder)?;
     let output = output?;
