@@ -192,6 +192,31 @@ async fn a_stream_that_lost_events_while_no_relay_ran_is_a_gap_on_the_oldest_ser
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_never_reached_the_broker_keeps_what_is_known_about_the_stream() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    let kept = keep_streams(&rig).await?;
+    rig.start_relay()?;
+    insert(&rig, 1..=20).await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+
+    rig.nats.kill().await?;
+    rig.start_relay()?;
+    wait_for_confirmation(&rig).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+
+    rig.nats.start_again().await?;
+    broker_forgets(&rig, &kept, 0).await?;
+    run_ends(&mut rig, 4, "stream-went-back").await?;
+    slot_free(&rig).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    complete(&rig, 0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_was_recreated_gets_every_event_of_the_table() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;

@@ -314,8 +314,9 @@ impl<C: Checkpoints> Keeper<C> {
         self.due(&progress);
         // Store a position now even if it was not worth a save before: the next start begins exactly there. If the store was unusable
         // until now, it may be usable again, and its position, if it has one, is old.
-        let without = self.lock().saved.is_none();
-        if !without && *self.confirmed.borrow() >= progress.confirmed.map(|confirmed| confirmed.lsn) {
+        let knows_stream = |saved: &Checkpoint| progress.stream.is_none() || progress.stream == saved.stream;
+        let is_current = self.lock().saved.as_ref().is_some_and(knows_stream);
+        if is_current && *self.confirmed.borrow() >= progress.confirmed.map(|confirmed| confirmed.lsn) {
             return;
         }
         let saved = timeout(LAST_SAVE, self.save(&progress)).await;
@@ -419,7 +420,8 @@ impl<C: Checkpoints> Keeper<C> {
             let confirmed = resume(Some(confirmed), state.saved.as_ref()).unwrap_or(confirmed);
             (state.saved.is_none(), confirmed, visible, state.publication.clone(), replace)
         };
-        let stream = progress.stream.clone();
+        // The position of an idle relay moves even if it has never reached the broker.
+        let stream = progress.stream.clone().or_else(|| self.lock().saved.as_ref()?.stream.clone());
         let before = || self.lock().saved.as_ref().and_then(|saved| saved.last_commit);
         let last_commit = if self.store.in_database() { None } else { progress.last_commit.or_else(before) };
         let next = Checkpoint { confirmed, last_commit, stream, visible, publication, gap: None, at: (self.clock)() };
