@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{keep_database, newest, slot_free, stored, take_database_back};
-use waljet_testbed::{Durability, Rig};
+use waljet_testbed::{Durability, Rig, wait_for};
 
 use super::history::catch_up_is_refused;
 use crate::wrong_things::{LIMIT, fails, insert, rig, run_cli, sql_on};
@@ -52,6 +52,21 @@ async fn a_number_that_is_used_again_is_a_gap_however_much_was_written_since() -
     catch_up_is_refused(&mut rig, "same-id").await?.says(&["10 rows of table public.outbox"]);
     sql_on(&rig, "DELETE FROM waljet.checkpoint").await?;
     fails(&rig, &["init", "--backfill"], 4, "same-id").await?.says(&["10 rows of table public.outbox"]);
+    repair(&mut rig).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_number_that_is_used_again_is_a_gap_if_the_broker_is_down_when_the_catch_up_begins() -> Result<()> {
+    let mut rig = after_a_restore("postgres", NUMBERED).await?;
+    sql_on(&rig, DROP_SLOT).await?;
+    insert(&rig, 101..=300).await?;
+    rig.init().await?;
+    rig.nats.stop().await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    wait_for("the catch-up", LIMIT, async || rig.log().contains("the stream could not be read")).await?;
+    rig.nats.start_again().await?;
+    let exit = rig.relay()?.wait(LIMIT)?;
+    ensure!(exit.code() == Some(4) && rig.log().contains("[same-id]"), "{exit}: {}", rig.log());
     repair(&mut rig).await
 }
 

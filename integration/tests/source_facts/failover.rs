@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::stream::DiscardPolicy;
 use tokio_postgres::Client;
 use waljet_integration::{
-    commit_singly, confirmed, make_standby, newest, not_ready_for, progress, unrelated_wal, walsender,
+    commit_singly, confirmed, edit_stream, make_standby, newest, not_ready_for, progress, unrelated_wal, walsender,
 };
 use waljet_testbed::{
     Pair, Postgres, PostgresOptions, Rig, SLOT, STREAM, Workload, WorkloadOptions, connect, wait_for,
@@ -42,11 +43,12 @@ async fn started(rig: &mut Rig, init: &[&str]) -> Result<()> {
 
 /// A primary with a relay and 50 stored events, and its standby.
 async fn primary_and_standby() -> Result<(Rig, Postgres)> {
-    primary_and_standby_of(&["init", "--failover"]).await
+    primary_and_standby_of(&["init", "--failover"], "postgres").await
 }
 
-async fn primary_and_standby_of(init: &[&str]) -> Result<(Rig, Postgres)> {
+async fn primary_and_standby_of(init: &[&str], store: &str) -> Result<(Rig, Postgres)> {
     let mut rig = newest().await?;
+    rig.set("checkpoint.store", store)?;
     let standby = Postgres::start(PostgresOptions::new(&Pair::newest()?)).await?;
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", rig.postgres.port(), standby.port());
     rig.set("postgres.url", &format!("postgres://postgres@{hosts}/postgres"))?;
@@ -81,7 +83,7 @@ async fn primary_and_copy() -> Result<(Rig, Postgres)> {
 /// A slot that no standby copies is gone with the primary, and whoever makes a new one makes it at the end of the WAL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_was_recreated_after_a_failover_is_a_gap_that_the_table_closes() -> Result<()> {
-    let (mut rig, standby) = primary_and_standby_of(&["init"]).await?;
+    let (mut rig, standby) = primary_and_standby_of(&["init"], "postgres").await?;
     let printed = String::from_utf8_lossy(&rig.waljet(&["check"]).await?.stdout).into_owned();
     ensure!(
         printed.contains("there is a standby without a copy of slot \"waljet\": a failover loses the slot"),
@@ -324,9 +326,9 @@ async fn stop_receiving(standby: &Postgres) -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn after_a_failover_without_the_slot_and_the_last_event_the_named_command_completes_the_stream() -> Result<()> {
-    let (mut rig, standby) = primary_and_standby_of(&["init"]).await?;
+/// Promotes a standby that has 50 of the 51 stored events.
+async fn without_the_slot_and_the_last_event(store: &str) -> Result<(Rig, Postgres, Client)> {
+    let (rig, standby) = primary_and_standby_of(&["init"], store).await?;
     let primary = connect(&rig.postgres.url()).await?;
     let end: String = primary.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.try_get(0)?;
     replayed(&connect(&standby.url()).await?, &end).await?;
@@ -334,6 +336,12 @@ async fn after_a_failover_without_the_slot_and_the_last_event_the_named_command_
     commit_singly(&primary, 1).await?;
     rig.settle(LIMIT).await?;
     let client = fail_over(&rig, &standby).await?;
+    Ok((rig, standby, client))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_failover_without_the_slot_and_the_last_event_the_named_command_completes_the_stream() -> Result<()> {
+    let (mut rig, standby, client) = without_the_slot_and_the_last_event("postgres").await?;
     // Both the running relay and a restarted one name the command, while services keep writing.
     for next in [&["run"][..], &["run", "--catch-up"]] {
         commit_singly(&client, 10).await?;
@@ -351,4 +359,29 @@ async fn after_a_failover_without_the_slot_and_the_last_event_the_named_command_
     // The event that the database lost stays in the stream.
     ensure!((comparison.committed, comparison.unexpected) == (80, 1), "{comparison}");
     waljet_testbed::Comparison { unexpected: 0, ..comparison }.check_by_key()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_slot_after_such_a_failover_is_not_taken_for_the_old_one() -> Result<()> {
+    let (mut rig, _standby, client) = without_the_slot_and_the_last_event("nats").await?;
+    rig.relay()?.wait(LIMIT)?;
+    commit_singly(&client, 10).await?;
+    rig.init().await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    stored(&rig, 61).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catch_up_that_is_killed_after_such_a_failover_does_not_count_as_finished() -> Result<()> {
+    let (mut rig, _standby, client) = without_the_slot_and_the_last_event("nats").await?;
+    rig.relay()?.wait(LIMIT)?;
+    commit_singly(&client, 10).await?;
+    // The stream is full, so the catch-up creates its slot and stores nothing.
+    edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (51, DiscardPolicy::New)).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    wait_for("the catch-up", LIMIT, async || rig.log().contains("catching up from the table")).await?;
+    rig.relay()?.kill()?;
+    edit_stream(&rig.nats.url(), |config| config.max_messages = -1).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    stored(&rig, 61).await
 }

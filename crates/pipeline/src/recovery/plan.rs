@@ -156,9 +156,10 @@ pub(super) fn plan(
         let what = "the content of the stream is needed first, and the broker does not answer";
         return Err(Fault::new(CATCH_UP, what));
     }
-    let slot = found.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
+    let mut slot = found.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
     let mut held = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
+        slot = slot.filter(|position| may_have_confirmed(*position, checkpoint, server, own_wal));
         // Other transactions may have the numbers of the lost ones now. Everything up to the slot's position is stored, whatever happened
         // to that history.
         held.confirmed = Confirmed { history: server.history, lsn: slot.unwrap_or(Lsn::ZERO) };
@@ -169,7 +170,8 @@ pub(super) fn plan(
     }
     let unmoved = slot.filter(|position| is_unmoved(*position, &held, server, own_wal));
     let same = held.publication.is_none() || held.publication == server.publication;
-    if let Some(position) = unmoved.filter(|_| same && !stream_lost) {
+    let is_unfinished = held.gap.as_ref().is_some_and(|gap| gap.starts_with(UNFINISHED));
+    if let Some(position) = unmoved.filter(|_| same && !stream_lost && !is_unfinished) {
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
@@ -198,13 +200,20 @@ pub(super) fn plan(
         && !found.standby
         && held.gap.as_deref().is_none_or(may_be_nothing);
     // A checkpoint in the database goes back with it, so it proves the history up to its own position.
-    let proven = in_database && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
+    let proven = in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
     let history = match kept {
         _ if history_lost || held.gap.as_ref().is_some_and(|gap| gap.contains(AFTER_LOSS)) => Past::Lost,
         None if !proven => Past::Unknown,
         _ => Past::Whole,
     };
     Ok(Plan::Tables { held: Some(Box::new(held)), kept, may_be_nothing, history })
+}
+
+/// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created or moved later.
+fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
+    let Confirmed { history, lsn } = stored.confirmed;
+    let is_after_promotion = |&(timeline, end): &(u32, Lsn)| timeline == history.timeline && position > end;
+    position.bytes_since(lsn) <= own_wal && !server.switch_points.iter().any(is_after_promotion)
 }
 
 /// Returns whether a slot is still where its relay left it.
@@ -333,6 +342,15 @@ mod tests {
         assert_eq!(planned(Some(2900), &checkpoint(2900, None), true), "slot from 0/B54, rows known: true");
         // The checkpoint is past the position where the timelines split.
         assert_eq!(planned(Some(2900), &checkpoint(3600, None), false), "slot from 0/B54, rows known: false");
+    }
+
+    #[test]
+    fn a_slot_that_is_newer_than_the_lost_history_lacks_events() {
+        let gap = checkpoint(5000, Some(DATABASE_CHANGED));
+        // Past the checkpoint; before it, but past the promotion.
+        for (timeline, slot) in [(1, 6000), (2, 4000)] {
+            assert_eq!(planned(&found(timeline, Some(slot)), &gap, false), "tables and a new slot, rows known: false");
+        }
     }
 
     #[test]
