@@ -11,6 +11,7 @@
 //! in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and [`Passes`]. These report facts and execute steps,
 //! but decide nothing, so that all rules run in the simulation.
 
+mod pass_store;
 mod plan;
 mod rows;
 
@@ -20,6 +21,7 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
+pub use self::pass_store::PassStore;
 use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPosition, closes};
 pub use self::rows::{KnownId, RowId, Rows};
@@ -154,14 +156,13 @@ async fn went_back<S: Site>(site: &S, seen: &StreamMark, now: &StreamMark) -> Re
 }
 
 /// A recovery whose snapshot was taken.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Recovery {
     snapshot: Snapshot,
     kept: Option<KeptSlot>,
     /// The stored checkpoint, which says that the recovery is not finished.
     pending: Checkpoint,
-    /// The stream before anything was published; if the broker did not answer, its state at the last checkpoint.
-    stream: Option<StreamMark>,
+    pass_store: PassStore,
     publication: Option<String>,
 }
 
@@ -265,7 +266,10 @@ impl Recovery {
         // Services have written more rows meanwhile.
         rows::check_unique_ids(site, known.as_ref()).await?;
         ids.check(site, known.as_ref()).await?;
-        Ok(Some(Self { snapshot, kept, pending, stream, publication: found.server.publication }))
+        let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
+        let pass_store =
+            PassStore::new(site.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
+        Ok(Some(Self { snapshot, kept, pending, pass_store, publication: found.server.publication }))
     }
 
     /// Returns the rows that are read from the tables.
@@ -280,12 +284,11 @@ impl Recovery {
         (self.pending.confirmed.lsn, self.pending.at)
     }
 
-    /// Returns the checkpoint that applies during the passes; it does not change. It says that no event is stored because of its
-    /// position: events in the stream are identified by their ids alone.
+    /// Returns the store for the passes. Its checkpoint says that no event is stored because of its position: events in the stream are
+    /// identified by their ids alone.
     #[must_use]
-    pub fn held(&self) -> Checkpoint {
-        let confirmed = Confirmed { lsn: Lsn::ZERO, ..self.pending.confirmed };
-        Checkpoint { confirmed, gap: None, stream: self.stream.clone(), ..self.pending.clone() }
+    pub fn pass_store(&self) -> PassStore {
+        self.pass_store.clone()
     }
 
     /// Publishes the missing events, and lets the relay continue with the slot after them.
@@ -294,7 +297,7 @@ impl Recovery {
     ///
     /// Any fault of a pass or of the site; the recovery must then be prepared again.
     pub async fn run<S: Site, P: Passes>(self, site: &S, passes: &mut P) -> Result<Recovered, P::Error> {
-        let Self { snapshot, kept, pending, publication, .. } = self;
+        let Self { snapshot, kept, pending, pass_store, publication } = self;
         let end = snapshot.at.lsn;
         let next = if publication.as_deref() == Some(POLLED) { "polling" } else { "the slot" };
         let former = kept.filter(|kept| kept.other_tables).map(|kept| Pass::FormerTables(kept, end));
@@ -311,8 +314,14 @@ impl Recovery {
             warn!(up_to = %end, "the slot is moved past WAL that cannot be decoded: events in it whose rows were deleted are lost");
         }
         site.check_alone().await?;
-        let stream = Some(site.stream().await?);
-        let (confirmed, visible) = (snapshot.at, Some(snapshot.visible));
+        let stream = site.stream().await?;
+        if let Some(seen) = pass_store.stream()
+            && went_back(site, &seen, &stream).await?
+        {
+            let what = format!("stream {:?} lost messages during the catch-up", stream.stream);
+            return Err(Fault::new(CATCH_UP, what).into());
+        }
+        let (confirmed, visible, stream) = (snapshot.at, Some(snapshot.visible), Some(stream));
         // A slot that was created for the recovery never goes back before its beginning. An existing one may, and would send events again
         // that were published from the tables under other positions. After that position, no event counts as stored until one was received:
         // the database may go back.

@@ -338,3 +338,34 @@ fn the_simulation_detects_a_relay_that_compares_histories_by_numbers() {
         assert!(!(0..10).any(|seed| with_paused_clock(loses_events(seed, store(seed), fault))));
     }
 }
+
+/// The stream loses its last messages this long after a recovery has begun.
+async fn stream_goes_back_during_a_recovery(seed: u64, after: Duration) -> Totals {
+    let mut world = World::new(seed);
+    world.relay(Duration::from_secs(5), None).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    if world.random.bool() {
+        world.database.drop_slot();
+    } else {
+        world.database.commit_unpublished("unpublished");
+    }
+    let mut repair = Repair::new(&world.database, &world.broker, &world.checkpoints, seed);
+    let power_cut = async {
+        tokio::time::sleep(after).await;
+        world.broker.go_back(3, 5);
+    };
+    // If it fails, the next relay reports a gap.
+    let _ = tokio::join!(repair.run(Policy::Any), power_cut);
+    while let Some(gap) = world.relay(Duration::from_secs(60), None).await {
+        world.repair(gap).await;
+    }
+    world.totals()
+}
+
+#[test]
+fn a_stream_that_goes_back_at_any_step_of_a_recovery_loses_nothing() {
+    for seed in seeds() {
+        let totals = with_paused_clock(stream_goes_back_during_a_recovery(seed, Duration::from_millis(seed % 200)));
+        assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
+    }
+}

@@ -10,12 +10,12 @@ use waljet_fault::Fault;
 use super::database::{OUTBOX, frame, frames, layout};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
 use crate::recovery::{
-    Found, KeptSlot, KnownId, Pass, Passed, Passes, Policy, Recovered, Recovery, RowId, Rows, Site, SlotPosition,
-    Snapshot,
+    Found, KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, RowId, Rows, Site,
+    SlotPosition, Snapshot,
 };
 use crate::{
-    Checkpoint, Checkpoints, Confirmed, DeadLetterOptions, Frame, IdDigest, Identity, Pipeline, PipelineOptions,
-    PipelineParts, Replace, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
+    Confirmed, DeadLetterOptions, Frame, IdDigest, Identity, Pipeline, PipelineOptions, PipelineParts, Resume, Source,
+    SourceChange, StreamMark, Visible, WindowOptions,
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
@@ -67,7 +67,7 @@ impl Repair {
         let mut passes = Publisher {
             database: self.database.clone(),
             broker: self.broker.clone(),
-            held: Held(recovery.held()),
+            store: recovery.pass_store(),
             rows: std::mem::take(&mut self.rows),
             at: recovery.snapshot().at.lsn,
             seed: self.seed,
@@ -129,6 +129,7 @@ impl Site for Repair {
     }
 
     async fn check_alone(&self) -> Result<(), Fault> {
+        tokio::time::sleep(STEP).await;
         Ok(())
     }
 
@@ -208,7 +209,7 @@ impl Rows for Repair {
 struct Publisher {
     database: Database,
     broker: Broker,
-    held: Held,
+    store: PassStore,
     rows: Vec<Option<String>>,
     at: Lsn,
     seed: u64,
@@ -241,7 +242,7 @@ impl Passes for Publisher {
         let ends = PipelineParts {
             source,
             sink,
-            checkpoints: self.held.clone(),
+            checkpoints: self.store.clone(),
             dead_letters: MemoryDeadLetters::new(0.0, Duration::ZERO, 0),
         };
         let dead_letters = DeadLetterOptions { by_id: true, ..DeadLetterOptions::default() };
@@ -263,28 +264,6 @@ impl Passes for Publisher {
         tokio::time::sleep(STEP).await;
         let mut state = self.database.lock();
         state.slot_confirmed = state.slot_confirmed.max(to);
-        Ok(())
-    }
-}
-
-/// The checkpoint as it was before.
-#[derive(Clone, Debug)]
-struct Held(Checkpoint);
-
-impl Checkpoints for Held {
-    fn name(&self) -> &'static str {
-        "memory"
-    }
-
-    fn own_wal(&self) -> u64 {
-        u64::MAX
-    }
-
-    async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        Ok(Some(self.0.clone()))
-    }
-
-    async fn save(&self, _: &Checkpoint, _: Replace) -> Result<(), Fault> {
         Ok(())
     }
 }

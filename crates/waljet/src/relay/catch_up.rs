@@ -13,10 +13,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::info;
 use waljet_fault::Fault;
+use waljet_pipeline::ReplayWindow;
 use waljet_pipeline::poll::Compare;
 pub(crate) use waljet_pipeline::recovery::{Policy, closes};
 use waljet_pipeline::recovery::{Recovered, Recovery};
-use waljet_pipeline::{Checkpoint, Checkpoints, Replace, ReplayWindow};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{Failover, SourceState};
 
@@ -81,7 +81,7 @@ impl Servers {
     /// Makes a relay of the snapshot that was taken.
     fn tables(&mut self, recovery: &Recovery, process: &ProcessState) -> Result<TableRelay, Fault> {
         let source = self.take_source()?;
-        let (done, store) = (source.done(), Held::new(self, recovery));
+        let (done, store) = (source.done(), recovery.pass_store());
         let watch = watch::channel(SourceState::default()).1;
         let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process: process.clone() };
         let relay = assemble_with(&without_window(&self.config), parts, Gap::Refuse)?;
@@ -108,7 +108,7 @@ impl Prepared {
         let snapshot = recovery.snapshot().clone();
         info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
         let views = Arc::clone(&tables.relay.views);
-        let store = Held::new(&servers, &recovery);
+        let store = recovery.pass_store();
         let mut publisher = Publisher { servers: &servers, tables: Some(tables), store, shutdown, progress, views };
         let recovered = tokio::select! {
             biased;
@@ -128,35 +128,4 @@ impl Prepared {
 /// Returns the configuration without a replay window, so that the source ends as soon as all events are stored.
 fn without_window(config: &Config) -> Config {
     Config { replay_window: ReplayWindow::default(), ..config.clone() }
-}
-
-/// The checkpoint as it was before: it does not move until the catch-up is finished.
-#[derive(Clone, Debug)]
-struct Held {
-    name: &'static str,
-    checkpoint: Checkpoint,
-}
-
-impl Held {
-    fn new(servers: &Servers, recovery: &Recovery) -> Self {
-        Self { name: servers.owner.name(), checkpoint: recovery.held() }
-    }
-}
-
-impl Checkpoints for Held {
-    fn name(&self) -> &'static str {
-        self.name
-    }
-
-    fn own_wal(&self) -> u64 {
-        u64::MAX
-    }
-
-    async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        Ok(Some(self.checkpoint.clone()))
-    }
-
-    async fn save(&self, _: &Checkpoint, _: Replace) -> Result<(), Fault> {
-        Ok(())
-    }
 }

@@ -6,12 +6,12 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::error::PUBLICATION_MISSING;
-use waljet_pipeline::recovery::{KeptSlot, Pass, Passed, Passes};
+use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{ReplaySource, SourceState, TableSource, slot};
 
 use super::site::Servers;
-use super::{Held, without_window};
+use super::without_window;
 use crate::progress::Progress;
 use crate::relay::assemble::{Gap, Relay, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::{Ended, drive};
@@ -20,7 +20,7 @@ use crate::signal::Shutdown;
 
 /// The relay that reads the tables, and the signal that all their rows are stored.
 pub(super) struct TableRelay {
-    pub(super) relay: Relay<TableSource, Held>,
+    pub(super) relay: Relay<TableSource, PassStore>,
     pub(super) done: watch::Receiver<bool>,
     /// The number of rows to read.
     pub(super) rows: u64,
@@ -30,7 +30,7 @@ pub(super) struct TableRelay {
 pub(super) struct Publisher<'a> {
     pub(super) servers: &'a Servers,
     pub(super) tables: Option<TableRelay>,
-    pub(super) store: Held,
+    pub(super) store: PassStore,
     pub(super) shutdown: &'a mut Shutdown,
     pub(super) progress: Progress,
     /// The state of the relay of the tables, which the admin endpoint shows.

@@ -1,0 +1,49 @@
+//! The checkpoint store of the passes of a recovery.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use waljet_fault::Fault;
+
+use crate::{Checkpoint, Checkpoints, Replace, StreamMark};
+
+/// A checkpoint in memory whose position does not move. It only learns what the passes see of the stream, so that a loss of their events
+/// is detected after they have ended.
+#[derive(Clone, Debug)]
+pub struct PassStore {
+    name: &'static str,
+    checkpoint: Arc<Mutex<Checkpoint>>,
+}
+
+impl PassStore {
+    pub(super) fn new(name: &'static str, checkpoint: Checkpoint) -> Self {
+        Self { name, checkpoint: Arc::new(Mutex::new(checkpoint)) }
+    }
+
+    /// Returns the last known state of the stream.
+    pub(super) fn stream(&self) -> Option<StreamMark> {
+        self.lock().stream.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Checkpoint> {
+        self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Checkpoints for PassStore {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn own_wal(&self) -> u64 {
+        u64::MAX
+    }
+
+    async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
+        Ok(Some(self.lock().clone()))
+    }
+
+    async fn save(&self, checkpoint: &Checkpoint, _: Replace) -> Result<(), Fault> {
+        self.lock().stream.clone_from(&checkpoint.stream);
+        Ok(())
+    }
+}
