@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{messages, newest, not_ready_for, oldest, stored};
-use waljet_testbed::Rig;
+use waljet_integration::{messages, newest, not_ready_for, oldest, slot_free, stored};
+use waljet_testbed::{Rig, connect, wait_for};
 
 use crate::wrong_things::{not_ready, sql_on};
 
@@ -189,6 +189,40 @@ async fn events_that_wait_while_their_columns_are_renamed_are_stored_whole() -> 
                   VALUES ('a', 'new', 'e', '{\"of\": \"new\"}', '{\"X-Of\": \"new\"}')";
     sql_on(&rig, insert).await?;
     has(&rig, &["first", "old", "new"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_column_that_is_renamed_under_the_relay_is_still_found_after_a_reconnect() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    sql_on(&rig, "ALTER TABLE outbox RENAME headers TO meta").await?;
+    sql_on(&rig, "SELECT pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots").await?;
+    let insert = r#"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, meta)
+                    VALUES ('a', 'new', 'e', '{"of": "new"}', '{"X-Of": "new"}')"#;
+    sql_on(&rig, insert).await?;
+    has(&rig, &["new"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_is_rewritten_just_after_the_snapshot_of_a_catch_up_is_not_taken_for_empty() -> Result<()> {
+    for (rig, init) in [(newest().await?, &["init", "--partitioned"][..]), (oldest().await?, &["init"])] {
+        let mut rig = waiting(rig, init).await?;
+        slot_free(&rig).await?;
+        sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+        let (open, client) = (connect(&rig.postgres.url()).await?, connect(&rig.postgres.url()).await?);
+        let until = async |sql: &str| wait_for(sql, LIMIT, async || client.query_opt(sql, &[]).await).await;
+        // The new slot waits for this transaction, so the relay can be stopped before it gets the snapshot.
+        open.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
+        rig.start_relay_with(&["run", "--catch-up"])?;
+        until("SELECT FROM pg_replication_slots").await?;
+        rig.relay()?.signal(libc::SIGSTOP)?;
+        open.batch_execute("COMMIT").await?;
+        until("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL").await?;
+        sql_on(&rig, "ALTER TABLE outbox ALTER payload TYPE text").await?;
+        rig.relay()?.signal(libc::SIGCONT)?;
+        has(&rig, &["first", "old"]).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,3 +142,18 @@ async fn several_tables_are_polled_while_their_columns_change() -> Result<()> {
     assert_eq!(payloads, [&b"{\"version\": 1}"[..], b"text", b"\x00\xff", b"last"]);
     done(&rig, &["check"]).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_wait_while_the_column_of_their_headers_has_another_name() -> Result<()> {
+    let mut rig = polled().await?;
+    rig.up().await?;
+    let rename = r#"ALTER TABLE outbox RENAME headers TO meta; ALTER TABLE outbox DROP tenant_id;
+        INSERT INTO outbox (aggregate_type, aggregate_id, event_type, meta) VALUES ('a', '1', 'e', '{"X-Of": "1"}')"#;
+    sql_on(&rig, rename).await?;
+    not_ready_for(&rig, "column-missing").await?;
+    sql_on(&rig, "ALTER TABLE outbox RENAME meta TO headers").await?;
+    stored(&rig, 1).await?;
+    let headers = messages(&rig).await?[0].headers.clone().unwrap_or_default();
+    ensure!(headers.get("X-Of").is_some(), "{headers:?}");
+    Ok(())
+}

@@ -151,7 +151,7 @@ impl ReplicationSource {
         // A position of another cluster must not be reported to this one.
         self.reported = Lsn::ZERO;
         self.wal_ends.send_replace(Lsn::ZERO);
-        self.relations = relations;
+        self.relations = relations.with_mapped_names_of(&self.relations, &options);
         self.session = Some(self.spawn(control, wire, from.max(slot_confirmed), limits));
         Ok(identity)
     }

@@ -8,6 +8,7 @@
 //! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the commits is not known any more.
 //! But for one ordering key, the sequence has the same order if its transactions wait for each other. See `docs/decisions/0009`.
 
+mod rewrite;
 mod without_slot;
 
 use std::collections::VecDeque;
@@ -18,7 +19,7 @@ use futures_util::StreamExt;
 use tokio::sync::watch;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use waljet_pipeline::{
     ColumnLayout, Confirmed, EventIds, Frame, Identity, Moves, Resume, Source, SourceChange, TableLayout, Visible,
@@ -313,7 +314,7 @@ impl TableSource {
         control.set(&[("statement_timeout", "0")]).await?;
         control.begin("start to read", REPEATABLE_READ).await?;
         let role = options.connect.user().to_owned();
-        let rows = count(&control, &parts, &role).await?;
+        let rows = count(&control, &parts, &role, REPLAY_TABLE).await?;
         let source = Self {
             purpose: Purpose::Replay,
             identity,
@@ -562,17 +563,18 @@ async fn start_reading(
     control.rows("use the slot's snapshot", &begin).await?;
     let row = control.row("read the snapshot", "SELECT pg_current_snapshot() AS snapshot").await?;
     let visible = optional(&row, "snapshot").unwrap_or_default();
-    Ok((visible, count(control, parts, role).await?))
+    Ok((visible, count(control, parts, role, CATCH_UP).await?))
 }
 
-/// Counts the rows in the open transaction, so that progress can be shown.
-async fn count(control: &Control, parts: &VecDeque<Part>, role: &str) -> Result<u64, Fault> {
+/// Counts the rows in the open transaction, so that progress can be shown. Fails with `code` if its snapshot hides a table's rows.
+async fn count(control: &Control, parts: &VecDeque<Part>, role: &str, code: Code) -> Result<u64, Fault> {
     let mut rows = 0;
     for part in parts {
         let count = format!("SELECT count(*) AS rows {}", part.from);
         // Counting reads whole tables, so it has a long limit.
         let row = control.rows_within("count the rows", &count, COUNT_TIMEOUT).await;
         let row = row.map_err(|fault| part.readable(fault, role))?;
+        rewrite::check(control, &part.name, code).await?;
         rows += row.first().and_then(|row| text(row, "rows").parse::<u64>().ok()).unwrap_or(0);
     }
     Ok(rows)

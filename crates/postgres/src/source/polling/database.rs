@@ -57,6 +57,8 @@ pub(super) struct State {
 pub(super) struct OpenTable {
     pub(super) table: PolledTable,
     pub(super) layout: TableLayout,
+    /// The `attnum` of each column of the layout.
+    pub(super) numbers: Vec<String>,
     /// A text that changes with the columns.
     pub(super) fingerprint: String,
 }

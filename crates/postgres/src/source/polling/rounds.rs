@@ -40,7 +40,8 @@ impl PolledDatabase {
         let mut tables = Vec::new();
         for table in self.options.polled_tables() {
             let request = self.request().await?;
-            let open = OpenTable::read(&request.control, table).await;
+            let before = self.state().tables.get(tables.len()).cloned();
+            let open = OpenTable::read(&request.control, table, before.as_deref()).await;
             tables.push(Arc::new(self.finish(request, open)?));
         }
         self.state().tables = tables;

@@ -33,11 +33,11 @@ fn fingerprint(table: &PolledTable) -> String {
 }
 
 impl OpenTable {
-    /// Reads the columns of a table from the catalogue.
-    pub(super) async fn read(control: &Control, table: &PolledTable) -> Result<Self, Fault> {
+    /// Reads the columns of a table from the catalogue. An optional column that it had `before` may be dropped, but not renamed.
+    pub(super) async fn read(control: &Control, table: &PolledTable, before: Option<&Self>) -> Result<Self, Fault> {
         let name = &table.name;
         let sql = format!(
-            "SELECT attrelid, attname, atttypid, ({}) {} ORDER BY attnum",
+            "SELECT attrelid, attnum, attname, atttypid, ({}) {} ORDER BY attnum",
             fingerprint(table),
             attributes(table)
         );
@@ -51,15 +51,24 @@ impl OpenTable {
         let under_any_name = |column: &str| {
             exists(column) || names.earlier.iter().any(|(now, earlier)| now == column && exists(earlier))
         };
-        let missing = names.required().find(|column| !under_any_name(column));
+        let oid = Oid(parsed(first, "attrelid")?);
+        let is_unread =
+            |number: &str| rows.iter().any(|row| text(row, "attnum") == number && !table.reads(text(row, "attname")));
+        let known = before
+            .iter()
+            .filter(|before| before.layout.table == oid)
+            .flat_map(|before| before.layout.columns.iter().zip(&before.numbers));
+        let renamed = known.filter(|(_, number)| is_unread(number)).map(|(column, _)| column.name.as_str());
+        let missing = names.required().chain(renamed).find(|column| !under_any_name(column));
         if let Some(column) =
             missing.or_else(|| [&*table.xid, &table.sequence].into_iter().find(|column| !exists(column)))
         {
             return Err(Fault::new(COLUMN_MISSING, format!("table {name} has no column {column:?}"))
                 .hint("correct [outbox.columns] and restart the relay, or give the column its old name again"));
         }
-        let mut columns = Vec::new();
+        let (mut columns, mut numbers) = (Vec::new(), Vec::new());
         for row in rows.iter().filter(|row| table.reads(text(row, "attname"))) {
+            numbers.push(parsed(row, "attnum")?);
             columns.push(ColumnLayout {
                 name: parsed(row, "attname")?,
                 now: None,
@@ -67,13 +76,13 @@ impl OpenTable {
             });
         }
         let layout = TableLayout {
-            table: Oid(parsed(first, "attrelid")?),
+            table: oid,
             outbox: Some(name.to_string()),
             moves: Moves::Never,
             columns,
             unclear: Vec::new(),
         };
-        Ok(Self { table: table.clone(), layout, fingerprint: parsed(first, "fingerprint")? })
+        Ok(Self { table: table.clone(), layout, numbers, fingerprint: parsed(first, "fingerprint")? })
     }
 
     /// Returns the condition for the rows of transactions that ended between two snapshots, which are SQL. The index is not searched for

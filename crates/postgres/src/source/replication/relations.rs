@@ -94,6 +94,24 @@ impl Relations {
         Ok(Self { at, tables })
     }
 
+    /// Lets mapped columns that were renamed keep the names that they had `before`, since the configuration still uses those.
+    pub(crate) fn with_mapped_names_of(mut self, before: &Self, options: &SourceOptions) -> Self {
+        let tables = self.tables.iter_mut().zip(&before.tables).zip(&options.tables);
+        for ((now, before), table) in tables.filter(|((now, before), _)| now.oid == before.oid) {
+            let is_mapped = |name: &String| table.mapped().any(|mapped| mapped == name);
+            for (index, old) in before.attributes.iter().enumerate() {
+                if old.name.as_ref().is_some_and(is_mapped)
+                    && now.attributes.iter().all(|attribute| attribute.name != old.name)
+                    && let Some(renamed) = now.attributes.get_mut(index)
+                    && renamed.name.as_ref().is_some_and(|name| !is_mapped(name))
+                {
+                    renamed.name.clone_from(&old.name);
+                }
+            }
+        }
+        self
+    }
+
     /// Returns the fault for a table that existed `before` and now has another name.
     pub(crate) async fn renamed_since(&self, before: &Self, control: &Control) -> Result<Option<Fault>, Fault> {
         for (now, before) in self.tables.iter().zip(&before.tables) {

@@ -9,6 +9,7 @@ use waljet_pipeline::{Confirmed, Identity, Visible};
 use super::{CatchUp, Purpose, State, TableRows, TableSource, count, parts, stored_before};
 use crate::connect::control::{Control, REPEATABLE_READ, parsed};
 use crate::connect::options::ConnectOptions;
+use crate::error::CATCH_UP;
 
 impl TableSource {
     /// Starts to read the tables with a snapshot after which polling can continue. It waits for no open transaction.
@@ -37,7 +38,7 @@ impl TableSource {
         let about = CatchUp {
             at: Confirmed { history: server.history, lsn: at },
             visible: Visible { snapshot: parsed(&row, "snapshot")?, after: at },
-            rows: count(&control, &remaining, &role).await?,
+            rows: count(&control, &remaining, &role, CATCH_UP).await?,
         };
         let source = Self {
             purpose: Purpose::CatchUp,

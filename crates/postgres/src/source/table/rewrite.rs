@@ -1,0 +1,24 @@
+//! Detects a table that was rewritten or replaced after a snapshot was taken. In that snapshot, it seems to be empty.
+
+use waljet_fault::{Code, Fault};
+
+use crate::connect::control::Control;
+use crate::options::TableName;
+use crate::sql::quote_literal;
+
+/// Fails with `code` if this has happened. The transaction must have read the table already: its lock prevents a later rewrite.
+pub(super) async fn check(control: &Control, table: &TableName, code: Code) -> Result<(), Fault> {
+    // The rows of the catalogue are those of the snapshot, but its functions return the present state.
+    let sql = format!(
+        "WITH RECURSIVE tree(oid) AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
+         SELECT WHERE {then} IS DISTINCT FROM to_regclass({now})::oid \
+         OR EXISTS (SELECT FROM tree JOIN pg_class c USING (oid) WHERE relfilenode <> pg_relation_filenode(c.oid))",
+        then = table.oid(),
+        now = quote_literal(&table.quoted()),
+    );
+    if control.rows(&format!("check that {table} is unchanged"), &sql).await?.is_empty() {
+        return Ok(());
+    }
+    Err(Fault::new(code, format!("table {table} was rewritten or replaced just before its rows were read"))
+        .hint("waljet run tries again by itself; repeat any other command"))
+}
