@@ -1,11 +1,11 @@
 //! `waljet init` for roles that are not superusers: what it grants, and what it says if the caller lacks a privilege.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{broker, newest};
+use waljet_integration::{broker, newest, oldest};
 use waljet_testbed::{Rig, STREAM, connect};
 
 use crate::pages::{Terminal, blocks, run_sql, section};
-use crate::wrong_things::{fails, insert, sql_on};
+use crate::wrong_things::{fails, insert, run_cli, sql_on};
 
 const INSERT: &str =
     "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created') RETURNING id";
@@ -128,6 +128,19 @@ async fn a_consumer_gets_the_functions_and_not_the_table() -> Result<()> {
         as_role(&rig, role, calls).await?;
         ensure!(as_role(&rig, role, "SELECT FROM waljet.inbox").await.is_err(), "{role} may read the table");
         ensure!(!is_true(&rig, &format!("SELECT rolreplication FROM pg_roles WHERE rolname = '{role}'")).await?);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_with_failover_warns_of_an_existing_slot_that_standbys_do_not_copy() -> Result<()> {
+    for (rig, remedy) in
+        [(newest().await?, "ALTER_REPLICATION_SLOT waljet (FAILOVER true)"), (oldest().await?, "PostgreSQL 17")]
+    {
+        rig.init().await?;
+        let printed = run_cli(&rig, &["init", "--failover"]).await?;
+        let warns = printed.err.contains("a failover loses it") && printed.err.contains(remedy);
+        ensure!(printed.code == 0 && warns, "{}", printed.err);
     }
     Ok(())
 }

@@ -80,6 +80,25 @@ pub(crate) fn as_text<S: Serializer>(lsn: &Option<Lsn>, serializer: S) -> Result
 }
 
 impl SlotState {
+    /// Returns how to keep a failover from losing events of this slot; `None` if standbys copy it already.
+    #[must_use]
+    pub fn failover_remedy(&self) -> Option<String> {
+        match self.failover {
+            Some(true) => None,
+            Some(false) => Some(format!(
+                "stop the relay and run: psql 'replication=database dbname={}' -c 'ALTER_REPLICATION_SLOT {} (FAILOVER true)'; \
+                 then set sync_replication_slots = on on the standby",
+                self.database.as_deref().unwrap_or_default(),
+                self.name
+            )),
+            None => Some(
+                "set postgres.on_gap = \"catch-up\": then the relay publishes the missing events from the table; \
+                 PostgreSQL 17 can copy slots"
+                    .to_owned(),
+            ),
+        }
+    }
+
     /// Reads a row of [`select`].
     pub(crate) fn from_row(row: &SimpleQueryRow) -> Self {
         let parsed = |column| optional(row, column).and_then(|text| text.parse().ok());
@@ -257,6 +276,11 @@ pub async fn create(
     validate_name(name)?;
     let control = Control::connect(options).await?;
     create_with(&control, options, name, failover, wait).await
+}
+
+/// Returns the key of the advisory lock that the catch-up of a slot holds, as SQL.
+pub(crate) fn catch_up_key(name: &str) -> String {
+    format!("hashtextextended({}, 0)", quote_literal(&format!("catch-up of slot {name}")))
 }
 
 /// Whether a slot is copied to standbys.

@@ -149,6 +149,15 @@ async fn create(config: &Config, options: &ProvisionOptions, roles: &Roles, flag
         return warn_of_polling(config, roles, if new_slot && gap.is_none() { &unsent } else { &[] }, gap).await;
     }
     if !new_slot {
+        if options.failover == Failover::On
+            && let Some(slot) = waljet_postgres::slot::show(&options.connect, &options.slot).await?
+            && let Some(remedy) = slot.failover_remedy()
+        {
+            note(&format!(
+                "warning: slot {:?} was created without --failover, so a failover loses it; {remedy}",
+                options.slot
+            ));
+        }
         return Ok(());
     }
     if let Some(last) = gap::last_stored(config).await {

@@ -239,3 +239,19 @@ async fn a_row_without_an_end_of_time_is_traced() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_column_of_a_rule_or_a_header_that_no_table_has_is_named() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set_raw("outbox.tables", r#"[{ table = "public.second" }]"#)?;
+    rig.set_raw("route.rules", r#"[{ column = "region", values = ["eu"], subject = "outbox.eu" }]"#)?;
+    rig.set_raw("headers.columns", r#"["channel"]"#)?;
+    init(&rig).await?;
+    for column in ["region", "channel"] {
+        found_warning(&rig, &format!("no outbox table has column {column:?}"), "correct the name").await?;
+    }
+    sql_on(&rig, "ALTER TABLE second ADD region text; ALTER TABLE outbox ADD channel text").await?;
+    let printed = good(&rig).await?;
+    ensure!(!printed.contains("no outbox table has"), "{printed}");
+    Ok(())
+}

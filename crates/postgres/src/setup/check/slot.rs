@@ -106,32 +106,19 @@ async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>,
     const NAME: &str = "failover";
     let sql = "SELECT EXISTS (SELECT FROM pg_stat_replication r JOIN pg_replication_slots s ON s.active_pid = r.pid \
                WHERE s.slot_type = 'physical') AS standby";
-    if state.failover == Some(true)
-        || control.standby
-        || !flag(&control.row("look for standbys", sql).await?, "standby")
-    {
+    let Some(remedy) = state.failover_remedy() else { return Ok(None) };
+    if control.standby || !flag(&control.row("look for standbys", sql).await?, "standby") {
         return Ok(None);
     }
-    let name = &state.name;
-    Ok(Some(if control.version >= COPIED_SINCE {
-        Check::warning(
-            NAME,
-            format!("there is a standby without a copy of slot {name:?}: a failover loses the slot"),
-            format!(
-                "stop the relay and run: psql 'replication=database dbname={}' -c 'ALTER_REPLICATION_SLOT {name} (FAILOVER true)'; then set sync_replication_slots = on on the standby",
-                state.database.as_deref().unwrap_or_default()
-            ),
-        )
+    let (name, version) = (&state.name, &control.version_text);
+    let message = if control.version >= COPIED_SINCE {
+        format!("there is a standby without a copy of slot {name:?}: a failover loses the slot")
     } else {
-        Check::warning(
-            NAME,
-            format!(
-                "there is a standby, but PostgreSQL {} cannot copy logical slots to it: a failover loses slot {name:?}",
-                control.version_text
-            ),
-            "set postgres.on_gap = \"catch-up\": then the relay publishes the missing events from the table; PostgreSQL 17 can copy slots",
+        format!(
+            "there is a standby, but PostgreSQL {version} cannot copy logical slots to it: a failover loses slot {name:?}"
         )
-    }))
+    };
+    Ok(Some(Check::warning(NAME, message, remedy)))
 }
 
 /// Warns if the publication is newer than the slot's position. The server uses the publication as it was when a row was written. So it skips rows

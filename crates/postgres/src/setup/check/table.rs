@@ -1,12 +1,14 @@
 //! Checks the outbox tables and their columns.
 
+use std::collections::BTreeSet;
+
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::{Check, Fault};
+use waljet_fault::{Check, Fault, Finding};
 
 use super::ids;
 use crate::connect::control::{Control, flag, text};
 use crate::error::{COLUMN_MISSING, COLUMN_UNPUBLISHED, TABLE_KIND};
-use crate::options::{SourceOptions, SourceTable, TableName};
+use crate::options::{Messages, SourceOptions, SourceTable, TableName};
 use crate::setup::publication;
 use crate::setup::publication::Membership;
 use crate::sql::quote_literal;
@@ -31,7 +33,34 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
         checks.push(Check::good(&name, if partitioned { "partitioned table" } else { "table" }));
         checks.extend(columns(control, options, table, &state).await?);
     }
+    // Members of logical messages are named in the same way.
+    if options.messages == Messages::Off && !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
+        checks.extend(unknown_columns(control, &options.tables).await?);
+    }
     Ok(checks)
+}
+
+/// Warns of names in rules and headers that are probably misspelled. It is normal that only some tables have such a column.
+async fn unknown_columns(control: &Control, tables: &[SourceTable]) -> Result<Vec<Check>, Fault> {
+    let mut unknown: BTreeSet<&str> = tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
+    if unknown.is_empty() {
+        return Ok(Vec::new());
+    }
+    let oids: Vec<String> = tables.iter().map(|table| table.name.oid()).collect();
+    let sql = format!("SELECT attname FROM pg_attribute WHERE attrelid IN ({}) AND attnum > 0", oids.join(", "));
+    for row in control.rows("read the columns of the outbox tables", &sql).await? {
+        unknown.remove(text(&row, "attname"));
+    }
+    let warning = |column| {
+        let what =
+            format!("no outbox table has column {column:?}: a rule for it never matches, and its header is left out");
+        Check::warning(
+            "columns",
+            what,
+            "correct the name in [[route.rules]], headers.columns or cloudevents.extensions",
+        )
+    };
+    Ok(unknown.into_iter().map(warning).collect())
 }
 
 /// Returns the fault for a hypertable of TimescaleDB. Its rows are in other tables (chunks), and are sent under their names.
