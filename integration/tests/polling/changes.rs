@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{slot_free, stored};
-use waljet_testbed::{Rig, wait_for};
+use waljet_integration::{not_ready_for, slot_free, stored};
+use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{all_stored, count, done, events, polled, wait_for_count};
 use crate::wrong_things::{LIMIT, insert, rig, run_cli, run_ends, settings, sql_on};
@@ -25,6 +25,19 @@ async fn catch_up(rig: &mut Rig, events: u64) -> Result<()> {
     rig.ready().await?;
     assert_eq!(rig.stored().await?, events);
     Ok(())
+}
+
+/// Leaves a checkpoint whose snapshot shows ten events, and everything before them.
+async fn publish_ten_from_the_slot(rig: &mut Rig) -> Result<()> {
+    rig.start_relay()?;
+    insert(rig, 1..=10).await?;
+    stored(rig, 10).await?;
+    let shown = "outbox o, waljet.checkpoint WHERE pg_visible_in_snapshot(o.xmin::text::xid8, snapshot::pg_snapshot)";
+    wait_for_count(rig, shown, 10).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(rig).await?;
+    // The relay itself gets there only after a minute.
+    sql_on(rig, "UPDATE waljet.checkpoint SET snapshot_after = confirmed_lsn").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,15 +94,7 @@ async fn columns_that_are_added_for_polling_duplicate_nothing() -> Result<()> {
     let mut rig = with_logical_wal("wal").await?;
     rig.init().await?;
     sql_on(&rig, "ALTER TABLE outbox DROP xid, DROP seq").await?;
-    rig.start_relay()?;
-    insert(&rig, 1..=10).await?;
-    stored(&rig, 10).await?;
-    let shown = "outbox o, waljet.checkpoint WHERE pg_visible_in_snapshot(o.xmin::text::xid8, snapshot::pg_snapshot)";
-    wait_for_count(&rig, shown, 10).await?;
-    rig.relay()?.terminate(LIMIT)?;
-    slot_free(&rig).await?;
-    // The relay itself gets there only after a minute.
-    sql_on(&rig, "UPDATE waljet.checkpoint SET snapshot_after = confirmed_lsn").await?;
+    publish_ten_from_the_slot(&mut rig).await?;
     insert(&rig, 11..=15).await?;
     sql_on(&rig, "ALTER TABLE outbox ADD xid xid8 NOT NULL DEFAULT pg_current_xact_id()").await?;
     sql_on(&rig, "ALTER TABLE outbox ADD seq bigint GENERATED ALWAYS AS IDENTITY").await?;
@@ -115,4 +120,32 @@ async fn the_catch_up_for_a_slot_waits_for_a_polling_relay() -> Result<()> {
     insert(&rig, 6..=10).await?;
     stored(&rig, 10).await.with_context(|| second.log())?;
     rig.compare().await?.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_polling_relay_waits_for_the_catch_up_of_a_slot() -> Result<()> {
+    let mut rig = polled().await?;
+    rig.init().await?;
+    insert(&rig, 1..=5).await?;
+    // Between its steps, such a catch-up has no active slot, only this lock.
+    let other = connect(&rig.postgres.url()).await?;
+    other.batch_execute("SELECT pg_advisory_lock(hashtextextended('catch-up of slot waljet', 0))").await?;
+    rig.start_relay()?;
+    not_ready_for(&rig, "another relay owns checkpoint").await?;
+    assert_eq!(rig.stored().await?, 0);
+    drop(other);
+    all_stored(&rig).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_of_a_table_that_is_added_with_the_change_to_polling_are_published() -> Result<()> {
+    let mut rig = with_logical_wal("wal").await?;
+    rig.init().await?;
+    sql_on(&rig, "CREATE TABLE second (LIKE outbox INCLUDING ALL)").await?;
+    sql_on(&rig, &events("b", 1, 3).replace("outbox", "second")).await?;
+    publish_ten_from_the_slot(&mut rig).await?;
+    rig.set("postgres.source", "poll")?;
+    rig.set_raw("outbox.tables", r#"[{ table = "public.second" }]"#)?;
+    rig.init().await?;
+    catch_up(&mut rig, 13).await
 }

@@ -11,9 +11,9 @@ use crate::connect::wire::Wire;
 use crate::error::{CATCH_UP, SLOT_ACTIVE};
 use crate::options::SourceOptions;
 use crate::setup::publication::Published;
+use crate::setup::slot::catch_up_key;
 use crate::source::polling::check_not_polled;
 use crate::source::replication::watch::LOOK_AGAIN;
-use crate::sql::quote_literal;
 
 /// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session, so it ends with the process.
 #[derive(Debug)]
@@ -37,8 +37,7 @@ impl CatchUpLock {
         let SourceOptions { connect, slot, .. } = options;
         let control = Control::connect(connect).await?;
         control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
-        let key = quote_literal(&format!("catch-up of slot {slot}"));
-        let sql = format!("SELECT pg_try_advisory_lock(hashtextextended({key}, 0)) AS taken");
+        let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
         if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {
             let what = format!("another relay runs a catch-up for slot {slot:?}");
             return Err(Fault::new(SLOT_ACTIVE, what));

@@ -10,7 +10,11 @@ use crate::connect::control::text;
 use crate::options::{PolledTable, TableName};
 use crate::outbox::writer::Snapshot;
 use crate::setup::polling::objects::table_array;
+use crate::setup::publication::tables_of;
 use crate::sql::quote_literal;
+
+/// The column of the checkpoint with the tables that were polled.
+const POLLED_TABLES: &str = "tables";
 
 impl PolledDatabase {
     /// Returns whether the snapshot of the claimed checkpoint shows which rows of all tables are stored.
@@ -21,7 +25,12 @@ impl PolledDatabase {
     pub async fn is_covered_by(&self, checkpoint: &Checkpoint) -> Result<bool, Fault> {
         let Some(visible) = &checkpoint.visible else { return Ok(false) };
         if checkpoint.publication.as_deref() == Some(POLLED) {
-            return Ok(self.uncovered_with_rows().await?.is_none());
+            return Ok(self.uncovered_with_rows(POLLED_TABLES).await?.is_none());
+        }
+        let published = tables_of(checkpoint.publication.as_deref().unwrap_or_default());
+        let published: Vec<String> = published.iter().map(ToString::to_string).collect();
+        if self.uncovered_with_rows(&format!("'{{{}}}'", published.join(","))).await?.is_some() {
+            return Ok(false);
         }
         // If the column was added after the snapshot of a slot, rows that were published long ago look new.
         let since = Snapshot::new(&visible.snapshot).written_since();
@@ -46,7 +55,7 @@ impl PolledDatabase {
         );
         let Some(changed) = self.own_rows("compare the polled tables", &sql).await?.pop() else { return Ok(()) };
         self.open().await?;
-        if let Some(name) = self.uncovered_with_rows().await? {
+        if let Some(name) = self.uncovered_with_rows(POLLED_TABLES).await? {
             let gap = format!("table {name} has rows, and the last relay did not poll it [{POLL_START}]");
             return self.note_gap(checkpoint.gap.insert(gap)).await;
         }
@@ -55,11 +64,11 @@ impl PolledDatabase {
         self.own_rows("store the polled tables", &sql).await.map(drop)
     }
 
-    /// Returns a table that has rows and is not in the checkpoint. An empty one gets all its rows after the recorded rounds.
-    async fn uncovered_with_rows(&self) -> Result<Option<&TableName>, Fault> {
+    /// Returns a table that has rows and is not in `covered`, an SQL array. An empty one gets all its rows after the recorded rounds.
+    async fn uncovered_with_rows(&self, covered: &str) -> Result<Option<&TableName>, Fault> {
         for PolledTable { name, .. } in self.options.polled_tables() {
             let sql = format!(
-                "SELECT FROM waljet.checkpoint WHERE slot = {} AND ({} = ANY (tables::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",
+                "SELECT FROM waljet.checkpoint WHERE slot = {} AND ({} = ANY ({covered}::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",
                 self.name,
                 name.oid(),
                 name.quoted()

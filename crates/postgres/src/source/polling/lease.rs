@@ -17,6 +17,7 @@ use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
 use crate::setup::polling::explain_own_tables;
 use crate::setup::polling::objects::{is_migrated, table_array};
+use crate::setup::slot::catch_up_key;
 use crate::sql::quote_literal;
 use crate::store::checkpoint::checkpoint;
 
@@ -124,12 +125,13 @@ impl Lease for PolledDatabase {
 
     async fn claim(&self) -> Result<Claim, Fault> {
         let (name, token, mine) = (&self.name, &self.token, self.is_mine());
-        // A relay that reads a slot of this name uses the same row, and takes no lease.
+        // A relay that reads a slot of this name, or catches up for it, uses the same row, and takes no lease.
         let sql = format!(
             "{copied}; UPDATE waljet.checkpoint SET owner = {token}, owner_pid = pg_backend_pid(), renewed_at = clock_timestamp(), \
                owner_epoch = coalesce(owner_epoch, 0) + (owner IS DISTINCT FROM {token})::int \
              WHERE slot = {name} AND (owner = {token} OR NOT {owned}) AND NOT EXISTS (SELECT FROM pg_replication_slots \
-               WHERE slot_name = {name} AND active AND database = current_database()) RETURNING slot; \
+               WHERE slot_name = {name} AND active AND database = current_database()) \
+               AND pg_try_advisory_xact_lock_shared({catch_up}) RETURNING slot; \
              SELECT {lock} FROM waljet.checkpoint WHERE {mine}; \
              SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {TIMELINE} AS timeline_now, pg_current_snapshot() AS snapshot_now, \
                pg_current_wal_insert_lsn() AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
@@ -138,6 +140,7 @@ impl Lease for PolledDatabase {
                AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
             copied = note_if_copied(name),
             owned = is_owned(),
+            catch_up = catch_up_key(&self.options.slot),
             lock = self.lock_rounds(),
         );
         let rows = self.own_rows("take the lease", &sql).await?;
