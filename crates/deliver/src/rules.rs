@@ -12,17 +12,17 @@
 //! 2. In a lane: it is being sent, waits for its next try, waits for an earlier event of its aggregate, or is a dead letter. It has a row.
 //! 3. Nowhere: it was delivered.
 //!
-//! `health` decides whether the event or the target is at fault, and `slots` which target is next. The simulation runs all of it.
+//! `health` decides whether the event or the target is at fault, and `permits` which target is next. The simulation runs all of it.
 
 mod backlog;
 mod dispatcher;
 mod health;
 mod lanes;
 mod outcome;
+mod permits;
 mod policy;
 #[cfg(test)]
 mod simulation;
-mod slots;
 mod target;
 mod time;
 

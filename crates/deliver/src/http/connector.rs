@@ -22,7 +22,7 @@ use tower_service::Service;
 use super::address::is_allowed;
 use crate::rules::Reason;
 
-/// The time for resolving, connecting and TLS: a host that is down must not keep a slot until the request's deadline.
+/// The time for resolving, connecting and TLS: a host that is down must not keep a permit until the request's deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The system's resolver cannot be cancelled, and each lookup keeps a thread.
 static LOOKUPS: Semaphore = Semaphore::const_new(256);

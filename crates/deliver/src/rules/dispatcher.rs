@@ -10,8 +10,8 @@ use self::saving::Saving;
 pub(crate) use self::saving::{Changes, Handover};
 use super::lanes::Stage;
 use super::outcome::{Notice, Outcome};
+use super::permits::{Permits, Ticket};
 use super::policy::{Limits, Policy};
-use super::slots::{Slots, Ticket};
 use super::target::{Request, Shared, Target};
 use super::{Sequence, TargetId, Time};
 
@@ -33,7 +33,7 @@ pub(crate) enum Instruction {
 pub(crate) struct Dispatcher<B> {
     targets: HashMap<TargetId, Box<Scheduled<B>>>,
     shared: Shared,
-    slots: Slots,
+    permits: Permits,
     timers: BTreeSet<(Time, TargetId)>,
     reading: Reading,
     saving: Saving<B>,
@@ -66,7 +66,7 @@ impl<B: Clone> Dispatcher<B> {
                 parked: 0,
                 notices: Vec::new(),
             },
-            slots: Slots::new(limits.requests),
+            permits: Permits::new(limits.requests),
             timers: BTreeSet::new(),
             reading: Reading::new(head),
             saving: Saving::new(handover),
@@ -133,10 +133,10 @@ impl<B: Clone> Dispatcher<B> {
             return Some(request);
         }
         loop {
-            let (id, class) = self.slots.next()?;
+            let (id, class) = self.permits.next()?;
             self.targets.get_mut(&id)?.ticket = None;
             let Some(request) = self.update(id, |target, shared| target.start(class, shared))? else { continue };
-            self.slots.occupy(class);
+            self.permits.occupy(class);
             if let Some(request) = self.saving.pass(request, self.shared.now) {
                 return Some(request);
             }
@@ -144,7 +144,7 @@ impl<B: Clone> Dispatcher<B> {
     }
 
     pub(crate) fn finished(&mut self, request: &Request<B>, outcome: Outcome) {
-        self.slots.free(request.class);
+        self.permits.free(request.class);
         self.update(request.target, |target, shared| target.finished(request, outcome, shared));
     }
 
@@ -175,9 +175,9 @@ impl<B: Clone> Dispatcher<B> {
             None => (None, target.is_blocked(shared).then_some(shared.now + shared.limits.first_pause)),
         };
         if let Some(outdated) = ticket.take_if(|ticket| Some(ticket.class) != class) {
-            self.slots.leave(outdated);
+            self.permits.leave(outdated);
         }
-        *ticket = ticket.or_else(|| class.map(|class| self.slots.join(id, class)));
+        *ticket = ticket.or_else(|| class.map(|class| self.permits.join(id, class)));
         if *timer != wake {
             if let Some(outdated) = std::mem::replace(timer, wake) {
                 self.timers.remove(&(outdated, id));

@@ -105,7 +105,7 @@ impl Reason {
         }
     }
 
-    /// Returns whether such a try keeps its slot for a long time.
+    /// Returns whether such a try keeps its permit for a long time.
     pub(super) fn is_slow(self) -> bool {
         matches!(self, Self::Timeout | Self::ConnectTimeout)
     }

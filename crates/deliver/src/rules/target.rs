@@ -8,8 +8,8 @@ use super::backlog::{Arrival, Backlog, Behind};
 use super::health::Health;
 use super::lanes::{Among, Lanes, Stage};
 use super::outcome::{Failure, Notice, Outcome};
+use super::permits::Class;
 use super::policy::{Limits, Policy};
-use super::slots::Class;
 use super::{Sequence, TargetId, Time};
 
 /// The most bytes of bodies that are kept in memory.
@@ -18,7 +18,7 @@ const BODY_BYTES: usize = 12 << 20;
 const SHARED_WINDOWS: usize = 40;
 /// All targets together have as many events in lanes, besides the parked ones, as this many targets may.
 const SHARED_LANES: usize = 8;
-/// A target whose last request has taken this long cannot use all slots.
+/// A target whose last request has taken this long cannot use all permits.
 const SLOW: Duration = Duration::from_secs(2);
 /// What each target may have in memory, however much the others have.
 const LEAST: usize = 8;

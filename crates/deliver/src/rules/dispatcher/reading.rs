@@ -98,7 +98,7 @@ impl<B: Clone> Dispatcher<B> {
     /// Returns until when the main reader should wait. Besides for a large save, it only waits if no target could use another event:
     /// reading on would make fast targets fall behind, and their events would be read twice.
     pub(crate) fn reader_waits_until(&self) -> Option<Time> {
-        let is_useless = self.reading.more == 0 && self.reading.enough > 0 || self.slots.are_all_used();
+        let is_useless = self.reading.more == 0 && self.reading.enough > 0 || self.permits.are_all_used();
         Some(self.reading.read_at + PATIENCE)
             .filter(|until| (is_useless || self.has_large_save()) && *until > self.shared.now)
     }

@@ -141,7 +141,7 @@ fn a_rate_is_used_and_not_exceeded() {
 }
 
 #[test]
-fn more_silent_targets_than_slots_do_not_delay_one_that_answers() {
+fn more_silent_targets_than_permits_do_not_delay_one_that_answers() {
     let mut world = World::new(1, Limits { requests: 16, ..Limits::default() });
     let all: Vec<i64> = (0..40).collect();
     all.iter().for_each(|id| world.add_target(*id, POLICY));

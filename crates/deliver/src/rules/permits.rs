@@ -1,4 +1,4 @@
-//! Which target gets the next request. Targets take turns, and slow ones cannot occupy all slots.
+//! Which target gets the next request. Each request needs a permit. Targets take turns, and slow ones cannot get all permits.
 
 use std::collections::VecDeque;
 
@@ -23,14 +23,14 @@ pub(super) struct Ticket {
 }
 
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(super) struct Permits {
     most: usize,
     used: [usize; 3],
     queues: [VecDeque<(u64, TargetId)>; 3],
     tickets: u64,
 }
 
-impl Slots {
+impl Permits {
     pub(super) fn new(most: usize) -> Self {
         Self { most, used: [0; 3], queues: Default::default(), tickets: 0 }
     }
