@@ -25,7 +25,7 @@ const TRANSFORMS_SINCE: Version = (2, 10, 0);
 /// The broker's error codes if another stream has the same name or subjects.
 const TAKEN: [u64; 2] = [10058, 10065];
 /// The hint if the server cannot be used for a test.
-const FOR_TESTS: &str = "set nats.url to a server that is there for tests";
+const FOR_TESTS: &str = "set nats.url to a test server";
 
 /// A stream that this process created, and removes again.
 #[derive(Debug)]

@@ -57,7 +57,7 @@ pub(crate) struct TestConsumer {
 }
 
 /// Shown after the help of the command.
-const ENVIRONMENT: &str = "Use servers that are there for tests. The command finds them by the variables NATS_URL, NATS_STREAM, \
+const ENVIRONMENT: &str = "Use test servers, not those of production. The command finds them by the variables NATS_URL, NATS_STREAM, \
 DATABASE_URL, PGHOST, PGPORT, PGUSER, PGPASSWORD and PGDATABASE. Exit codes: 0 the consumer is right, 3 it is not, 1 it could not be tested.";
 
 /// How many ids are shown of each kind.
