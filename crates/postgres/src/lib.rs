@@ -24,7 +24,7 @@ mod store;
 
 pub use connect::conninfo::Conninfo;
 pub use connect::control::SharedControl;
-pub use connect::identify::identify;
+pub use connect::identify::{identify, timeline_start};
 pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;

@@ -14,7 +14,7 @@ use waljet_integration::{
 use waljet_testbed::{Durability, Pair, Rig, STREAM, connect, wait_for};
 
 use crate::wrong_things::{
-    LIMIT, PrintedFault, confirmed, confirmed_at_most, insert, run_cli, run_ends, sql_on, wal_end,
+    LIMIT, PrintedFault, confirmed, confirmed_at_most, fails, insert, run_cli, run_ends, sql_on, wal_end,
 };
 
 /// Every event of the table is in the stream once; what the database lost is there, too.
@@ -291,19 +291,25 @@ async fn a_database_that_went_back_directly_after_an_accepted_gap_loses_nothing(
     complete(&rig, 40).await
 }
 
+/// Returns servers whose checkpoint shows 60 rows as stored, and a copy of the database with 20 of them.
+async fn with_a_snapshot_in_jetstream() -> Result<(Rig, PathBuf)> {
+    let mut rig = durable(&Pair::newest()?, "nats").await?;
+    let kept = publish_after_a_copy(&mut rig).await?;
+    rig.set("retention.keep", "0s")?;
+    wait_for("a checkpoint whose snapshot shows all rows", LIMIT, async || {
+        let report: serde_json::Value = serde_json::from_str(&run_cli(&rig, &["retention", "--json"]).await?.out)?;
+        Ok::<_, anyhow::Error>(report[0]["due"] == 60)
+    })
+    .await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    Ok((rig, kept))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_in_jetstream_decides_about_rows_only_if_the_database_did_not_go_back() -> Result<()> {
     for goes_back in [false, true] {
-        let mut rig = durable(&Pair::newest()?, "nats").await?;
-        let kept = publish_after_a_copy(&mut rig).await?;
-        rig.set("retention.keep", "0s")?;
-        wait_for("a checkpoint whose snapshot shows all rows", LIMIT, async || {
-            let report: serde_json::Value = serde_json::from_str(&run_cli(&rig, &["retention", "--json"]).await?.out)?;
-            Ok::<_, anyhow::Error>(report[0]["due"] == 60)
-        })
-        .await?;
-        rig.relay()?.terminate(LIMIT)?;
-        slot_free(&rig).await?;
+        let (mut rig, kept) = with_a_snapshot_in_jetstream().await?;
         // From now on, the stream alone does not show which rows are stored.
         broker(&rig).await?.get_stream(STREAM).await?.purge().keep(50).await?;
         if goes_back {
@@ -319,4 +325,45 @@ async fn a_snapshot_in_jetstream_decides_about_rows_only_if_the_database_did_not
         }
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_rows_of_a_restored_database_are_not_cleaned_up() -> Result<()> {
+    let (rig, kept) = with_a_snapshot_in_jetstream().await?;
+    take_database_back(&rig, &kept).await?;
+    insert(&rig, 101..=300).await?;
+    for sql in ["SELECT", "SELECT pg_drop_replication_slot('waljet')"] {
+        sql_on(&rig, sql).await?;
+        fails(&rig, &["retention", "--yes"], 1, "retention").await?.says(&["may have been restored"]);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_is_created_for_a_restored_database_does_not_hide_the_rows_before_it() -> Result<()> {
+    for create in [&["init"][..], &["slot", "create"]] {
+        let mut rig = durable(&Pair::newest()?, "nats").await?;
+        let kept = publish_after_a_copy(&mut rig).await?;
+        wait_for_confirmation(&rig).await?;
+        rig.relay()?.terminate(LIMIT)?;
+        take_database_back(&rig, &kept).await?;
+        // A base backup has no slots.
+        sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+        insert(&rig, 101..=103).await?;
+        assert_eq!(run_cli(&rig, create).await?.code, 0);
+        rig.start_relay_with(&["run", "--catch-up"])?;
+        complete(&rig, 40).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_publication_does_not_hide_that_the_stream_was_recreated() -> Result<()> {
+    let mut rig = durable(&Pair::newest()?, "postgres").await?;
+    broker(&rig).await?.delete_stream(STREAM).await?;
+    rig.init().await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox; ALTER PUBLICATION waljet ADD TABLE outbox").await?;
+    run_ends(&mut rig, 4, "stream-went-back").await?.hints(&["waljet run --catch-up"]);
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    complete(&rig, 0).await
 }

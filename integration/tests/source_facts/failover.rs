@@ -385,3 +385,26 @@ async fn a_catch_up_that_is_killed_after_such_a_failover_does_not_count_as_finis
     rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&rig, 61).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_slot_can_be_advanced_and_the_table_cleaned_up_on_a_promoted_standby() -> Result<()> {
+    let (mut rig, standby) = primary_and_copy().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    let client = fail_over(&rig, &standby).await?;
+    commit_singly(&client, 10).await?;
+    let end: String = client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.get(0);
+    let advanced = rig.waljet(&["slot", "advance", "--to", &end, "--yes"]).await?;
+    ensure!(advanced.status.success(), "{advanced:?}");
+    rig.set("retention.keep", "0s")?;
+    rig.start_relay()?;
+    commit_singly(&client, 5).await?;
+    stored(&rig, 55).await?;
+    wait_for("an empty table", LIMIT, async || {
+        let cleaned = rig.waljet(&["retention", "--yes"]).await?;
+        ensure!(cleaned.status.success(), "{cleaned:?}");
+        Ok(client.query("SELECT FROM outbox", &[]).await?.is_empty())
+    })
+    .await?;
+    assert_eq!(rig.stored().await?, 55);
+    Ok(())
+}

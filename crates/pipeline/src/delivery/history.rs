@@ -140,10 +140,15 @@ impl StreamMark {
         } else {
             return Ok(());
         };
-        Err(Fault::new(error::STREAM_WENT_BACK, what).hint(
-            "waljet run --catch-up publishes from the table what the stream lost; waljet run --accept-gap continues without it",
-        ))
+        Err(stream_went_back(what))
     }
+}
+
+/// Creates the fault for a stream that lost acknowledged messages.
+pub(crate) fn stream_went_back(message: String) -> Fault {
+    Fault::new(error::STREAM_WENT_BACK, message).hint(
+            "waljet run --catch-up publishes from the table what the stream lost; waljet run --accept-gap continues without it",
+        )
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use waljet_event::Lsn;
 use waljet_fault::{Action, Code, Fault};
 
 use super::{Found, KeptSlot};
+use crate::delivery::history::stream_went_back;
 use crate::error::{
     CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, OTHER_DATABASES_STREAM, POLL_ROWS, POLL_START,
     PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD,
@@ -156,6 +157,13 @@ pub(super) fn plan(
         let what = "the content of the stream is needed first, and the broker does not answer";
         return Err(Fault::new(CATCH_UP, what));
     }
+    let is_unfinished = checkpoint.gap.as_ref().is_some_and(|gap| gap.starts_with(UNFINISHED));
+    // The tables may not have all lost events any more, so the operator must know.
+    if let Some(StreamMark { stream, .. }) =
+        stream.filter(|_| stream_lost && policy == Policy::Publication && !is_unfinished)
+    {
+        return Err(stream_went_back(format!("stream {stream:?} was recreated, or has lost messages")));
+    }
     let mut slot = found.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
     let mut held = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
@@ -170,7 +178,6 @@ pub(super) fn plan(
     }
     let unmoved = slot.filter(|position| is_unmoved(*position, &held, server, own_wal));
     let same = held.publication.is_none() || held.publication == server.publication;
-    let is_unfinished = held.gap.as_ref().is_some_and(|gap| gap.starts_with(UNFINISHED));
     if let Some(position) = unmoved.filter(|_| same && !stream_lost && !is_unfinished) {
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };
@@ -195,6 +202,7 @@ pub(super) fn plan(
         goes_past: policy == Policy::Any,
     });
     let may_be_nothing = kept.is_some()
+        && !history_lost
         && held.visible.is_some()
         && found.rows_have_xid
         && !found.standby
@@ -212,8 +220,10 @@ pub(super) fn plan(
 /// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created or moved later.
 fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
-    let is_after_promotion = |&(timeline, end): &(u32, Lsn)| timeline == history.timeline && position > end;
-    position.bytes_since(lsn) <= own_wal && !server.switch_points.iter().any(is_after_promotion)
+    let was_lost = |gap: &String| [SLOT_MISSING, SLOT_INVALIDATED, SLOT_MOVED].iter().any(|code| notes(gap, *code));
+    position.bytes_since(lsn) <= own_wal
+        && server.includes(Confirmed { history, lsn: position })
+        && !stored.gap.as_ref().is_some_and(was_lost)
 }
 
 /// Returns whether a slot is still where its relay left it.
@@ -351,6 +361,22 @@ mod tests {
         for (timeline, slot) in [(1, 6000), (2, 4000)] {
             assert_eq!(planned(&found(timeline, Some(slot)), &gap, false), "tables and a new slot, rows known: false");
         }
+        // The slot was known to be missing; the checkpoint's timeline is no ancestor of the server's.
+        let missing = checkpoint(10_000, Some(SLOT_MISSING));
+        let sibling = Checkpoint { confirmed: Confirmed { history: history(2), lsn: Lsn(5000) }, ..gap };
+        for (timeline, checkpoint) in [(1, missing), (3, sibling)] {
+            assert_eq!(
+                planned(&found(timeline, Some(4000)), &checkpoint, false),
+                "tables and a new slot, rows known: false"
+            );
+        }
+    }
+
+    #[test]
+    fn known_ids_do_not_show_that_nothing_is_missing_after_the_database_went_back() {
+        let changed = Checkpoint { publication: Some("16384:b".into()), ..checkpoint(1000, Some(DATABASE_CHANGED)) };
+        let plan = plan(&found(1, Some(1000)), Some(&mark(7)), false, stored(&changed, true), Policy::Any);
+        assert!(matches!(plan, Ok(Plan::Tables { may_be_nothing: false, history: Past::Lost, .. })));
     }
 
     #[test]

@@ -29,6 +29,17 @@ pub async fn identify(connect: &ConnectOptions) -> Result<History, Fault> {
     identify_at(connect, &control).await
 }
 
+/// Reads the position at which a timeline of the server began.
+///
+/// # Errors
+///
+/// Any fault of a replication connection.
+pub async fn timeline_start(connect: &ConnectOptions, timeline: u32) -> Result<Lsn, Fault> {
+    let control = Control::connect(connect).await?;
+    let mut wire = Wire::connect(connect, &control.endpoint).await?;
+    Ok(commands::switch_points(&mut wire, timeline).await?.last().map_or(Lsn::ZERO, |(_, lsn)| *lsn))
+}
+
 /// Like [`identify`], for the server of this control connection.
 pub(crate) async fn identify_at(connect: &ConnectOptions, control: &Control) -> Result<History, Fault> {
     Ok(identify_with_end(connect, control).await?.0)

@@ -263,6 +263,9 @@ async fn create_all(
         }
     };
     let created = Box::pin(waljet_postgres::init(options, each)).await;
+    if *new_slot && created.is_ok() {
+        Box::pin(gap::note_new_slot(config)).await?;
+    }
     written?;
     created?;
     roles.grant(config, options).await?;

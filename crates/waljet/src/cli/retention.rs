@@ -4,8 +4,10 @@ use std::time::Instant;
 
 use clap::Args;
 use serde_json::{Value, json};
+use waljet_event::{History, Lsn};
+use waljet_fault::Fault;
 use waljet_pipeline::Checkpoints;
-use waljet_postgres::{Cleaner, SharedControl};
+use waljet_postgres::{Cleaner, SharedControl, slot, timeline_start};
 
 use super::{Global, runtime};
 use crate::config::units::human_bytes;
@@ -44,13 +46,7 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
             true => Cleaner::connect(connect, &config.source.slot).await?.ok_or_else(busy)?,
             false => Cleaner::preview(connect).await?,
         };
-        let checkpoint = Store::new(&config, SharedControl::default()).load().await?;
-        let mut stored = Stored::default();
-        let known = checkpoint.filter(|checkpoint| checkpoint.confirmed.history == cleaner.history());
-        if !known.is_some_and(|checkpoint| stored.add(&checkpoint, Instant::now())) {
-            let what = "no stored checkpoint shows which rows of this server are in the stream";
-            return Err(halt(RETENTION, what).hint("let the relay run for some seconds first").into());
-        }
+        let stored = Box::pin(stored(&config, cleaner.history())).await?;
         let dead = dead_letter_ids(&config).await?;
         let mut all = Vec::new();
         for (table, name) in config.tables() {
@@ -80,6 +76,34 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
         data(&if args.json { format!("{:#}\n", Value::Array(all)) } else { text(&config, &all) })?;
         Ok(Exit::Done)
     })
+}
+
+/// Reads which rows of a server with this history are in the stream.
+async fn stored(config: &Config, history: History) -> Result<Stored, Fault> {
+    let unknown = |what| halt(RETENTION, what).hint("let the relay run for some seconds first");
+    let missing = || unknown("no stored checkpoint shows which rows of this server are in the stream");
+    let store = Store::new(config, SharedControl::default());
+    let checkpoint =
+        store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history).ok_or_else(missing)?;
+    // A checkpoint in the database fits its rows after any restore or failover. Another one may show transaction ids that are used again.
+    if !store.in_database() {
+        let connect = &config.source.connect;
+        let fits = |lsn: Lsn| {
+            lsn <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(lsn))
+        };
+        let slot = slot::show(connect, &config.source.slot).await?;
+        if !slot.is_some_and(|slot| slot.active_pid.is_some() || slot.confirmed_flush.is_some_and(fits)) {
+            return Err(unknown("the slot is not at the stored checkpoint: the database may have been restored"));
+        }
+        if let Some(visible) = checkpoint.visible.as_ref().filter(|_| history.timeline > 1)
+            && visible.after < timeline_start(connect, history.timeline).await?
+        {
+            let what = "the snapshot of the stored checkpoint may be from before the last failover";
+            return Err(halt(RETENTION, what).hint("let the relay publish events for a minute first"));
+        }
+    }
+    let mut stored = Stored::of(history);
+    if stored.add(&checkpoint, Instant::now()) { Ok(stored) } else { Err(missing()) }
 }
 
 fn text(config: &Config, all: &[Value]) -> String {

@@ -6,14 +6,16 @@ use clap::Subcommand;
 use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_event::Lsn;
+use waljet_pipeline::Confirmed;
 use waljet_postgres::error::SLOT_MISSING;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
-use waljet_postgres::{ConnectOptions, Failover, SharedControl, SlotState, WalHolder};
+use waljet_postgres::{ConnectOptions, Failover, SharedControl, SlotState, WalHolder, identify};
 
 use super::{Global, confirmed, runtime};
 use crate::config::units::{format_duration, human_bytes, parse_duration};
 use crate::error::halt;
 use crate::relay::checkpoint::Store;
+use crate::relay::gap;
 use crate::render::{Exit, Failure, data, note, table};
 
 /// Show, create, drop or advance the replication slot.
@@ -88,6 +90,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             Command::Create { failover, json } => {
                 let failover = if *failover { Failover::On } else { Failover::Off };
                 let state = slot::create(connect, name, failover, DEFAULT_CREATE_WAIT).await?;
+                Box::pin(gap::note_new_slot(&config)).await?;
                 print(&[state], Form::of(*json))?;
             }
             Command::Drop { yes, json } => {
@@ -104,7 +107,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
                 confirmed(*yes, &loses)?;
                 let advanced = slot::advance(connect, name, *to).await?;
                 note(&format!("advanced slot {name:?} from {} to {}", advanced.from, advanced.to));
-                Store::new(&config, SharedControl::default()).moved(advanced.to).await?;
+                let to = Confirmed { history: Box::pin(identify(connect)).await?, lsn: advanced.to };
+                Store::new(&config, SharedControl::default()).moved(to).await?;
             }
         }
         Ok(Exit::Done)

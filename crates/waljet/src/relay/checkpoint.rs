@@ -1,6 +1,5 @@
 //! Which store keeps the checkpoint, as `checkpoint.store` says.
 
-use waljet_event::Lsn;
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::CheckpointBucket;
 use waljet_pipeline::poll::{POLLED, PollCheckpoints};
@@ -60,19 +59,24 @@ impl Store {
     /// # Errors
     ///
     /// The store does not answer. If there is none, nothing is stored.
-    pub(crate) async fn moved(&self, to: Lsn) -> Result<(), Fault> {
+    pub(crate) async fn moved(&self, to: Confirmed) -> Result<(), Fault> {
         let stored = match self.load().await {
             // A polling relay does not read the slot.
             Ok(Some(stored)) if stored.publication.as_deref() == Some(POLLED) => return Ok(()),
-            Ok(Some(stored)) if stored.confirmed.lsn < to || stored.gap.is_some() => stored,
+            Ok(Some(stored)) if stored.confirmed.lsn < to.lsn || stored.gap.is_some() => stored,
             Ok(_) => return Ok(()),
             Err(fault) if fault.action == Action::Halt => return Ok(()),
             Err(fault) => return Err(fault),
         };
-        let confirmed = Confirmed { lsn: to.max(stored.confirmed.lsn), ..stored.confirmed };
+        let before = stored.confirmed.history;
+        let was_promoted = before.system_id == to.history.system_id && before.timeline < to.history.timeline;
+        let moved = if was_promoted {
+            Checkpoint { confirmed: to, last_commit: None, ..stored }
+        } else {
+            Checkpoint { confirmed: Confirmed { lsn: to.lsn.max(stored.confirmed.lsn), history: before }, ..stored }
+        };
         // A later catch-up must not publish the skipped events from the table.
-        self.save(&Checkpoint { confirmed, visible: None, publication: None, gap: None, ..stored }, Replace::Anything)
-            .await
+        self.save(&Checkpoint { visible: None, publication: None, gap: None, ..moved }, Replace::Anything).await
     }
 }
 

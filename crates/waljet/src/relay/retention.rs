@@ -15,7 +15,7 @@ use waljet_pipeline::{Checkpoint, Checkpoints, OutboxTable};
 use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, OldPartitions, PartitionChanges, SharedControl, TableName};
 
-use crate::config::{Config, RetentionMode};
+use crate::config::{CheckpointStore, Config, RetentionMode};
 use crate::relay::assemble::Views;
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::RelayDeadLetters;
@@ -45,7 +45,9 @@ pub(crate) async fn keep(config: &Config, views: &Views) -> Infallible {
     let mut logged: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
-        if config.polls() && !views.is_reading() {
+        // A checkpoint in JetStream does not go back with the database. Only a relay that reads notices a restore.
+        if (config.polls() || config.checkpoint.store == CheckpointStore::Nats) && !views.is_reading() {
+            cleaner = None;
             continue;
         }
         match clean(config, mode, &mut cleaner, &mut stored, views).await {
@@ -158,6 +160,11 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
+    /// Begins with a history to which the next snapshot is known to belong.
+    pub(crate) fn of(history: History) -> Self {
+        Self { history: Some(history), ..Self::default() }
+    }
+
     /// Adds the snapshot of a checkpoint, and returns whether a usable snapshot is known.
     pub(crate) fn add(&mut self, checkpoint: &Checkpoint, now: Instant) -> bool {
         // After a gap, a catch-up may need the rows.
