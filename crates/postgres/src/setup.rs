@@ -5,6 +5,7 @@ pub(crate) mod consumer;
 pub(crate) mod deliver;
 pub(crate) mod grant;
 pub(crate) mod held_back;
+mod init_lock;
 pub(crate) mod polling;
 pub mod provision;
 pub mod publication;

@@ -117,3 +117,18 @@ async fn a_checkpoint_of_format_1_is_used_before_and_after_init() -> Result<()> 
     ensure!(comparison.committed == 30, "{comparison}");
     comparison.check()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_inits_at_once_can_grant_privileges() -> Result<()> {
+    let rig = newest().await?;
+    sql_on(&rig, "CREATE ROLE relay LOGIN; CREATE ROLE shop LOGIN").await?;
+    // Each grant stays uncommitted for a moment, so that they overlap.
+    let slow = "CREATE FUNCTION slow() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.3); END';
+                CREATE EVENT TRIGGER slow ON ddl_command_end WHEN TAG IN ('GRANT') EXECUTE FUNCTION slow()";
+    sql_on(&rig, slow).await?;
+    let args = ["init", "--grant-to", "relay", "--producer", "shop"];
+    for printed in try_join_all((0..3).map(|_| run_cli(&rig, &args))).await? {
+        ensure!(printed.code == 0, "{}", printed.err);
+    }
+    Ok(())
+}

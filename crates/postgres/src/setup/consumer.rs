@@ -6,7 +6,8 @@ use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
 use crate::setup::grant::{RoleKind, attributes, consumer_grants, may_grant};
-use crate::setup::provision::{Done, Outcome, create_sql, wait_for_others};
+use crate::setup::init_lock::wait_for_others;
+use crate::setup::provision::{Done, Outcome, create_sql};
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 
 /// The statements, for reading or for another tool. They are one transaction.

@@ -7,7 +7,8 @@ use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{RoleKind, attributes, may_grant};
-use crate::setup::provision::{Done, Outcome, create_sql, wait_for_others};
+use crate::setup::init_lock::wait_for_others;
+use crate::setup::provision::{Done, Outcome, create_sql};
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 
 /// The statements, for reading or for another tool. They are one transaction.

@@ -10,8 +10,10 @@ use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, ROLE_MISSING};
 use crate::options::TableName;
+use crate::setup::init_lock::wait_for_others;
 use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::ProvisionOptions;
+use crate::setup::slot::DEFAULT_CREATE_WAIT;
 use crate::sql::{quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -296,6 +298,7 @@ fn may_not_grant(connect: &ConnectOptions, role: &str, denied: &[Grant]) -> Faul
 ///
 /// The role that is connected may not grant it, or any fault of the connection.
 pub async fn grant(connect: &ConnectOptions, role: &str, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
+    let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
     let control = Control::connect(connect).await?;
     let name = format!("{}::name", quote_literal(role));
     let mut granted = Vec::new();
@@ -356,6 +359,7 @@ pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) ->
 ///
 /// There is no such role, or only a superuser could change it.
 pub async fn let_replicate(connect: &ConnectOptions, role: &str) -> Result<bool, Fault> {
+    let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
     let control = Control::connect(connect).await?;
     let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
     if lacks {

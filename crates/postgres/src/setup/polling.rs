@@ -11,6 +11,8 @@ use crate::connect::control::{Control, flag, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
+use crate::setup::init_lock::wait_for_others;
+use crate::setup::slot::DEFAULT_CREATE_WAIT;
 use crate::sql::{quote_ident, quote_literal};
 
 /// Returns the fault for a standby.
@@ -81,6 +83,7 @@ pub async fn polling_faults(options: &SourceOptions, role: Option<&str>) -> Resu
 ///
 /// Any fault of the connection.
 pub async fn give_up_deleting(options: &SourceOptions, table: &TableName) -> Result<bool, Fault> {
+    let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;
     let (control, context) = (Control::connect(&options.connect).await?, format!("revoke DELETE on {table}"));
     let sql = format!(
         "SELECT oid::regclass AS part FROM pg_class WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \

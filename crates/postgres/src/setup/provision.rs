@@ -1,15 +1,15 @@
 //! Creates missing objects in this order: table, publication, slot. With another order, the server could skip rows.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::time::sleep;
 use waljet_event::Position;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, READ_COMMITTED, flag, text};
+use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
-use crate::error::{MESSAGE_PREFIX, PRIVILEGE, UNAVAILABLE};
+use crate::error::{MESSAGE_PREFIX, PRIVILEGE};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
+use crate::setup::init_lock::wait_for_others;
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
@@ -32,11 +32,6 @@ const MIGRATION_TABLE: &str = "public.outbox";
 
 /// The first statement of the migrations for the relay's own tables. It needs a privilege even if the schema exists.
 const OWN_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
-
-/// How often to check whether another `waljet init` has ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long another `waljet init` may take, without the wait for old transactions.
-const INIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// The part of the migration that defines the prefix of messages.
 const MIGRATION_PREFIX: &str = "RETURN 'outbox'::text;";
@@ -273,27 +268,6 @@ pub async fn init(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Re
 
 /// The hint for a missing table that waljet does not create.
 pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table create it: waljet init creates only tables with the columns of preset \"waljet\"";
-
-/// Waits until no other `waljet init` runs in the database. Several instances of a service may start with it at the same time. An object that one of
-/// them is creating is not visible to the others, and they cannot create it either.
-pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Duration) -> Result<Control, Fault> {
-    let control = Control::connect(connect).await?;
-    // A transaction holds the lock, because a pooler may run each transaction in another session.
-    control.begin("wait for other runs of waljet init", READ_COMMITTED).await?;
-    let no_limits = "SELECT set_config(name, '0', true) FROM pg_settings \
-                     WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
-    control.rows("wait for other runs of waljet init", no_limits).await?;
-    let sql = "SELECT pg_try_advisory_xact_lock(hashtextextended('waljet init', 0)) AS taken";
-    let deadline = Instant::now() + create_wait + INIT_LIMIT;
-    while !flag(&control.row("wait for other runs of waljet init", sql).await?, "taken") {
-        if Instant::now() >= deadline {
-            let what = "another waljet init is running in this database and does not end";
-            return Err(Fault::new(UNAVAILABLE, what).hint("run waljet init again when it has ended"));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(control)
-}
 
 /// Runs the statements of a step in one transaction.
 async fn create(control: &Control, step: &Statement) -> Result<(), Fault> {
