@@ -161,7 +161,9 @@ impl Service {
             ),
             None => "publish them again with `waljet replay`, and start the consumer again".to_owned(),
         };
-        let hint = format!("{hint}; an event that a replay or a catch-up publishes again has its effect again");
+        let hint = format!(
+            "{hint}; an event that a replay or a catch-up publishes again has its effect again, after later events"
+        );
         Fault::new(code, format!("events may be missing: {what}")).hint(hint)
     }
 }

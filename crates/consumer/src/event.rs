@@ -50,10 +50,16 @@ impl Event {
         Self { id, subject: message.subject.as_str().to_owned(), headers, payload: message.payload }
     }
 
-    /// Returns the event's id. It stays the same however often the event is delivered, so it can be an idempotency key.
+    /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has its own.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns the id that an event shares with its copies by `waljet replay`. Use it as an idempotency key.
+    #[must_use]
+    pub fn original_id(&self) -> &str {
+        if self.replay().is_some() { waljet_event::original_id(&self.id) } else { &self.id }
     }
 
     /// Returns the subject, such as `outbox.order.created`.

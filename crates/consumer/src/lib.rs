@@ -77,7 +77,7 @@
 //! # Effects outside the database
 //!
 //! No transaction can undo an e-mail or a payment. Use [`Consumer::call`]: it calls the provider while no transaction is open, and then stores the
-//! answer. A crash between the two repeats the call, so give the provider the event's [id](Event::id) as idempotency key.
+//! answer. A crash between the two repeats the call, so give the provider the event's [original id](Event::original_id) as idempotency key.
 //!
 //! Providers forget their keys after a time, often a day. Before you retry an older dead letter, check with the provider whether the call was made.
 //!
@@ -108,11 +108,12 @@
 //! # }
 //! ```
 //!
-//! The id stands for this one gap, so it does no harm if it stays in the code.
+//! The id stands for this one gap, so it does no harm if it stays in the code. The copies are at the end of the stream, so they are processed
+//! **after** later events of their aggregates.
 //!
 //! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored stream with events that the consumer
 //! may have processed before. After you accept the gap, these have their effects **again**. If that must never happen, let the handler call
-//! `waljet.first_time` (from `waljet init --consumer`) or use a unique index on the event's id.
+//! `waljet.first_time` (from `waljet init --consumer`) or use a unique index on the event's original id.
 //!
 //! # Operating it
 //!
@@ -122,7 +123,7 @@
 //! - The role creates schema `waljet` at the first start. If it may not do that, run [`SCHEMA`] with another role.
 //! - The stream must have `retention: limits`, as `waljet init` sets it, on nats-server 2.9 or later.
 //! - [`Consumer::stop_when`] ends a process so that another one can take over at once.
-//! - Logs are written with [`tracing`].
+//! - Logs are written with [`tracing`]. They include the errors of your handler, which may quote values of an event.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "only the reader is used"))]

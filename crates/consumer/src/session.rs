@@ -164,10 +164,11 @@ impl Session {
             self.reading.received(position.sequence);
         }
         let (key, short_key) = event.keys();
-        let ignored = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
+        let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
+        let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
         let (id, size) = (event.shared_id(), event.size());
         let read = self.flow.read(Arrived { position, id, key, short_key, ignored, size, message: Arc::new(event) });
-        if read == Read::Ignored && !std::mem::replace(&mut self.has_ignored, true) {
+        if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_ignored, true) {
             tracing::info!(
                 consumer = service.name,
                 sequence = position.sequence,

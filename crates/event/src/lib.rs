@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod filter;
 pub mod headers;
 mod lsn;
 mod ordering_key;

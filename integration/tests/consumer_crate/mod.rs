@@ -7,6 +7,7 @@ mod gaps;
 mod handlers;
 mod monitoring;
 mod processes;
+mod settings;
 mod world;
 
 pub(crate) use monitoring::watched;

@@ -62,6 +62,13 @@ CREATE TABLE waljet.consumer_discarded (
     FOREIGN KEY (consumer) REFERENCES waljet.consumer ON DELETE CASCADE
 );
 
+-- Grants decide who may use them. Some databases turn this on for every new table, and then only its owner sees a row.
+ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_position DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_done DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_event DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_discarded DISABLE ROW LEVEL SECURITY;
+
 -- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
 -- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
 -- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.

@@ -54,7 +54,7 @@ impl Consumer<PgPool> {
     /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
     /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
     /// let payments = tokio::spawn(consumer.call(
-    ///     async |event| charge(event.id(), event.json()?).await,
+    ///     async |event| charge(event.original_id(), event.json()?).await,
     ///     async |tx, event, payment| {
     ///         let insert = "INSERT INTO payment (event_id, number) VALUES ($1, $2)";
     ///         sqlx::query(insert).bind(event.id()).bind(payment).execute(&mut **tx).await.map(drop)

@@ -57,7 +57,7 @@ impl Consumer<Database> {
     /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
     /// # async fn example(consumer: waljet_consumer::Consumer<waljet_consumer::Database>) {
     /// let payments = tokio::spawn(consumer.call(
-    ///     async |event| charge(event.id(), event.json()?).await,
+    ///     async |event| charge(event.original_id(), event.json()?).await,
     ///     async |tx, event, payment| {
     ///         let insert = "INSERT INTO payment (event_id, number) VALUES ($1, $2)";
     ///         tx.execute(insert, &[&event.id(), &payment]).await.map(drop)

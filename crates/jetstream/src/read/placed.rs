@@ -1,38 +1,18 @@
 //! The subjects under which a stream stores messages: with a subject transform, these differ from the published ones.
 
 use serde_json::Value;
-
-use crate::subject;
+use waljet_event::filter::{covers, of_destination, overlap};
 
 /// Returns filters for all subjects under which a stream stores the messages that were published below `space`.
 pub(crate) fn places(space: &str, transform: Option<&Value>) -> Vec<String> {
     let text = |name: &str| transform.and_then(|transform| transform[name].as_str()).filter(|text| !text.is_empty());
     let Some(to) = text("dest") else { return vec![space.to_owned()] };
     let from = text("src").unwrap_or(">");
-    match (subject::covers(from, space), subject::overlap(from, space)) {
-        (true, _) => vec![filter(to)],
-        (false, true) => vec![space.to_owned(), filter(to)],
+    match (covers(from, space), overlap(from, space)) {
+        (true, _) => vec![of_destination(to)],
+        (false, true) => vec![space.to_owned(), of_destination(to)],
         (false, false) => vec![space.to_owned()],
     }
-}
-
-/// Returns a filter for all subjects of a pattern such as `kept.{{wildcard(1)}}`.
-fn filter(pattern: &str) -> String {
-    let mut tokens = Vec::new();
-    for token in pattern.split('.') {
-        let function = token.strip_prefix("{{").map(|function| function.trim_start().to_ascii_lowercase());
-        tokens.push(match function {
-            // These functions may turn one token into several.
-            Some(function) if function.starts_with("split") || function.starts_with("slice") => {
-                tokens.push(">");
-                break;
-            }
-            Some(_) => "*",
-            None if token.starts_with('$') && token[1..].parse::<u32>().is_ok() => "*",
-            None => token,
-        });
-    }
-    tokens.join(".")
 }
 
 #[cfg(test)]

@@ -140,7 +140,8 @@ async fn rewind(
     let after = stream.last_before(wanted.since).await?;
     if after > 0 && after < stream.first {
         note(&format!(
-            "the stream has no messages before sequence {}; waljet replay publishes older events",
+            "the stream has no messages before sequence {}; waljet replay publishes older events. If more messages expire \
+             before the consumer has read them again, it stops at a gap, and its waiting events and dead letters among them are lost",
             stream.first
         ));
     }
