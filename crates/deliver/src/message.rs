@@ -10,7 +10,7 @@ use http::HeaderValue;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
 use waljet_consumer::{Event, reader};
-use waljet_event::{headers, original_id};
+use waljet_event::headers;
 
 use crate::options::BodyForm;
 use crate::rules::{Sequence, Summary, Time};
@@ -60,7 +60,7 @@ pub(crate) fn type_of(event: &Event) -> Cow<'_, str> {
 
 impl Message {
     pub(crate) fn new(event: &Event, (sequence, stored_at): (Sequence, Time), memory: &Memory) -> Self {
-        let id = if event.replay().is_some() { original_id(event.id()) } else { event.id() };
+        let id = event.original_id();
         let event_type = type_of(event);
         let time = event.header(headers::COMMIT_TIME).unwrap_or_else(|| stored_at.to_string().into());
         let (envelope, payload, found_type) = envelope(&event_type, &time, event.payload());

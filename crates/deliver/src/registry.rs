@@ -90,12 +90,14 @@ pub(crate) struct Registry {
     /// Those of `of_all_tenants` that want a type, so that an event is not compared with thousands of patterns.
     by_type: HashMap<String, Endpoints>,
     remembered_bytes: usize,
+    /// Whether it was logged that a replay is ignored.
+    has_ignored: bool,
 }
 
 impl Registry {
     pub(crate) fn new(prepared: Arc<Prepared>) -> Self {
         let (by_id, by_tenant, of_all_tenants, by_type) = Default::default();
-        Self { prepared, by_id, by_tenant, of_all_tenants, by_type, remembered_bytes: 0 }
+        Self { prepared, by_id, by_tenant, of_all_tenants, by_type, remembered_bytes: 0, has_ignored: false }
     }
 
     pub(crate) fn get(&self, id: TargetId) -> Option<&Arc<Endpoint>> {
@@ -139,7 +141,16 @@ impl Registry {
     pub(crate) fn matching(&mut self, event: &Event, stored_at: Time) -> Vec<TargetId> {
         // A replay is usually for one consumer. It must not send old events to all customers.
         let replay = event.replay();
-        if replay.as_ref().is_some_and(|run| !self.prepared.options.replays.iter().any(|accepted| accepted == run)) {
+        if let Some(run) =
+            replay.as_deref().filter(|run| !self.prepared.options.replays.iter().any(|accepted| accepted == run))
+        {
+            if !std::mem::replace(&mut self.has_ignored, true) {
+                let hint = "to deliver them, add the run to deliver.replays, and then use waljet targets resend";
+                tracing::info!(run, hint, "ignoring the copies of a replay");
+            }
+            return Vec::new();
+        }
+        if event.header(headers::MARKER_REASON).is_some() {
             return Vec::new();
         }
         let event_type = type_of(event);

@@ -102,6 +102,8 @@ impl Deliverer {
         let stream = self.source.open().await?;
         let Some(mut lease) = Lease::take(database, &self.owner).await? else { return Ok(None) };
         let taken = Instant::now();
+        // This process may have stood by for long.
+        database.check_policies_again().await;
         let session = async {
             self.find_position(&stream, database, &mut lease).await?;
             Session::load(self, database, stream, (lease.clone(), taken)).await
@@ -132,6 +134,11 @@ impl Deliverer {
             }
         };
         let position = stream.position_at(since.0).await.map_err(stream_fault)?;
+        // The position has exactly this time if the message before it is gone.
+        let has_lost_front = position.sequence > 0 && position.stored_at == since.0;
+        if has_lost_front && lease.stream_created.is_none() && lease.first_target_at.is_some() {
+            warn!(code = %crate::error::EXPIRED, up_to = position.sequence, "events of the first targets may have left the stream before a deliverer ran");
+        }
         lease.begin_at(database, Time(stream.created), position).await
     }
 }

@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use waljet_integration::{broker, edit_stream, newest, oldest};
-use waljet_testbed::{Reply, STREAM, connect};
+use waljet_testbed::{Reply, STREAM, connect, wait_for};
 
 use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
-use crate::wrong_things::sql_on;
+use crate::wrong_things::{insert, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_target_gets_exactly_what_is_committed_after_its_row_even_while_nothing_runs() -> Result<()> {
@@ -184,7 +184,7 @@ async fn a_database_in_latin1_that_is_read_only_by_default_stores_any_event() ->
         .await?;
     assert_eq!(world.attempts(text, 2).await?[1]["status"], 200);
     let saved = async || client.query_opt("SELECT FROM waljet.target_delivery WHERE state = 'delivered'", &[]).await;
-    waljet_testbed::wait_for("the delivery to be saved", LIMIT, saved).await.map(drop)
+    wait_for("the delivery to be saved", LIMIT, saved).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,4 +200,35 @@ async fn neither_a_corrected_row_nor_a_header_gives_a_target_the_events_of_anoth
     world.waljet("targets resume a").await?;
     assert_eq!(world.delivered("a", 1).await?, [4]);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_that_a_new_policy_hides_is_not_taken_for_removed() -> Result<()> {
+    let mut world = World::start(&[], &["a"]).await?;
+    world.stop()?;
+    world.sql("CREATE ROLE deliverer LOGIN; CREATE TABLE other (); CREATE POLICY other ON other USING (true)").await?;
+    world.waljet("init --deliver --grant-to deliverer").await?;
+    let url = world.rig.postgres.url().replace("postgres@", "deliverer@");
+    world.deliverer = world.rig.deliverer(&[("WALJET_POSTGRES__URL", &url)], &[])?;
+    world.update("paused = true").await?;
+    world.commit("a", 1..=3, "1").await?;
+    world.has("a", "waiting = 3").await?;
+    world.sql("ALTER TABLE waljet.target ENABLE ROW LEVEL SECURITY; UPDATE waljet.target SET paused = false").await?;
+    world.logs("row-security").await?;
+    world.sql("CREATE POLICY waljet ON waljet.target TO deliverer USING (true)").await?;
+    assert_eq!(world.delivered("a", 3).await?, [1, 2, 3]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_expire_before_the_first_deliverer_starts_are_reported() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.allow_webhooks()?;
+    rig.up().await?;
+    sql_on(&rig, "INSERT INTO waljet.target (name, url, paused) VALUES ('a', 'http://127.0.0.1/', true)").await?;
+    insert(&rig, 1..=5).await?;
+    rig.settle(LIMIT).await?;
+    broker(&rig).await?.get_stream(STREAM).await?.purge().keep(2).await?;
+    let deliverer = rig.deliverer(&[], &[])?;
+    wait_for("the warning", LIMIT, async || deliverer.log().contains("target-events-expired")).await
 }

@@ -25,6 +25,11 @@ impl Database {
         Self(Arc::new((options.clone(), Mutex::new(None))))
     }
 
+    /// Lets the next statement fail if row-level security hides rows. A session checks the policies only when it begins.
+    pub(crate) async fn check_policies_again(&self) {
+        *self.0.1.lock().await = None;
+    }
+
     /// Runs a statement whose rows have one column of JSON. `context` is a verb and its object.
     pub(super) async fn rows<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Vec<T>, Fault> {
         let (options, kept) = &*self.0;

@@ -106,7 +106,14 @@ impl Database {
         let query = format!(
             "SELECT c.*, (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current FROM waljet.target_change c ORDER BY number LIMIT {PAGE}"
         );
-        self.select("read the changes of targets", &query).await
+        let read = || self.select::<Change>("read the changes of targets", &query);
+        let changes = read().await?;
+        if changes.iter().all(|change| change.current.is_some()) {
+            return Ok(changes);
+        }
+        // A target that is only hidden must not lose its events.
+        self.check_policies_again().await;
+        read().await
     }
 
     /// Gives each target of the configuration a row. From then on, its events wait for it.
