@@ -110,3 +110,21 @@ async fn a_stream_that_does_not_exist_is_named_with_what_creates_it() -> Result<
     fails(&rig, &["tail"], 1, "stream-missing").await?.says(&["there is no stream \"OUTBOX\""]).hints(&["waljet init"]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_was_recreated_is_followed_from_its_beginning() -> Result<()> {
+    let rig = newest().await?;
+    let broker = broker(&rig).await?;
+    let create_with = async |subject: &'static str| {
+        broker.create_stream(stream_config("outbox.>")).await?;
+        anyhow::Ok(broker.publish(subject, "{}".into()).await?.await?)
+    };
+    create_with("outbox.order.old").await?;
+    let tail = Program::start(rig.program_options(&["tail", "--json"]))?;
+    wait_for("the first event", LIMIT, async || tail.log().contains("order.old")).await?;
+    tail.signal(libc::SIGSTOP)?;
+    broker.delete_stream(STREAM).await?;
+    create_with("outbox.order.new").await?;
+    tail.signal(libc::SIGCONT)?;
+    wait_for("the second event", LIMIT, async || tail.log().contains("order.new")).await.with_context(|| tail.log())
+}

@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use waljet_event::Timestamp;
+use waljet_event::headers::MARKER_REASON;
 use waljet_fault::Fault;
 
 use crate::connect::answer::ApiError;
@@ -63,6 +64,8 @@ pub struct Follower {
     pub was_empty: bool,
     api: Api,
     stream: String,
+    /// When the stream was created.
+    created: String,
     filters: Vec<String>,
     /// The sequence of the next message, or one before it.
     next: u64,
@@ -101,6 +104,7 @@ impl Follower {
             was_empty: info.state.messages == 0,
             api,
             stream: stream.to_owned(),
+            created: info.created,
             filters,
             next: next.max(1),
             consumes,
@@ -124,12 +128,26 @@ impl Follower {
             match arrived {
                 Some(arrived) => {
                     self.next = arrived.sequence + 1;
-                    return Ok(arrived);
+                    if arrived.headers.iter().all(|(name, _)| name != MARKER_REASON) {
+                        return Ok(arrived);
+                    }
                 }
                 None if self.consumes && self.consumer.is_some() => {}
-                None => sleep(AGAIN).await,
+                None => {
+                    sleep(AGAIN).await;
+                    self.follow_reset().await?;
+                }
             }
         }
+    }
+
+    /// Goes back if the stream was recreated or has lost its last messages: new ones then get sequences that were already read.
+    async fn follow_reset(&mut self) -> Result<(), Fault> {
+        let info =
+            self.api.stream_info(&self.stream).await.map_err(|error| error.fault("follow the stream", &self.stream))?;
+        self.next = if info.created == self.created { self.next.min(info.state.last_seq + 1) } else { 1 };
+        self.created = info.created;
+        Ok(())
     }
 
     /// Takes the next message of the consumer, which is created if there is none. `None` if the request has to be repeated.
@@ -172,6 +190,7 @@ impl Follower {
     /// Creates a consumer.
     async fn consume(&mut self) -> Result<(), Fault> {
         self.batch = None;
+        self.follow_reset().await?;
         let mut config = json!({
             "deliver_policy": "by_start_sequence", "opt_start_seq": self.next,
             "ack_policy": "none", "replay_policy": "instant", "mem_storage": true, "num_replicas": 1,
