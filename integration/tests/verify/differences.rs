@@ -129,3 +129,15 @@ async fn limits_of_the_stream_explain_only_the_messages_that_they_removed() -> R
     assert!(report["rows"]["expired"] == 20 && report["notes"].to_string().contains("only after"), "{report}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_that_was_never_reached_explains_nothing() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    commit(&rig, 1, 20).await?;
+    rig.settle(LIMIT).await?;
+    let discard = async_nats::jetstream::stream::DiscardPolicy::Old;
+    edit_stream(&rig.nats.url(), |config| (config.max_messages, config.discard) = (30, discard)).await?;
+    broker(&rig).await?.get_stream(STREAM).await?.delete_message(1).await?;
+    finds(&rig, &[], &[("missing", 1)]).await.map(drop)
+}

@@ -110,3 +110,13 @@ async fn a_role_that_does_not_see_all_rows_gets_an_error() -> Result<()> {
     fails(&rig, &["verify"], 1, "postgres-row-security").await?.hints(&["BYPASSRLS"]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_waljet_would_refuse_is_still_expected_from_another_relay() -> Result<()> {
+    let rig = newest().await?;
+    rig.init().await?;
+    commit(&rig, 1, 2).await?;
+    sql_on(&rig, r#"UPDATE outbox SET headers = '{"Nats-Rollup": "all"}'"#).await?;
+    write(&rig, "old.jsonl", format!(r#"{{"id": "{}", "payload": {{"n": 1}}}}"#, id(1)))?;
+    finds(&rig, &["--against", "old.jsonl"], &[("missing", 2)]).await.map(drop)
+}

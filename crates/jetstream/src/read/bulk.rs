@@ -21,6 +21,8 @@ use crate::options::NatsOptions;
 use crate::read::placed::places;
 use crate::{error, subject};
 
+/// A full stream is below `max_bytes` by up to the size of the message that it removed last.
+const LARGE_MESSAGE: u64 = 8 << 20;
 /// The most messages and bytes of one request. Few messages keep the server's core free for publishers.
 /// The server disconnects a client for which 64 MiB are waiting.
 const BATCH: u64 = 256;
@@ -147,9 +149,10 @@ impl BulkReader {
         let StreamInfo { config, state, .. } = &self.info;
         let lost_front = state.first_seq > config.first_seq.max(1);
         let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| lost_front && *limit > 0);
-        // A stream that is far from its limit lost its first messages for another reason.
-        let is_near = |most: i64, has: u64| limit(most).is_some_and(|most| has >= most / 2);
-        let is_full = is_near(config.max_msgs, state.messages) || is_near(config.max_bytes, state.bytes);
+        // A stream that is below its limits lost its first messages for another reason.
+        let sequences = (state.last_seq + 1).saturating_sub(state.first_seq);
+        let is_full = limit(config.max_msgs).is_some_and(|most| sequences >= most)
+            || limit(config.max_bytes).is_some_and(|most| state.bytes + LARGE_MESSAGE.min(most / 2) >= most);
         let mut up_to = None;
         if is_full && config.discard != "new" {
             let first = self.api.next_whole(&self.stream, ">", state.first_seq).await;

@@ -140,7 +140,7 @@ impl Comparison<'_> {
             self.check_content(row, &copy);
         } else if row.kind() == Kind::DroppedRow {
             self.report.rows.dropped += 1;
-        } else if row.kind() == Kind::RefusedRow || self.other(Kind::DeadLetter).is_some() {
+        } else if row.kind() == Kind::RefusedRow && !self.report.other_relay || self.other(Kind::DeadLetter).is_some() {
             self.report.rows.dead_letters += 1;
         } else if let Some(committed) = self.other(Kind::InSlot).and_then(|waiting| waiting.time) {
             if committed >= self.limits.overdue {

@@ -88,6 +88,9 @@ pub(crate) async fn verify(
             "rows that a rule drops are not compared: to check them, use a configuration without route.rules".into(),
         );
     }
+    if report.rows.replayed > 0 {
+        report.notes.push("some events are only there as replayed copies: webhooks and the consumer crate ignore these unless they name the run".into());
+    }
     if report.rows.total == 0 {
         report.notes.push(
             "there are no rows in this time span, so missing, changed and reordered events cannot be found".into(),
