@@ -134,10 +134,12 @@ impl Deliverer {
             }
         };
         let position = stream.position_at(since.0).await.map_err(stream_fault)?;
-        // The position has exactly this time if the message before it is gone.
-        let has_lost_front = position.sequence > 0 && position.stored_at == since.0;
-        if has_lost_front && lease.stream_created.is_none() && lease.first_target_at.is_some() {
-            warn!(code = %crate::error::EXPIRED, up_to = position.sequence, "events of the first targets may have left the stream before a deliverer ran");
+        if let (None, Some(Time(added))) = (lease.stream_created, lease.first_target_at) {
+            let then = stream.position_at(added).await.map_err(stream_fault)?;
+            // The position has exactly this time if the message before it is gone.
+            if then.sequence > 0 && then.stored_at == added {
+                warn!(code = %crate::error::EXPIRED, up_to = then.sequence, "events of the first targets may have left the stream before a deliverer ran");
+            }
         }
         lease.begin_at(database, Time(stream.created), position).await
     }

@@ -143,8 +143,13 @@ impl Follower {
 
     /// Goes back if the stream was recreated or has lost its last messages: new ones then get sequences that were already read.
     async fn follow_reset(&mut self) -> Result<(), Fault> {
-        let info =
-            self.api.stream_info(&self.stream).await.map_err(|error| error.fault("follow the stream", &self.stream))?;
+        let mut info = self.api.stream_info(&self.stream).await;
+        if info.as_ref().is_ok_and(|info| info.state.last_seq + 1 < self.next) {
+            // A new leader has perhaps not applied its whole log yet.
+            sleep(LATE).await;
+            info = self.api.stream_info(&self.stream).await;
+        }
+        let info = info.map_err(|error| error.fault("follow the stream", &self.stream))?;
         self.next = if info.created == self.created { self.next.min(info.state.last_seq + 1) } else { 1 };
         self.created = info.created;
         Ok(())

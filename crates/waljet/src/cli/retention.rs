@@ -46,7 +46,7 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
             true => Cleaner::connect(connect, &config.source.slot).await?.ok_or_else(busy)?,
             false => Cleaner::preview(connect).await?,
         };
-        let stored = Box::pin(stored(&config, cleaner.history())).await?;
+        let stored = Box::pin(stored(&config, cleaner.history(), args)).await?;
         let dead = dead_letter_ids(&config).await?;
         let mut all = Vec::new();
         for (table, name) in config.tables() {
@@ -79,21 +79,24 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
 }
 
 /// Reads which rows of a server with this history are in the stream.
-async fn stored(config: &Config, history: History) -> Result<Stored, Fault> {
-    let unknown = |what| halt(RETENTION, what).hint("let the relay run for some seconds first");
-    let missing = || unknown("no stored checkpoint shows which rows of this server are in the stream");
+async fn stored(config: &Config, history: History, args: &Retention) -> Result<Stored, Fault> {
+    let missing = || {
+        halt(RETENTION, "no stored checkpoint shows which rows of this server are in the stream")
+            .hint("let the relay run for some seconds first")
+    };
     let store = Store::new(config, SharedControl::default());
     let checkpoint =
         store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history).ok_or_else(missing)?;
     // A checkpoint in the database fits its rows after any restore or failover. Another one may show transaction ids that are used again.
-    if !store.in_database() {
+    if args.yes && !store.in_database() {
         let connect = &config.source.connect;
         let fits = |lsn: Lsn| {
             lsn <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(lsn))
         };
         let slot = slot::show(connect, &config.source.slot).await?;
         if !slot.is_some_and(|slot| slot.active_pid.is_some() || slot.confirmed_flush.is_some_and(fits)) {
-            return Err(unknown("the slot is not at the stored checkpoint: the database may have been restored"));
+            let what = "the slot is not at the stored checkpoint: the database may have been restored, or replay.window holds it back";
+            return Err(halt(RETENTION, what).hint("repeat this while the relay runs"));
         }
         if let Some(visible) = checkpoint.visible.as_ref().filter(|_| history.timeline > 1)
             && visible.after < timeline_start(connect, history.timeline).await?

@@ -90,7 +90,11 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             Command::Create { failover, json } => {
                 let failover = if *failover { Failover::On } else { Failover::Off };
                 let state = slot::create(connect, name, failover, DEFAULT_CREATE_WAIT).await?;
-                Box::pin(gap::note_new_slot(&config)).await?;
+                if let Err(fault) = Box::pin(gap::note_new_slot(&config)).await {
+note(&format!(
+                        "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop --yes, \
+                         then waljet run --catch-up", fault.summary()));
+}
                 print(&[state], Form::of(*json))?;
             }
             Command::Drop { yes, json } => {
