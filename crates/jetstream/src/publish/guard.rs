@@ -100,8 +100,8 @@ pub(crate) struct Guard {
 #[derive(Debug)]
 struct Request {
     at: Instant,
-    /// When the check was first requested.
-    since: Instant,
+    /// Whether an earlier request of this check had no answer in time.
+    is_repeated: bool,
     /// How many acknowledgements were held then.
     held: usize,
     /// The stream's last sequence at that time.
@@ -208,20 +208,21 @@ impl Guard {
         if now < self.check_at() {
             return Ok(None);
         }
-        let (since, event) = self.request.as_ref().map_or((now, event), |request| (request.since, request.event));
-        if now.duration_since(since) >= self.rules.limit {
+        let (is_repeated, event) = self.request.as_ref().map_or((false, event), |request| (true, request.event));
+        // Time alone proves nothing: no answer is read while the relay searches the stream for dead letters.
+        if self.request.as_ref().is_some_and(|request| request.is_repeated) {
             let Rules { stream, limit, .. } = &self.rules;
             let what = format!("the broker did not report the state of stream {stream:?} within {limit:?}");
             return Err(Fault::new(error::TIMEOUT, what)
                 .hint("check that the servers are running, and that the stream has a leader: nats stream info"));
         }
-        if self.request.is_some() {
+        if is_repeated {
             // The unfinished check may have noted an end of the stream that it did not prove.
             self.last_time.clear();
         }
         self.checks += 1;
         self.requested_at = now;
-        self.request = Some(Request { at: now, since, held: self.held.len(), last_sequence, event, info: None });
+        self.request = Some(Request { at: now, is_repeated, held: self.held.len(), last_sequence, event, info: None });
         Ok(Some((&self.rules.info_subject, format!("{}{CHECK}", self.checks))))
     }
 

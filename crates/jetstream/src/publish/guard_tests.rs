@@ -165,3 +165,15 @@ fn the_last_event_is_read_only_if_the_stream_changed_and_its_server_could_have_r
     let fault = guard.answered(&reply, &text(r#"{"message":{"seq":7}}"#.into()), false, start + later * 2).unwrap_err();
     assert_eq!((fault.code, fault.action), (error::STREAM_WENT_BACK, Action::Retry));
 }
+
+#[test]
+fn a_relay_that_was_busy_does_not_blame_the_broker() {
+    let now = Instant::now();
+    let mut guard = guard(now);
+    assert!(guard.take(ack(0), false).is_none());
+    request_check(&mut guard, now + TOGETHER);
+    let later = now + 10 * LIMIT;
+    let second = request_check(&mut guard, later);
+    guard.answered(&second, &answer(CREATED, "outbox.>", 9), false, later).unwrap();
+    assert_eq!(proven(&mut guard), [0]);
+}
