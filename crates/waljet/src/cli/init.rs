@@ -241,8 +241,11 @@ async fn create_all(
     for done in waljet_jetstream::init(&config.nats, &config.stream).await? {
         print_done(&done)?;
     }
+    let mut had_bucket = false;
     if let Store::Nats(bucket) = Store::new(config, SharedControl::default()) {
-        print_done(&bucket.init(&config.stream).await?)?;
+        let done = bucket.init(&config.stream).await?;
+        had_bucket = done.outcome != waljet_jetstream::Outcome::Created;
+        print_done(&done)?;
     }
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(config) {
         print_done(&bucket.init(&config.stream).await?)?;
@@ -263,8 +266,8 @@ async fn create_all(
         }
     };
     let created = Box::pin(waljet_postgres::init(options, each)).await;
-    if *new_slot && created.is_ok() {
-        Box::pin(gap::note_new_slot(config)).await?;
+    if *new_slot && had_bucket && created.is_ok() {
+        super::slot::compare_new_slot(config).await;
     }
     written?;
     created?;

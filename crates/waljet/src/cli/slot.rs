@@ -12,6 +12,7 @@ use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{ConnectOptions, Failover, SharedControl, SlotState, WalHolder, identify};
 
 use super::{Global, confirmed, runtime};
+use crate::config::Config;
 use crate::config::units::{format_duration, human_bytes, parse_duration};
 use crate::error::halt;
 use crate::relay::checkpoint::Store;
@@ -90,11 +91,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             Command::Create { failover, json } => {
                 let failover = if *failover { Failover::On } else { Failover::Off };
                 let state = slot::create(connect, name, failover, DEFAULT_CREATE_WAIT).await?;
-                if let Err(fault) = Box::pin(gap::note_new_slot(&config)).await {
-note(&format!(
-                        "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop --yes, \
-                         then waljet run --catch-up", fault.summary()));
-}
+                compare_new_slot(&config).await;
                 print(&[state], Form::of(*json))?;
             }
             Command::Drop { yes, json } => {
@@ -117,6 +114,17 @@ note(&format!(
         }
         Ok(Exit::Done)
     })
+}
+
+/// Compares a slot that was just created with the checkpoint. That needs NATS, which the user may not have: then it only warns.
+pub(super) async fn compare_new_slot(config: &Config) {
+    if let Err(fault) = Box::pin(gap::note_new_slot(config)).await {
+        note(&format!(
+            "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop --yes, \
+                         then waljet run --catch-up",
+            fault.summary()
+        ));
+    }
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
