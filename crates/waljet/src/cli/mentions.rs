@@ -123,6 +123,7 @@ fn what_does_not_exist_is_found() {
         "waljet slot create, and waljet run --accept-gap",
         "waljet slot advance --to LSN",
         "waljet test-consumer -- x --fast",
+        "cargo build -p waljet -p waljet-demo --timings",
     ] {
         assert_eq!(unknown_commands(text), [""; 0], "{text}");
     }
@@ -233,8 +234,8 @@ fn unknown_commands(text: &str) -> Vec<String> {
     });
     let root = &*ROOT;
     let mut wrong = Vec::new();
-    // There, it is the name of a role.
-    let text = text.replace("--grant-to waljet", "--grant-to ROLE");
+    // There, it is the name of a role, or of a package for cargo.
+    let text = text.replace("--grant-to waljet", "--grant-to ROLE").replace("-p waljet ", "-p PACKAGE ");
     for (at, name) in text.match_indices("waljet ") {
         if text[..at].chars().next_back().is_some_and(|before| before.is_alphanumeric() || "-_/.".contains(before)) {
             continue;
