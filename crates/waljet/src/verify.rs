@@ -8,6 +8,7 @@
 //!
 //! [`run`] reads the sides in an order that causes no false alarms. [`collect`] turns each row and message into a small [`entry`] with
 //! [`digest`]s, [`sort`] orders the entries in bounded memory, and [`compare`] and [`order`] write their findings to the [`report`].
+//! Every record passes [`sort`], so that is where [`pace`] leaves the core to producers.
 
 mod collect;
 mod compare;
@@ -15,6 +16,7 @@ mod digest;
 pub(crate) mod dump;
 mod entry;
 mod order;
+mod pace;
 mod pending;
 pub(crate) mod report;
 pub(crate) mod run;

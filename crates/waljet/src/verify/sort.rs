@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use waljet_fault::Fault;
 
+use super::pace;
 use crate::error::{VERIFY, halt};
 
 /// The memory for one run, and for the read buffers of all runs together.
@@ -54,6 +55,7 @@ impl<T: Message + Default> Sorter<T> {
 
     /// Adds a record.
     pub(super) fn push(&mut self, key: u128, record: &T) -> Result<(), Fault> {
+        pace::step();
         let start = self.records.len();
         record.encode(&mut self.records).map_err(failed)?;
         self.index.push((key, start..self.records.len()));
@@ -66,7 +68,10 @@ impl<T: Message + Default> Sorter<T> {
 
     /// Passes all records to `take`, in the order of their keys.
     pub(super) fn drain(mut self, mut take: impl FnMut(u128, T) -> Result<(), Fault>) -> Result<(), Fault> {
-        let mut take = |key, record: &[u8]| take(key, T::decode(record).map_err(failed)?);
+        let mut take = |key, record: &[u8]| {
+            pace::step();
+            take(key, T::decode(record).map_err(failed)?)
+        };
         if self.file.is_some() {
             self.write_run().map_err(failed)?;
         }
@@ -105,6 +110,7 @@ impl<T: Message + Default> Sorter<T> {
         let start = file.stream_position()?;
         let mut writer = BufWriter::with_capacity(BUFFER, file);
         for (key, range) in self.index.drain(..) {
+            pace::step();
             writer.write_all(&key.to_le_bytes())?;
             writer.write_all(&(range.len() as u32).to_le_bytes())?;
             writer.write_all(&self.records[range])?;
