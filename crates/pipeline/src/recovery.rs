@@ -11,6 +11,7 @@
 //! in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and [`Passes`]. These report facts and execute steps,
 //! but decide nothing, so that all rules run in the simulation.
 
+mod operator;
 mod pass_store;
 mod plan;
 mod rows;
@@ -21,6 +22,7 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
+pub use self::operator::{after_advance, after_new_slot};
 pub use self::pass_store::PassStore;
 use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPosition, closes};
@@ -143,6 +145,19 @@ pub trait Passes {
     fn advance(&mut self, to: Lsn) -> impl Future<Output = Result<(), Fault>>;
 }
 
+/// Reads the state of the stream, and gives a new leader the time to reach the last known one.
+async fn read_stream<S: Site>(site: &S, seen: Option<&StreamMark>) -> Result<StreamMark, Fault> {
+    let mut now = site.stream().await?;
+    for pause in StreamMark::PAUSES {
+        if !seen.is_some_and(|seen| seen.is_ahead_of(&now.created, now.last_sequence)) {
+            break;
+        }
+        tokio::time::sleep(pause).await;
+        now = site.stream().await?;
+    }
+    Ok(now)
+}
+
 /// Returns whether the stream lost events that the relay knows. Several things may have happened, and the relay stopped at the first one.
 async fn went_back<S: Site>(site: &S, seen: &StreamMark, now: &StreamMark) -> Result<bool, Fault> {
     if seen.stream != now.stream {
@@ -178,11 +193,11 @@ impl Recovery {
         let found = site.look().await?;
         let stored = site.store().load().await?;
         // If the stream cannot be read, a lost slot is created again nevertheless, so that new events are safe.
-        let stream = site.stream().await;
+        let seen = stored.as_ref().and_then(|stored| stored.stream.as_ref());
+        let stream = read_stream(site, seen).await;
         let stream = stream
             .inspect_err(|fault| warn!(code = %fault.code, error = fault.summary(), "the stream could not be read"))
             .ok();
-        let seen = stored.as_ref().and_then(|stored| stored.stream.as_ref());
         let stream_lost = match seen.zip(stream.as_ref()) {
             Some((seen, now)) => went_back(site, seen, now).await?,
             None => false,
@@ -252,11 +267,14 @@ impl Recovery {
         };
         // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the tables have no
         // position in the WAL, so the last known transaction proves nothing about them.
+        let held = held.map_or_else(unread, |held| *held);
         let pending = Checkpoint {
             last_commit: None,
+            // The operator has decided about this loss. A repeated recovery must be able to tell it from another one.
+            stream: if stream_lost { stream.clone() } else { held.stream.clone() },
             visible: known.clone(),
             gap: Some(format!("{UNFINISHED}{reason} was not finished [{code}]")),
-            ..held.map_or_else(unread, |held| *held)
+            ..held
         };
         site.store().save(&pending, Replace::Anything).await?;
         if kept.is_none() {
@@ -314,8 +332,9 @@ impl Recovery {
             warn!(up_to = %end, "the slot is moved past WAL that cannot be decoded: events in it whose rows were deleted are lost");
         }
         site.check_alone().await?;
-        let stream = site.stream().await?;
-        if let Some(seen) = pass_store.stream()
+        let seen = pass_store.stream();
+        let stream = read_stream(site, seen.as_ref()).await?;
+        if let Some(seen) = seen
             && went_back(site, &seen, &stream).await?
         {
             let what = format!("stream {:?} lost messages during the catch-up", stream.stream);

@@ -13,12 +13,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use waljet_event::Lsn;
 use waljet_fault::Fault;
-use waljet_pipeline::recovery::{Policy, closes};
+use waljet_pipeline::error::STREAM_WENT_BACK;
+use waljet_pipeline::recovery::{Policy, after_new_slot, closes};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults,
     Transaction, key, monitor, options,
 };
-use waljet_pipeline::{Checkpoints, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
+use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, PipelineParts, Replace, WindowOptions};
 
 const SEEDS: u64 = 200;
 
@@ -257,6 +258,32 @@ fn what_is_written_after_a_database_went_back_behind_a_recovery_is_stored() {
     }
 }
 
+/// The database goes back, services write, and then the slot is created again: before the checkpoint, but after some of the new rows.
+async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> Totals {
+    let mut world = World { checkpoints: MemoryCheckpoints::new(0.0, seed), ..World::new(seed) };
+    world.relay(Duration::from_secs(10), None).await;
+    let stored = world.checkpoints.stored().unwrap();
+    let kept = world.database.go_back(Lsn(world.random.u64(1..=stored.confirmed.lsn.0)));
+    world.database.advance(Lsn(world.random.u64(kept.0..=stored.confirmed.lsn.0)));
+    let slot = Confirmed { lsn: world.database.slot_confirmed(), ..stored.confirmed };
+    if is_recorded && let Some(gap) = after_new_slot(stored, slot) {
+        world.checkpoints.save(&gap, Replace::Anything).await.unwrap();
+    }
+    while let Some(gap) = world.relay(Duration::from_secs(60), None).await {
+        world.repair(gap).await;
+    }
+    world.totals()
+}
+
+#[test]
+fn a_slot_that_is_created_after_the_database_went_back_hides_no_row() {
+    for seed in seeds() {
+        let totals = with_paused_clock(new_slot_after_going_back(seed, true));
+        assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
+    }
+    assert!((0..SEEDS).any(|seed| !with_paused_clock(new_slot_after_going_back(seed, false)).lost.is_empty()));
+}
+
 /// Why events have to come from the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
@@ -368,4 +395,58 @@ fn a_stream_that_goes_back_at_any_step_of_a_recovery_loses_nothing() {
         let totals = with_paused_clock(stream_goes_back_during_a_recovery(seed, Duration::from_millis(seed % 200)));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
+}
+
+/// A relay has stored events, and then the publication has omitted one. No relay runs.
+async fn with_an_unpublished_event(seed: u64) -> World {
+    let mut world = World::new(seed);
+    world.relay(Duration::from_secs(60), None).await;
+    world.database.commit_unpublished("unpublished");
+    world
+}
+
+/// Begins a recovery, which crashes after it has stored that it is not finished.
+async fn begin_a_recovery(world: &World, policy: Policy) {
+    let mut repair = Repair::new(&world.database, &world.broker, &world.checkpoints, 0);
+    let writes = world.checkpoints.writes();
+    let stored = async {
+        while world.checkpoints.writes() == writes {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        ended = repair.run(policy) => panic!("it has ended: {ended:?}"),
+        () = stored => {}
+    }
+    assert!(world.checkpoints.stored().unwrap().gap.is_some_and(|gap| gap.contains("was not finished")));
+}
+
+#[test]
+fn a_stream_that_is_lost_during_an_automatic_recovery_needs_one_decision_of_an_operator() {
+    for seed in 0..20 {
+        with_paused_clock(async {
+            let world = with_an_unpublished_event(seed).await;
+            let repair = || Repair::new(&world.database, &world.broker, &world.checkpoints, seed);
+            begin_a_recovery(&world, Policy::Publication).await;
+            world.broker.recreate(3);
+            for _restart in 0..2 {
+                let ended = repair().run(Policy::Publication).await;
+                assert_eq!(ended.map_err(|fault| fault.code), Err(STREAM_WENT_BACK), "seed {seed}");
+            }
+            begin_a_recovery(&world, Policy::Any).await;
+            repair().run(Policy::Publication).await.unwrap();
+            assert_eq!(world.totals(), Totals::default(), "seed {seed}");
+        });
+    }
+}
+
+#[test]
+fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
+    with_paused_clock(async {
+        let world = with_an_unpublished_event(1).await;
+        let mut repair = Repair::new(&world.database, &world.broker, &world.checkpoints, 1);
+        repair.stale_readings.set(3);
+        repair.run(Policy::Publication).await.unwrap();
+        assert_eq!(world.totals(), Totals::default());
+    });
 }

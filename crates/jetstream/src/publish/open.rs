@@ -26,10 +26,6 @@ use crate::read::tail;
 use crate::read::tail::Tail;
 use crate::{error, subject};
 
-/// How often to read the stream again: a new leader has perhaps not applied its whole log yet.
-const STATE_ATTEMPTS: u32 = 10;
-/// How long to wait before each of these attempts.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 /// How long connecting to the stream's leader may delay a generation. Any other server will do, too.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -192,11 +188,11 @@ impl JetStreamSink {
         let (mut info, mut tail) = tail::info_and_tail(api, name, space).await?;
         // If the last known state is of another stream, the configuration was changed, and there is nothing to compare.
         if let Some(seen) = seen.filter(|seen| seen.stream == *name) {
-            let mut attempts = 0;
-            while info.created == seen.created && info.state.last_seq < seen.last_sequence && attempts < STATE_ATTEMPTS
-            {
-                attempts += 1;
-                tokio::time::sleep(ATTEMPT_PAUSE).await;
+            for pause in StreamMark::PAUSES {
+                if !seen.is_ahead_of(&info.created, info.state.last_seq) {
+                    break;
+                }
+                tokio::time::sleep(pause).await;
                 (info, tail) = tail::info_and_tail(api, name, space).await?;
             }
             self.compare(api, seen, (&info, &tail)).await?;

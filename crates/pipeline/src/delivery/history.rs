@@ -13,6 +13,8 @@
 //! But its slot went back, too. So if the slot is before the last known transaction, reading begins with that transaction, and nothing is
 //! confirmed until it was received. If the slot is past it, the relay had confirmed it, so the transaction existed.
 
+use std::time::Duration;
+
 use waljet_event::{Lsn, Position, Timestamp, headers};
 use waljet_fault::Fault;
 
@@ -106,6 +108,16 @@ pub fn database_went_back(what: &str) -> Fault {
 }
 
 impl StreamMark {
+    /// The pauses before a stream is read again while its known state [is ahead](Self::is_ahead_of).
+    pub const PAUSES: [Duration; 10] = [Duration::from_millis(500); 10];
+
+    /// Returns whether the same stream has an earlier last sequence now. That proves no loss yet: a new leader has perhaps not applied its
+    /// whole log.
+    #[must_use]
+    pub fn is_ahead_of(&self, created: &str, last_sequence: u64) -> bool {
+        self.created == created && last_sequence < self.last_sequence
+    }
+
     /// Returns the event that must be read from the stream as it is `now`, if the stream's last event does not show enough.
     #[must_use]
     pub fn to_look_for(&self, now: &Self) -> Option<StoredEvent> {

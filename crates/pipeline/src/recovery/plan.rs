@@ -157,11 +157,8 @@ pub(super) fn plan(
         let what = "the content of the stream is needed first, and the broker does not answer";
         return Err(Fault::new(CATCH_UP, what));
     }
-    let is_unfinished = checkpoint.gap.as_ref().is_some_and(|gap| gap.starts_with(UNFINISHED));
     // The tables may not have all lost events any more, so the operator must know.
-    if let Some(StreamMark { stream, .. }) =
-        stream.filter(|_| stream_lost && policy == Policy::Publication && !is_unfinished)
-    {
+    if let Some(StreamMark { stream, .. }) = stream.filter(|_| stream_lost && policy == Policy::Publication) {
         return Err(stream_went_back(format!("stream {stream:?} was recreated, or has lost messages")));
     }
     let mut slot = found.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
@@ -178,6 +175,7 @@ pub(super) fn plan(
     }
     let unmoved = slot.filter(|position| is_unmoved(*position, &held, server, own_wal));
     let same = held.publication.is_none() || held.publication == server.publication;
+    let is_unfinished = checkpoint.gap.as_ref().is_some_and(|gap| gap.starts_with(UNFINISHED));
     if let Some(position) = unmoved.filter(|_| same && !stream_lost && !is_unfinished) {
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };

@@ -1,5 +1,6 @@
 //! The simulated servers of a recovery: a slot, the rows of a table, and a stream.
 
+use std::cell::Cell;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
@@ -45,6 +46,8 @@ pub struct Repair {
     pub seed: u64,
     /// Its mistake, if it is wrong on purpose.
     pub flaw: Option<Flaw>,
+    /// How many of the next readings of the stream come from a new leader that has not applied its last message yet.
+    pub stale_readings: Cell<u32>,
     /// The rows of the snapshot.
     rows: Vec<Option<String>>,
 }
@@ -54,7 +57,8 @@ impl Repair {
     #[must_use]
     pub fn new(database: &Database, broker: &Broker, checkpoints: &MemoryCheckpoints, seed: u64) -> Self {
         let (database, broker) = (database.clone(), broker.clone());
-        Self { database, broker, checkpoints: checkpoints.of_another_process(), seed, flaw: None, rows: Vec::new() }
+        let checkpoints = checkpoints.of_another_process();
+        Self { database, broker, checkpoints, seed, flaw: None, stale_readings: Cell::new(0), rows: Vec::new() }
     }
 
     /// Publishes the missing events. May be dropped at any time, like in a crash.
@@ -110,7 +114,9 @@ impl Site for Repair {
     }
 
     async fn stream(&self) -> Result<StreamMark, Fault> {
-        Ok(self.broker.mark())
+        let is_stale = self.stale_readings.replace(self.stale_readings.get().saturating_sub(1)) > 0;
+        let mark = self.broker.mark();
+        Ok(StreamMark { last_sequence: mark.last_sequence.saturating_sub(is_stale.into()), ..mark })
     }
 
     async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {

@@ -1,0 +1,87 @@
+//! What an operator's commands for the slot do to the stored checkpoint. Each rule returns the checkpoint that replaces it, if any.
+
+use waljet_event::Lsn;
+
+use crate::error::DATABASE_CHANGED;
+use crate::poll::POLLED;
+use crate::{Checkpoint, Confirmed};
+
+/// The slot was created at a position. If that is not past the checkpoint, the database has gone back, and a gap is stored: later, this
+/// slot would look like the old one, which has all rows since the restore.
+///
+/// Only a checkpoint outside the database needs this. One inside goes back with it.
+#[must_use]
+pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint> {
+    let went_back = slot.history == stored.confirmed.history && slot.lsn <= stored.confirmed.lsn;
+    went_back.then(|| Checkpoint {
+        confirmed: Confirmed { lsn: Lsn::ZERO, ..slot },
+        last_commit: None,
+        visible: None,
+        gap: Some(format!("the slot was created after the database went back [{DATABASE_CHANGED}]")),
+        ..stored
+    })
+}
+
+/// The slot was moved on purpose. The next start does not treat this as a gap, and continues after a gap that was found earlier.
+#[must_use]
+pub fn after_advance(stored: Checkpoint, to: Confirmed) -> Option<Checkpoint> {
+    // A polling relay does not read the slot.
+    let is_polled = stored.publication.as_deref() == Some(POLLED);
+    if is_polled || (stored.confirmed.lsn >= to.lsn && stored.gap.is_none()) {
+        return None;
+    }
+    let before = stored.confirmed.history;
+    let was_promoted = before.system_id == to.history.system_id && before.timeline < to.history.timeline;
+    let moved = if was_promoted {
+        Checkpoint { confirmed: to, last_commit: None, ..stored }
+    } else {
+        Checkpoint { confirmed: Confirmed { lsn: to.lsn.max(stored.confirmed.lsn), history: before }, ..stored }
+    };
+    // A later catch-up must not publish the skipped events from the table.
+    Some(Checkpoint { visible: None, publication: None, gap: None, ..moved })
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::{History, Timestamp};
+
+    use super::*;
+    use crate::{LastCommit, Visible};
+
+    fn at(timeline: u32, lsn: u64) -> Confirmed {
+        Confirmed { history: History { system_id: 7, timeline }, lsn: Lsn(lsn) }
+    }
+
+    fn stored() -> Checkpoint {
+        Checkpoint {
+            confirmed: at(1, 100),
+            last_commit: Some(LastCommit { lsn: Lsn(90), at: Timestamp(1) }),
+            stream: None,
+            visible: Some(Visible { snapshot: "5:5:".to_owned(), after: Lsn::ZERO }),
+            publication: Some("outbox".to_owned()),
+            gap: None,
+            at: Timestamp(2),
+        }
+    }
+
+    #[test]
+    fn a_new_slot_is_a_gap_only_before_the_checkpoint_of_its_own_timeline() {
+        let gap = after_new_slot(stored(), at(1, 100)).unwrap();
+        assert!(gap.gap.is_some_and(|gap| gap.ends_with("[database-changed]")));
+        assert_eq!((gap.confirmed, gap.last_commit, gap.visible), (at(1, 0), None, None));
+        assert_eq!(after_new_slot(stored(), at(1, 101)), None);
+        assert_eq!(after_new_slot(stored(), at(2, 50)), None);
+    }
+
+    #[test]
+    fn a_moved_slot_accepts_a_gap_and_never_moves_the_checkpoint_back() {
+        let accepted = Checkpoint { visible: None, publication: None, ..stored() };
+        let with_gap = Checkpoint { gap: Some("a gap".to_owned()), ..stored() };
+        assert_eq!(after_advance(stored(), at(1, 100)), None);
+        assert_eq!(after_advance(with_gap, at(1, 50)), Some(accepted.clone()));
+        assert_eq!(after_advance(stored(), at(1, 200)), Some(Checkpoint { confirmed: at(1, 200), ..accepted.clone() }));
+        let promoted = Checkpoint { confirmed: at(2, 200), last_commit: None, ..accepted };
+        assert_eq!(after_advance(stored(), at(2, 200)), Some(promoted));
+        assert_eq!(after_advance(Checkpoint { publication: Some(POLLED.to_owned()), ..stored() }, at(1, 200)), None);
+    }
+}
