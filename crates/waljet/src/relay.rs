@@ -7,6 +7,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod drive;
 pub(crate) mod gap;
 pub(crate) mod metrics;
+pub(crate) mod new_slot;
 pub(crate) mod notify;
 pub(crate) mod preflight;
 pub(crate) mod process_state;

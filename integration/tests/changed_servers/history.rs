@@ -11,7 +11,7 @@ use waljet_integration::{
     broker, keep_database, keep_streams, newest, oldest, options, slot_free, stored, take_database_back,
     take_streams_back, unrelated_wal,
 };
-use waljet_testbed::{Durability, Pair, Rig, STREAM, connect, wait_for};
+use waljet_testbed::{Direction, Durability, Mode, Pair, Program, Proxy, Rig, STREAM, connect, wait_for};
 
 use crate::wrong_things::{
     LIMIT, PrintedFault, confirmed, confirmed_at_most, fails, insert, run_cli, run_ends, sql_on, wal_end,
@@ -354,6 +354,55 @@ async fn a_slot_that_is_created_for_a_restored_database_does_not_hide_the_rows_b
         rig.start_relay_with(&["run", "--catch-up"])?;
         complete(&rig, 40).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_starts_while_its_slot_is_created_is_no_sign_of_a_restore() -> Result<()> {
+    for create in [&["init"][..], &["slot", "create"]] {
+        let mut rig = newest().await?;
+        rig.set("checkpoint.store", "nats")?;
+        rig.init().await?;
+        let (client, slow_link) = (connect(&rig.postgres.url()).await?, Proxy::start(rig.nats.port())?);
+        // The open transaction holds the command at the step that creates the slot.
+        client.batch_execute("SELECT pg_drop_replication_slot('waljet')").await?;
+        client.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
+        let mut options = rig.program_options(create);
+        options.log.set_file_name("create.log");
+        options.env.push(("WALJET_NATS__URL".into(), format!("nats://127.0.0.1:{}", slow_link.port()).into()));
+        let mut command = Program::start(options)?;
+        let slot = async |condition: &str| {
+            let sql = format!("SELECT FROM pg_replication_slots WHERE {condition}");
+            wait_for(&sql, LIMIT, async || client.query_opt(&sql, &[]).await).await.map(drop)
+        };
+        slot("true").await?;
+        slow_link.set(Mode::Stall(Direction::Both))?;
+        client.batch_execute("COMMIT").await?;
+        slot("confirmed_flush_lsn IS NOT NULL AND NOT active").await?;
+        rig.start_relay()?;
+        insert(&rig, 1..=3).await?;
+        wait_for_confirmation(&rig).await?;
+        slow_link.set(Mode::Pass)?;
+        let ended = wait_for("the command to end", LIMIT, async || command.ended()).await?;
+        ensure!(ended.success(), "{}", command.log());
+        insert(&rig, 4..=6).await?;
+        wait_for_confirmation(&rig).await?;
+        complete(&rig, 0).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_is_not_advanced_unless_that_can_be_recorded() -> Result<()> {
+    let rig = durable(&Pair::newest()?, "postgres").await?;
+    sql_on(&rig, "ALTER SYSTEM SET max_wal_senders = 0").await?;
+    rig.postgres.kill().await?;
+    rig.postgres.start_again().await?;
+    let before = wal_end(&rig).await?;
+    insert(&rig, 101..=103).await?;
+    let printed = run_cli(&rig, &["slot", "advance", "--to", &wal_end(&rig).await?, "--yes"]).await?;
+    ensure!(printed.code == 1 && printed.err.contains("max_wal_senders"), "{}", printed.err);
+    ensure!(confirmed_at_most(&rig, &before).await?, "the slot was moved");
     Ok(())
 }
 

@@ -24,6 +24,7 @@ use crate::relay::catch_up::Policy;
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::drive::Ended;
+use crate::relay::new_slot::BeforeNewSlot;
 use crate::relay::process_state::ProcessState;
 use crate::relay::{catch_up, gap};
 use crate::render::{Exit, Failure, data, note, shell_word};
@@ -265,9 +266,12 @@ async fn create_all(
             };
         }
     };
+    // A new bucket has no checkpoint, and the user of `init` need not be allowed to read it.
+    let before =
+        if had_bucket && options.create_slot { Some(Box::pin(BeforeNewSlot::read(config)).await) } else { None };
     let created = Box::pin(waljet_postgres::init(options, each)).await;
-    if *new_slot && had_bucket && created.is_ok() {
-        super::slot::compare_new_slot(config).await;
+    if let Some(before) = before.filter(|_| *new_slot && created.is_ok()) {
+        Box::pin(before.compare(config)).await;
     }
     written?;
     created?;

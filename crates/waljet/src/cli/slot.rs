@@ -12,11 +12,10 @@ use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{ConnectOptions, Failover, SharedControl, SlotState, WalHolder, identify};
 
 use super::{Global, confirmed, runtime};
-use crate::config::Config;
 use crate::config::units::{format_duration, human_bytes, parse_duration};
 use crate::error::halt;
 use crate::relay::checkpoint::Store;
-use crate::relay::gap;
+use crate::relay::new_slot::BeforeNewSlot;
 use crate::render::{Exit, Failure, data, note, table};
 
 /// Show, create, drop or advance the replication slot.
@@ -90,8 +89,9 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             }
             Command::Create { failover, json } => {
                 let failover = if *failover { Failover::On } else { Failover::Off };
+                let before = Box::pin(BeforeNewSlot::read(&config)).await;
                 let state = slot::create(connect, name, failover, DEFAULT_CREATE_WAIT).await?;
-                compare_new_slot(&config).await;
+                Box::pin(before.compare(&config)).await;
                 print(&[state], Form::of(*json))?;
             }
             Command::Drop { yes, json } => {
@@ -106,25 +106,16 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
                 print(std::slice::from_ref(&state), Form::of(*json))?;
                 let loses = format!("advancing slot {name:?} loses what was committed {}", range(&state, Some(*to)));
                 confirmed(*yes, &loses)?;
+                // First, because the slot cannot be moved back if this fails.
+                let history = Box::pin(identify(connect)).await?;
                 let advanced = slot::advance(connect, name, *to).await?;
                 note(&format!("advanced slot {name:?} from {} to {}", advanced.from, advanced.to));
-                let to = Confirmed { history: Box::pin(identify(connect)).await?, lsn: advanced.to };
+                let to = Confirmed { history, lsn: advanced.to };
                 Store::new(&config, SharedControl::default()).moved(to).await?;
             }
         }
         Ok(Exit::Done)
     })
-}
-
-/// Compares a slot that was just created with the checkpoint. That needs NATS, which the user may not have: then it only warns.
-pub(super) async fn compare_new_slot(config: &Config) {
-    if let Err(fault) = Box::pin(gap::note_new_slot(config)).await {
-        note(&format!(
-            "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop --yes, \
-                         then waljet run --catch-up",
-            fault.summary()
-        ));
-    }
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

@@ -2,7 +2,8 @@
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::CheckpointBucket;
-use waljet_pipeline::poll::{POLLED, PollCheckpoints};
+use waljet_pipeline::poll::PollCheckpoints;
+use waljet_pipeline::recovery::after_advance;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
@@ -53,30 +54,18 @@ impl Store {
         }
     }
 
-    /// Records that the operator moved the slot. The next start does not treat this as a gap, and continues after a gap that was found
-    /// earlier.
+    /// Records that the operator moved the slot.
     ///
     /// # Errors
     ///
     /// The store does not answer. If there is none, nothing is stored.
     pub(crate) async fn moved(&self, to: Confirmed) -> Result<(), Fault> {
         let stored = match self.load().await {
-            // A polling relay does not read the slot.
-            Ok(Some(stored)) if stored.publication.as_deref() == Some(POLLED) => return Ok(()),
-            Ok(Some(stored)) if stored.confirmed.lsn < to.lsn || stored.gap.is_some() => stored,
-            Ok(_) => return Ok(()),
-            Err(fault) if fault.action == Action::Halt => return Ok(()),
-            Err(fault) => return Err(fault),
+            Err(fault) if fault.action == Action::Halt => None,
+            loaded => loaded?,
         };
-        let before = stored.confirmed.history;
-        let was_promoted = before.system_id == to.history.system_id && before.timeline < to.history.timeline;
-        let moved = if was_promoted {
-            Checkpoint { confirmed: to, last_commit: None, ..stored }
-        } else {
-            Checkpoint { confirmed: Confirmed { lsn: to.lsn.max(stored.confirmed.lsn), history: before }, ..stored }
-        };
-        // A later catch-up must not publish the skipped events from the table.
-        self.save(&Checkpoint { visible: None, publication: None, gap: None, ..moved }, Replace::Anything).await
+        let Some(moved) = stored.and_then(|stored| after_advance(stored, to)) else { return Ok(()) };
+        self.save(&moved, Replace::Anything).await
     }
 }
 

@@ -1,10 +1,10 @@
 //! Decides whether a lost slot leaves a gap. It does if the stream shows that a relay has read from the slot.
 
-use waljet_event::{Lsn, Position};
+use waljet_event::Position;
 use waljet_fault::{Action, Check, Fault, Finding};
-use waljet_pipeline::error::{CHECKPOINT_MISSING, DATABASE_CHANGED};
+use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::poll::compare_checkpoint;
-use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, date, pending_gap, publication_changed};
+use waljet_pipeline::{Checkpoints, date, pending_gap, publication_changed};
 use waljet_postgres::SharedControl;
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, other_cluster, slot_moved};
 
@@ -83,26 +83,6 @@ pub(crate) async fn moved(config: &Config) -> Option<Fault> {
     // Another check reports a publication that does not send the rows at all.
     let now = waljet_postgres::publication::fingerprint(&config.source).await.ok()??;
     stored.publication.filter(|before| *before != now).map(|_| publication_changed(confirmed))
-}
-
-/// Stores a gap if the slot that was just created is before a checkpoint in JetStream. The database has gone back then. Later, this slot
-/// would look like the old one, which has all rows since the restore.
-pub(crate) async fn note_new_slot(config: &Config) -> Result<(), Fault> {
-    let store @ Store::Nats(_) = Store::new(config, SharedControl::default()) else { return Ok(()) };
-    let stored = match store.load().await {
-        Ok(Some(stored)) => stored,
-        Err(fault) if fault.action != Action::Halt => return Err(fault),
-        _ => return Ok(()),
-    };
-    let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await?;
-    let history = waljet_postgres::identify(&config.source.connect).await?;
-    let is_before = slot.and_then(|slot| slot.confirmed_flush).is_some_and(|lsn| lsn <= stored.confirmed.lsn);
-    if !is_before || history != stored.confirmed.history {
-        return Ok(());
-    }
-    let gap = Some(format!("the slot was created after the database went back [{DATABASE_CHANGED}]"));
-    let confirmed = Confirmed { history, lsn: Lsn::ZERO };
-    store.save(&Checkpoint { confirmed, last_commit: None, visible: None, gap, ..stored }, Replace::Anything).await
 }
 
 /// Adds to the fault from which position events may be missing, and how to continue.
