@@ -93,9 +93,10 @@ async fn every_event_arrives_waits_or_is_a_dead_letter_while_everything_is_kille
     let repeated = compare(&world).await?;
     let sql = "SELECT sum(failed_attempts)::bigint FROM waljet.target_status WHERE name::int % 20 NOT IN (0, 1, 10)";
     let timed_out: i64 = client.query_one(sql, &[]).await?.get(0);
+    // On a busy machine, the answer to an accepted request may come too late. That repeats this one event.
     ensure!(
-        timed_out > 0 || repeated <= unsaved,
-        "{repeated} events were repeated, but only {unsaved} were not saved at the kills"
+        repeated <= unsaved + usize::try_from(timed_out)?,
+        "{repeated} events were repeated, but only {unsaved} were not saved at the kills, and {timed_out} attempts failed"
     );
     #[allow(clippy::print_stderr, reason = "the long form shows it")]
     {

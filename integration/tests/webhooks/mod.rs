@@ -6,6 +6,7 @@ mod connections;
 mod crashes;
 mod examples;
 mod failures;
+mod limits;
 mod many;
 mod monitoring;
 mod polling;
