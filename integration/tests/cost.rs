@@ -7,7 +7,6 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -39,18 +38,15 @@ const COSTS: [Cost; 2] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs valgrind"]
 async fn an_event_costs_no_more_instructions_and_allocations_than_before() -> Result<()> {
-    if Command::new("valgrind").arg("--version").output().is_err() {
-        println!("not counted: there is no valgrind (Debian: apt-get install valgrind)");
-        return Ok(());
-    }
     let mut over = Vec::new();
     for Cost { what, together, instructions, allocations } in COSTS {
         for (name, limit, tool) in
             [("instructions", instructions, "callgrind"), ("allocations", allocations, "memcheck")]
         {
             let each = least(tool, together, limit * MARGIN).await?;
-            println!("{what}: {each:.1} {name} an event, {limit} when it was written down");
+            println!("{what}: {each:.1} {name} an event, expected {limit}");
             if each > limit * MARGIN {
                 over.push(format!("{what}: {each:.1} {name} an event, expected {limit} and at most a fifth more"));
             }

@@ -6,8 +6,9 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
 use waljet_integration::{newest, oldest};
-use waljet_testbed::connect;
+use waljet_testbed::{Pooler, connect};
 
 use super::consumer_database;
 
@@ -27,7 +28,6 @@ async fn effects_of_competing_workers(url: &str, level: &str) -> Result<i64> {
         let (url, level) = (url.to_owned(), level.to_owned());
         workers.spawn(async move {
             let client = connect(&url).await?;
-            client.batch_execute(&format!("SET default_transaction_isolation = '{level}'")).await?;
             for n in 0..EVENTS {
                 let id = format!("{level} {n}");
                 while let Err(error) = work(&client, &level, &id).await {
@@ -42,17 +42,18 @@ async fn effects_of_competing_workers(url: &str, level: &str) -> Result<i64> {
     while let Some(ended) = workers.join_next().await {
         ended??;
     }
-    let row =
-        client.query_one("SELECT count(*), count(DISTINCT id) FROM public.effect WHERE level = $1", &[&level]).await?;
+    let sql = "SELECT count(*), count(DISTINCT id) FROM public.effect WHERE level = $1";
+    let row = client.query_typed_one(sql, &[(&level, Type::TEXT)]).await?;
     ensure!(row.get::<_, i64>(1) == i64::from(EVENTS), "some event had no effect at {level}");
     Ok(row.get::<_, i64>(0) - i64::from(EVENTS))
 }
 
+/// Uses nothing that outlives the transaction, so that it also works behind a pooler.
 async fn work(client: &Client, level: &str, id: &str) -> Result<(), tokio_postgres::Error> {
-    client.batch_execute("BEGIN").await?;
-    if first_time(client, id).await? {
-        client.execute("INSERT INTO public.effect VALUES ($1, $2)", &[&level, &id]).await?;
-    }
+    let effect =
+        format!("INSERT INTO public.effect SELECT '{level}', '{id}' WHERE waljet.first_time('billing', '{id}')");
+    client.batch_execute(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
+    client.batch_execute(&effect).await?;
     client.batch_execute("COMMIT").await
 }
 
@@ -65,6 +66,25 @@ async fn an_event_takes_effect_once_at_each_isolation_level() -> Result<()> {
             ensure!(more == 0, "{more} effects too many at {level}");
         }
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PgBouncer"]
+async fn behind_a_pooler_an_event_takes_effect_once_until_it_is_forgotten() -> Result<()> {
+    let rig = newest().await?;
+    consumer_database(&rig, "billing", "").await?;
+    let pooler = Pooler::start(&rig.postgres, &["postgres"]).await?;
+    let url = format!("postgres://postgres@127.0.0.1:{}/billing", pooler.port());
+    for level in LEVELS {
+        let more = effects_of_competing_workers(&url, level).await?;
+        ensure!(more == 0, "{more} effects too many at {level}");
+    }
+    let client = connect(&url).await?;
+    let again = format!("SELECT waljet.first_time('billing', '{} 0')", LEVELS[0]);
+    ensure!(!client.query_typed_one(&again, &[]).await?.get::<_, bool>(0));
+    client.batch_execute("SELECT waljet.forget('billing', interval '0')").await?;
+    ensure!(client.query_typed_one(&again, &[]).await?.get::<_, bool>(0), "the oldest id was not forgotten");
     Ok(())
 }
 

@@ -96,7 +96,7 @@ async fn passes(rig: &Rig, recipe: &str, effects: &str, env: &[(&str, &str)], co
     ensure!(at_least("delivered", size.events * 2 - size.kills * 2), "{command:?}: {report:#}");
     println!(
         "{}: {} events, {} deliveries, {} kills, one stop of {} s: 0 lost, 0 duplicated, 0 reordered, in {} s",
-        command.iter().rev().take(2).rev().filter_map(|word| word.rsplit('/').next()).collect::<Vec<_>>().join(" "),
+        command.iter().filter_map(|word| word.rsplit('/').next()).collect::<Vec<_>>().join(" "),
         size.events,
         report["delivered"],
         report["killed"],
@@ -106,13 +106,19 @@ async fn passes(rig: &Rig, recipe: &str, effects: &str, env: &[(&str, &str)], co
     Ok(())
 }
 
-/// Tests both recipes of a language at once.
+/// Tests both recipes of a language at once, and billing also with a durable consumer for each partition.
 async fn both_pass(billing: &[&str], payment: &[&str]) -> Result<()> {
     let rig = newest().await?;
     let provider = Provider::default();
     let url = provider.start().await?;
     let env = [("PROVIDER_URL", &*url)];
-    try_join!(passes(&rig, "billing", INVOICES, &[], billing), passes(&rig, "payment", PAYMENTS, &env, payment))?;
+    let partitioned = [("WALJET_ROUTE__SUBJECT", "outbox.{aggregate_type}.{event_type}.{partition:3}")];
+    let partitions = [billing, &["0", "1", "2"]].concat();
+    try_join!(
+        passes(&rig, "billing", INVOICES, &[], billing),
+        passes(&rig, "partitions", INVOICES, &partitioned, &partitions),
+        passes(&rig, "payment", PAYMENTS, &env, payment)
+    )?;
     let (paid, events) = (provider.payments(), Size::chosen().events);
     ensure!(paid == events as usize, "{paid} payments for {events} events");
     Ok(())
