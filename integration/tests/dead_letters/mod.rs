@@ -247,3 +247,22 @@ async fn whatever_a_producer_writes_fits_into_each_store_and_stops_nobody_else()
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_selected_by_their_code() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    sql_on(&rig, REFUSED).await?;
+    sql_on(&rig, "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '2', E'a\\nb')")
+        .await?;
+    wait_for_dead_letters(&rig, 2, 0).await?;
+    let numbers = async |args| {
+        anyhow::Ok(list(&rig, args).await?.iter().map(|found| found["letter"].clone()).collect::<Vec<_>>())
+    };
+    assert_eq!(numbers(&["--code", "header-reserved"]).await?, [1]);
+    assert_eq!(numbers(&["--reason", "header-reserved"]).await?, [1]);
+    does(&rig, &["discard", "--code", "header-reserved", "--yes", "--reason", "a test"]).await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
+    assert_eq!(numbers(&[]).await?, [2]);
+    Ok(())
+}
