@@ -1,6 +1,6 @@
 //! Bounds: memory, log, WAL and time, whatever the servers do.
 //!
-//! The tests are small by default. The same at full size: `WALJET_FREEZE_SECONDS=60`, `WALJET_FOREIGN_MB=500`,
+//! The tests are small by default. The same at full size: `WALJET_FREEZE_SECONDS=60`, `WALJET_OTHER_WAL_MB=500`,
 //! `WALJET_LARGE_ROWS=1000000`, `WALJET_LOST_ACKS=1000000`.
 
 use std::time::{Duration, Instant};
@@ -69,7 +69,7 @@ async fn a_broker_that_is_frozen_costs_neither_the_replication_connection_nor_an
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_outbox_beside_unrelated_wal_keeps_no_wal() -> Result<()> {
-    let megabytes = size("WALJET_FOREIGN_MB", 100);
+    let megabytes = size("WALJET_OTHER_WAL_MB", 100);
     let mut rig = newest().await?;
     rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;

@@ -15,8 +15,8 @@ use crate::rules::{Sequence, TargetId, Time};
 
 /// The main reader reads at least one page in this time. So slow targets fall behind, and their events are counted.
 const PATIENCE: Duration = Duration::from_millis(50);
-/// How many pages are read for one target before the next one gets its turn.
-const PAGES_IN_A_TURN: u32 = 32;
+/// How many pages are read for one target before the next one is served.
+const PAGES_IN_A_ROW: u32 = 32;
 /// A scan begins up to this many messages earlier, if other targets can then share it.
 const NEAR: Sequence = 2000;
 
@@ -61,8 +61,8 @@ pub(super) struct Reading {
     enough: usize,
     behind: BTreeSet<TargetId>,
     scans: BTreeMap<TargetId, Sequence>,
-    /// Whose turn it is, and for how many more pages.
-    turn: (TargetId, u32),
+    /// The target that is read for, and for how many more pages.
+    current: (TargetId, u32),
 }
 
 impl Reading {
@@ -128,14 +128,14 @@ impl<B: Clone> Dispatcher<B> {
         if self.has_large_save() {
             return None;
         }
-        let Reading { scans, turn, .. } = &mut self.reading;
-        if turn.1 == 0 || !scans.contains_key(&turn.0) {
+        let Reading { scans, current, .. } = &mut self.reading;
+        if current.1 == 0 || !scans.contains_key(&current.0) {
             let (next, _) =
-                scans.range((Bound::Excluded(turn.0), Bound::Unbounded)).next().or(scans.first_key_value())?;
-            *turn = (*next, PAGES_IN_A_TURN);
+                scans.range((Bound::Excluded(current.0), Bound::Unbounded)).next().or(scans.first_key_value())?;
+            *current = (*next, PAGES_IN_A_ROW);
         }
-        turn.1 -= 1;
-        let after = *scans.get(&turn.0)?;
+        current.1 -= 1;
+        let after = *scans.get(&current.0)?;
         scans.values().copied().filter(|other| (after - NEAR..=after).contains(other)).min()
     }
 

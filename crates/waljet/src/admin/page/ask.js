@@ -19,14 +19,14 @@ async function answer(request, reason) {
   const response = await send(request, reason).catch(() => {
     throw new Error('The relay does not answer.');
   });
-  const told = await response.json().catch(() => ({}));
+  const reply = await response.json().catch(() => ({}));
   wasRight = response.status !== 401 && (wasRight || response.ok);
   if (response.ok) {
-    const refused = told.letters?.find?.((letter) => letter.done === false);
-    if (told.done === false) throw new Error(refused ? `Letter ${refused.letter} ${refused.what}.` : told.what);
-    return told;
+    const refused = reply.letters?.find?.((letter) => letter.done === false);
+    if (reply.done === false) throw new Error(refused ? `Dead letter ${refused.letter} ${refused.what}.` : reply.what);
+    return reply;
   }
-  const message = told.error?.message ?? `the relay answered ${response.status}`;
+  const message = reply.error?.message ?? `the relay answered ${response.status}`;
   throw new Error(`${message[0].toUpperCase()}${message.slice(1)}.`);
 }
 
