@@ -1,8 +1,10 @@
-//! What people do to their servers while services keep writing: they restore, recreate, drop, rename and reconfigure.
+//! What people do to their servers while services keep writing: they restore, fail over, recreate, drop, rename and reconfigure.
 
-use anyhow::{Context, Result};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
 use waljet_integration::{
-    broker, commit_singly, confirmed, keep_database, keep_streams, pause, take_database_back, take_streams_back,
+    broker, commit_singly, confirmed, copy, keep_database, keep_streams, pause, take_database_back, take_streams_back,
 };
 use waljet_testbed::{Rig, SLOT, STREAM, connect, wait_for};
 
@@ -13,6 +15,7 @@ use super::bench::Bench;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     RestoreDatabase,
+    Failover,
     RestoreBroker,
     RecreateStream,
     DropSlot,
@@ -29,11 +32,13 @@ pub(super) enum Relay {
     Killed,
 }
 
-use Change::{DropSlot, ReadOnly, RecreateStream, RenameColumn, RenameTable, RestoreBroker, RestoreDatabase, Sighup};
+use Change::{
+    DropSlot, Failover, ReadOnly, RecreateStream, RenameColumn, RenameTable, RestoreBroker, RestoreDatabase, Sighup,
+};
 
 impl Change {
     pub(super) fn all() -> Vec<(Self, Relay)> {
-        let both = [RestoreDatabase, RestoreBroker, RecreateStream, DropSlot, RenameTable, RenameColumn];
+        let both = [RestoreDatabase, Failover, RestoreBroker, RecreateStream, DropSlot, RenameTable, RenameColumn];
         let both = both.into_iter().flat_map(|change| [(change, Relay::Running), (change, Relay::Killed)]);
         both.chain([(ReadOnly, Relay::Running), (Sighup, Relay::Running)]).collect()
     }
@@ -41,7 +46,7 @@ impl Change {
     /// Returns how many commands an operator may need after it.
     pub(super) fn repairs(self) -> u32 {
         match self {
-            RestoreDatabase | RestoreBroker | RecreateStream | DropSlot => 1,
+            RestoreDatabase | Failover | RestoreBroker | RecreateStream | DropSlot => 1,
             RenameTable | RenameColumn | ReadOnly | Sighup => 0,
         }
     }
@@ -49,6 +54,7 @@ impl Change {
     fn name(self) -> &'static str {
         match self {
             RestoreDatabase => "database restored",
+            Failover => "failover without the slot",
             RestoreBroker => "broker restored",
             RecreateStream => "stream recreated",
             DropSlot => "slot dropped",
@@ -62,7 +68,7 @@ impl Change {
     pub(super) async fn happen(self, relay: Relay, bench: &mut Bench, random: &mut fastrand::Rng) -> Result<()> {
         bench.tally.count(self.name());
         let kept = match self {
-            RestoreDatabase => Some(keep_database(&bench.rig).await?),
+            RestoreDatabase | Failover => Some(keep_database(&bench.rig).await?),
             RestoreBroker => Some(keep_streams(&bench.rig).await?),
             _ => None,
         };
@@ -76,6 +82,7 @@ impl Change {
         let rig = &mut bench.rig;
         match self {
             RestoreDatabase => take_database_back(rig, &kept.context("no copy")?).await?,
+            Failover => fail_over(rig, &kept.context("no copy")?).await?,
             RestoreBroker => take_streams_back(rig, &kept.context("no copy")?).await?,
             RecreateStream => recreate_stream(rig).await?,
             DropSlot => drop_slot(rig).await?,
@@ -112,6 +119,17 @@ async fn confirms_events(rig: &Rig) -> Result<()> {
     let (end, client) = (commit_events(rig).await?, connect(&rig.postgres.url()).await?);
     let reached = async || Ok::<_, anyhow::Error>(confirmed(&client).await? >= end);
     wait_for("new events to be confirmed", LIMIT, reached).await.with_context(|| rig.log())
+}
+
+/// Replaces the database, at the same address, with a standby that lacks the slot and the last events, and promotes it.
+async fn fail_over(rig: &Rig, kept: &Path) -> Result<()> {
+    std::fs::remove_dir_all(kept.join("pg_replslot").join(SLOT))?;
+    // The content of this file does not matter.
+    copy(&kept.join("PG_VERSION"), &kept.join("standby.signal"))?;
+    take_database_back(rig, kept).await?;
+    let promoted = connect(&rig.postgres.url()).await?.query_one("SELECT pg_promote()", &[]).await?;
+    ensure!(promoted.get::<_, bool>(0), "the standby was not promoted");
+    Ok(())
 }
 
 async fn recreate_stream(rig: &Rig) -> Result<()> {
