@@ -1,6 +1,7 @@
 //! A payment provider that remembers idempotency keys, for the recipes with effects outside the database.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result};
@@ -9,7 +10,11 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// What was paid, by its key; for as long as the test's runtime runs.
 #[derive(Clone, Default)]
-pub(crate) struct Provider(Arc<Mutex<HashMap<String, String>>>);
+pub(crate) struct Provider {
+    paid: Arc<Mutex<HashMap<String, String>>>,
+    /// The requests for a payment, also the repeated ones.
+    requests: Arc<AtomicUsize>,
+}
 
 impl Provider {
     /// Listens, and returns its address.
@@ -29,7 +34,12 @@ impl Provider {
 
     /// How many payments there are.
     pub(crate) fn payments(&self) -> usize {
-        self.0.lock().unwrap().len()
+        self.paid.lock().unwrap().len()
+    }
+
+    /// How often a payment was requested.
+    pub(crate) fn requests(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
     }
 
     async fn serve(&self, client: TcpStream) -> Result<()> {
@@ -53,13 +63,14 @@ impl Provider {
             let mut order = vec![0; length];
             client.read_exact(&mut order).await?;
             let paid = if request.starts_with("POST ") {
-                let mut paid = self.0.lock().unwrap();
+                self.requests.fetch_add(1, Ordering::Relaxed);
+                let mut paid = self.paid.lock().unwrap();
                 let next =
                     format!("{{\"id\": \"pay_{}\", \"order\": {:?}}}", paid.len(), String::from_utf8_lossy(&order));
                 Some(paid.entry(key).or_insert(next).clone())
             } else {
                 let path = request.split(' ').nth(1).context("a path")?;
-                self.0.lock().unwrap().get(path.rsplit('/').next().unwrap_or_default()).cloned()
+                self.paid.lock().unwrap().get(path.rsplit('/').next().unwrap_or_default()).cloned()
             };
             let (status, body) = paid.map_or(("404 Not Found", String::new()), |paid| ("200 OK", paid));
             let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());

@@ -9,11 +9,12 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio::try_join;
-use waljet_integration::newest;
-use waljet_testbed::{Rig, connect};
+use waljet_integration::{broker, newest};
+use waljet_testbed::{Program, ProgramOptions, Rig, STREAM, connect, wait_for};
 
 use super::consumer_database;
 use super::provider::Provider;
+use crate::wrong_things::{LIMIT, insert};
 
 /// What the recipes write to.
 const TABLES: &str = "
@@ -159,6 +160,42 @@ async fn rust_recipes_pass() -> Result<()> {
 #[ignore = "needs Python with the packages of the recipes"]
 async fn python_recipes_pass() -> Result<()> {
     recipes_pass("python").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python with the packages of the recipes"]
+async fn python_looks_for_a_payment_if_the_provider_may_have_forgotten_its_key() -> Result<()> {
+    let (mut rig, provider) = (newest().await?, Provider::default());
+    rig.up().await?;
+    let client = connect(&consumer_database(&rig, "shop", "").await?).await?;
+    client.batch_execute(TABLES).await?;
+    // With this, each event is too old.
+    let recipe = include_str!("../../../examples/consumers/payment.py").replace("timedelta(hours=24)", "timedelta(-1)");
+    let file = rig.config().with_file_name("payment.py");
+    std::fs::write(&file, recipe)?;
+    let database = [("PGHOST", "127.0.0.1".to_owned()), ("PGPORT", rig.postgres.port().to_string())];
+    let login = [("PGUSER", "postgres".to_owned()), ("PGDATABASE", "shop".to_owned())];
+    let others = [("NATS_URL", rig.nats.url()), ("PROVIDER_URL", provider.start().await?)];
+    let env: Vec<_> =
+        [database, login, others].concat().into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+    // The second time, the service has lost its record of the first event, which is paid.
+    for events in [1, 2] {
+        insert(&rig, events..=events).await?;
+        let program = Program::start(ProgramOptions {
+            program: script("python")?.into(),
+            args: vec!["python".into(), file.clone().into()],
+            env: env.clone(),
+            log: file.with_extension("log"),
+            ..rig.program_options(&[])
+        })?;
+        let stored = async || anyhow::Ok(client.query(PAYMENTS, &[]).await?.len() == events as usize);
+        wait_for("the payments to be stored", LIMIT, stored).await.with_context(|| program.log())?;
+        assert_eq!(provider.requests(), events as usize);
+        drop(program);
+        client.batch_execute("TRUNCATE payment, waljet.inbox").await?;
+        broker(&rig).await?.delete_consumer_from_stream("payment", STREAM).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
