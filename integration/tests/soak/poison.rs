@@ -74,12 +74,16 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     wait_for("the last of them to be set aside", LIMIT, seen).await.with_context(|| bench.rig.log())?;
     // The parked events of a busy aggregate are published batch by batch. That does not end before the load stops.
     bench.stop_load().await;
-    let settled = async || {
-        let (fixed, waiting) = fix(&bench.rig).await?;
-        ensure!(waiting == 0, "{waiting} wait, of which {fixed} were fixed now");
-        Ok::<_, anyhow::Error>(true)
-    };
-    wait_for("all dead letters to be closed", LIMIT, settled).await.with_context(|| bench.rig.log())?;
+    // There may be tens of thousands, and their speed depends on the machine. So only a standstill is a fault.
+    let mut least = usize::MAX;
+    while least > 0 {
+        let fewer = async || {
+            let (fixed, waiting) = fix(&bench.rig).await?;
+            ensure!(waiting < least, "{waiting} wait, of which {fixed} were fixed now");
+            Ok::<_, anyhow::Error>(Some(waiting))
+        };
+        least = wait_for("dead letters to be closed", LIMIT, fewer).await.with_context(|| bench.rig.log())?;
+    }
     say(&format!("poison, {mode}, {store}: {fixed} dead letters were fixed under faults"));
     bench.end().await
 }
