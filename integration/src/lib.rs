@@ -25,7 +25,9 @@ pub use earlier::{copy, keep_database, keep_streams, take_database_back, take_st
 pub use pace::{nap, not_ready_for, pause, progress, seed, stored};
 pub use scrape::{Families, add_scrape, all_metrics, family, label_names};
 pub use standby::make_standby;
-pub use stream::{broker, edit_stream, jetstream_at, leader_first, messages, messages_in, step_down};
+pub use stream::{
+    broker, change_creation_time, edit_stream, jetstream_at, leader_first, messages, messages_in, step_down,
+};
 
 /// How long a server may take to notice that a relay is gone, on a busy machine.
 const SLOT_FREE: Duration = Duration::from_secs(60);

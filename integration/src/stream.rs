@@ -82,6 +82,21 @@ pub async fn edit_stream(url: &str, change: impl FnOnce(&mut Config)) -> Result<
     Ok(())
 }
 
+/// Edits the stream between two restarts. An old server then reports the time of the first restart as the stream's creation time.
+///
+/// # Errors
+///
+/// The server does not restart, or keeps the creation time.
+pub async fn change_creation_time(nats: &Nats) -> Result<()> {
+    let created = async || anyhow::Ok(jetstream_at(&nats.url()).await?.get_stream(STREAM).await?.cached_info().created);
+    let before = created().await?;
+    nats.restart().await?;
+    edit_stream(&nats.url(), |config| config.description = Some(format!("created at {before}"))).await?;
+    nats.restart().await?;
+    ensure!(created().await? != before, "this server keeps the creation time");
+    Ok(())
+}
+
 /// Waits until the stream has a leader, and returns the members with that one first.
 ///
 /// # Errors

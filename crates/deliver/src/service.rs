@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use waljet_consumer::reader::Stream;
+use waljet_consumer::reader::{Gap, Stream};
 use waljet_fault::{Action, Fault};
 use waljet_postgres::ConnectOptions;
 
@@ -76,6 +76,8 @@ impl Deliverer {
             let state = match begun {
                 Ok(Some(session)) => match Box::pin(session.run(&mut self)).await? {
                     End::Stopped => return Ok(()),
+                    // A scan knows the stream only by its creation time, which a server may change. The saved position decides.
+                    End::Gap(Gap::Recreated) if self.source.check().await.is_ok() => continue,
                     End::Gap(gap) => return Err(self.source.gap_fault(gap)),
                     End::LeaseLost => {
                         warn!(

@@ -78,7 +78,7 @@ impl World {
     /// One of the things that operators and power failures do.
     fn disturb(&mut self, round: u32) {
         let (random, database) = (&mut self.random, &self.database);
-        let what = random.u32(..7);
+        let what = random.u32(..8);
         let stored = self.checkpoints.stored();
         let state = stored
             .as_ref()
@@ -96,6 +96,7 @@ impl World {
             5 if !self.checkpoints.in_database()
                 && stored.is_some_and(|s| database.slot_confirmed() < s.confirmed.lsn) => {}
             5 => database.advance(Lsn(database.slot_confirmed().0 + random.u64(1..5_000))),
+            6 => self.broker.change_creation_time(),
             _ => database.commit_unpublished(&format!("unpublished-{round}")),
         }
     }
@@ -449,4 +450,19 @@ fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
         repair.run(Policy::Publication).await.unwrap();
         assert_eq!(world.totals(), Totals::default());
     });
+}
+
+#[test]
+fn another_creation_time_alone_is_no_gap() {
+    for seed in 0..20 {
+        with_paused_clock(async {
+            let mut world = World::new(seed);
+            for _ in 0..4 {
+                let gap = world.relay(Duration::from_secs(15), None).await;
+                assert!(gap.is_none(), "seed {seed}: {gap:?}");
+                world.broker.change_creation_time();
+            }
+            assert_eq!(world.totals(), Totals::default(), "seed {seed}");
+        });
+    }
 }

@@ -119,10 +119,13 @@ impl<'a> Reader<'a> {
 
 /// Returns the code of the crate if the stream does not continue at the consumer's position.
 pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Option<&'static str>, Fault> {
-    if stream.created != Some(row.stream_created) {
+    let found = stream.stored_at(row.position).await?;
+    let last_at = stream.last_at.filter(|_| stream.last == row.position && row.position > 0);
+    let has_message = row.stored_at.is_some() && row.stored_at == found.or(last_at);
+    if stream.created != Some(row.stream_created) && !has_message {
         return Ok(Some("consumer-stream-recreated"));
     }
-    let times = row.stored_at.zip(stream.stored_at(row.position).await?);
+    let times = row.stored_at.zip(found);
     if stream.last < row.position || times.is_some_and(|(expected, found)| expected != found) {
         return Ok(Some("consumer-stream-went-back"));
     }

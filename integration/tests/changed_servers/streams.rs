@@ -5,10 +5,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
 use futures_util::future::try_join_all;
-use waljet_integration::{broker, edit_stream, messages, newest, not_ready_for, oldest, status};
+use waljet_integration::{
+    broker, change_creation_time, edit_stream, messages, newest, not_ready_for, oldest, slot_free, status,
+};
 use waljet_testbed::{Rig, STREAM, wait_for};
 
-use crate::wrong_things::{LIMIT, PrintedFault, confirmed, insert, wal_end};
+use crate::wrong_things::{LIMIT, PrintedFault, confirmed, insert, sql_on, wal_end};
 
 /// Events that the old stream holds.
 const EVENTS: u32 = 20;
@@ -127,4 +129,26 @@ async fn the_status_of_an_idle_relay_shows_the_stream_as_it_is() -> Result<()> {
     })
     .await
     .context("nothing else looks at the stream")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_only_reports_another_creation_time_is_no_gap() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=5).await?;
+    rig.settle(LIMIT).await?;
+    change_creation_time(&rig.nats).await?;
+    insert(&rig, 6..=10).await?;
+    rig.settle(LIMIT).await?;
+
+    // The same while no relay runs, and before an automatic catch-up.
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    change_creation_time(&rig.nats).await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet DROP TABLE outbox").await?;
+    insert(&rig, 11..=15).await?;
+    sql_on(&rig, "ALTER PUBLICATION waljet ADD TABLE outbox").await?;
+    rig.start_relay()?;
+    rig.settle(LIMIT).await?;
+    rig.compare().await?.check()
 }

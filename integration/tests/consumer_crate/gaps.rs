@@ -5,7 +5,7 @@ use std::future::pending;
 use anyhow::{Context, Result, bail, ensure};
 use waljet_consumer::error::{Code, EVENTS_EXPIRED, STREAM_RECREATED, STREAM_WENT_BACK};
 use waljet_consumer::{Consumer, Database};
-use waljet_integration::copy;
+use waljet_integration::{change_creation_time, copy};
 use waljet_testbed::Pair;
 
 use super::world::{STREAM, World, record};
@@ -81,4 +81,18 @@ async fn lost_events_are_reported_and_never_skipped_in_silence() -> Result<()> {
     let expected: Vec<String> = (1..=20).chain(26..=49).map(|number: i32| number.to_string()).collect();
     ensure!(numbers == expected.join(" "), "{numbers}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_only_reports_another_creation_time_is_read_on() -> Result<()> {
+    let mut world = World::new(&Pair::oldest()?, 1).await?;
+    for effects in [5, 10] {
+        world.publish(5).await?;
+        let changed = async {
+            world.effects(effects).await?;
+            change_creation_time(&world.nats).await
+        };
+        world.run_until(world.consumer().await?, async |tx, event| record(tx, event).await, changed).await?;
+    }
+    world.check().await
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::RetentionPolicy;
 use serde_json::Value;
-use waljet_integration::{broker, newest, oldest};
+use waljet_integration::{broker, change_creation_time, newest, oldest};
 use waljet_testbed::{Program, ProgramOptions, Rig, STREAM, wait_for};
 
 use crate::wrong_things::{LIMIT, fails, insert, run_cli, sql_on, stream_config};
@@ -127,4 +127,20 @@ async fn a_stream_that_was_recreated_is_followed_from_its_beginning() -> Result<
     create_with("outbox.order.new").await?;
     tail.signal(libc::SIGCONT)?;
     wait_for("the second event", LIMIT, async || tail.log().contains("order.new")).await.with_context(|| tail.log())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_only_reports_another_creation_time_is_not_printed_again() -> Result<()> {
+    let rig = oldest().await?;
+    broker(&rig).await?.create_stream(stream_config("outbox.>")).await?;
+    let tail = Program::start(rig.program_options(&["tail", "--json"]))?;
+    let prints = async |subject: &'static str| {
+        broker(&rig).await?.publish(subject, "{}".into()).await?.await?;
+        wait_for(subject, LIMIT, async || tail.log().contains(subject)).await.with_context(|| tail.log())
+    };
+    prints("outbox.order.old").await?;
+    change_creation_time(&rig.nats).await?;
+    prints("outbox.order.new").await?;
+    assert_eq!(tail.log().matches("outbox.order.old").count(), 1, "{}", tail.log());
+    Ok(())
 }

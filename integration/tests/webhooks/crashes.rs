@@ -1,7 +1,7 @@
 //! Processes that are killed, stopped or frozen, and servers that lose data.
 
 use anyhow::Result;
-use waljet_integration::{broker, keep_database, take_database_back};
+use waljet_integration::{broker, change_creation_time, keep_database, oldest, take_database_back};
 use waljet_testbed::{Reply, STREAM, wait_for};
 
 use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
@@ -132,5 +132,22 @@ async fn hd11_a_restart_of_the_broker_changes_nothing_and_a_lost_stream_is_a_gap
     world.reply(|_| OK);
     world.waljet("dead-letters retry --all --yes --target a").await?;
     assert!(world.delivered("a", 15).await?.into_iter().filter(|number| *number < 1000).eq(1..=15));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_only_reports_another_creation_time_loses_no_target_its_events() -> Result<()> {
+    let world = World::on(oldest().await?, &[], &["a", "paused"]).await?;
+    world.sql("UPDATE waljet.target SET paused = true WHERE name = 'paused'").await?;
+    world.applied().await?;
+    world.commit("paused", 1..=5, "1").await?;
+    world.commit("a", 1..=5, "1").await?;
+    world.delivered("a", 5).await?;
+    change_creation_time(&world.rig.nats).await?;
+    world.commit("a", 6..=10, "1").await?;
+    assert_eq!(world.delivered("a", 10).await?, numbers(1..=10));
+    // Its events are read from the stream again.
+    world.update("paused = false").await?;
+    assert_eq!(world.delivered("paused", 5).await?, numbers(1..=5));
     Ok(())
 }

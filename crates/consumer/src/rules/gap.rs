@@ -42,7 +42,9 @@ pub enum Gap {
 ///
 /// It is not.
 pub(crate) fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
-    if seen.created != created {
+    // Older servers report the time of a restart as the creation time of a stream that was edited after it. A message keeps its time.
+    let has_message = position.sequence > 0 && (seen.stored_at == Some(position.stored_at) || seen.last == position);
+    if seen.created != created && !has_message {
         return Err(Gap::Recreated);
     }
     let is_other = position.stored_at != 0 && seen.stored_at.is_some_and(|stored_at| stored_at != position.stored_at);
@@ -145,6 +147,17 @@ mod tests {
         assert_eq!(can_begin(1, POSITION, &Seen { stored_at: Some(8), ..seen(1, 200) }), Err(Gap::WentBack));
         assert_eq!(can_begin(1, POSITION, &Seen { stored_at: Some(7), ..seen(1, 200) }), Ok(()));
         assert_eq!(can_begin(1, POSITION, &seen(105, 200)), Err(Gap::Expired { from: 101, to: 104 }));
+    }
+
+    #[test]
+    fn another_creation_time_is_a_gap_unless_the_last_message_that_was_read_is_there() {
+        assert_eq!(can_begin(2, POSITION, &Seen { stored_at: Some(7), ..seen(1, 200) }), Ok(()));
+        assert_eq!(can_begin(2, POSITION, &Seen { stored_at: Some(8), ..seen(1, 200) }), Err(Gap::Recreated));
+        // It has expired, but is still the last one.
+        assert_eq!(can_begin(2, POSITION, &Seen { last: POSITION, ..seen(101, 100) }), Ok(()));
+        // All streams without messages look the same.
+        let nothing = Position { sequence: 0, stored_at: 9 };
+        assert_eq!(can_begin(2, nothing, &seen(1, 0)), Err(Gap::Recreated));
     }
 
     #[test]

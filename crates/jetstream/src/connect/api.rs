@@ -84,6 +84,7 @@ pub(crate) struct StreamState {
     pub(crate) bytes: u64,
     pub(crate) first_seq: u64,
     pub(crate) last_seq: u64,
+    pub(crate) last_ts: String,
     pub(crate) num_deleted: u64,
     pub(crate) consumer_count: u64,
 }

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use waljet_event::Timestamp;
-use waljet_event::headers::MARKER_REASON;
+use waljet_event::headers::{MARKER_REASON, parse_commit_time};
 use waljet_fault::Fault;
 
 use crate::connect::answer::ApiError;
@@ -150,9 +150,17 @@ impl Follower {
             info = self.api.stream_info(&self.stream).await;
         }
         let info = info.map_err(|error| error.fault("follow the stream", &self.stream))?;
-        self.next = if info.created == self.created { self.next.min(info.state.last_seq + 1) } else { 1 };
+        let is_same = info.created == self.created || self.has_older_message(&info.created).await?;
+        self.next = if is_same { self.next.min(info.state.last_seq + 1) } else { 1 };
         self.created = info.created;
         Ok(())
+    }
+
+    /// Returns whether the stream has a message from before this creation time. Then the server has only changed that time.
+    async fn has_older_message(&self, created: &str) -> Result<bool, Fault> {
+        let first = self.api.next_whole(&self.stream, ">", 1).await;
+        let first = first.map_err(|error| error.fault("follow the stream", &self.stream))?;
+        Ok(first.is_some_and(|first| parse_commit_time(&first.time) < parse_commit_time(created)))
     }
 
     /// Takes the next message of the consumer, which is created if there is none. `None` if the request has to be repeated.

@@ -19,6 +19,8 @@ pub struct StreamTimes {
     pub first: u64,
     /// The last sequence that it ever had.
     pub last: u64,
+    /// When that message was stored, even if it was removed since.
+    pub last_at: Option<Timestamp>,
 }
 
 impl StreamTimes {
@@ -32,7 +34,8 @@ impl StreamTimes {
         let info =
             api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
         let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
-        Ok(Self { api, stream: stream.to_owned(), created: parse_commit_time(&info.created), first, last })
+        let (created, last_at) = (parse_commit_time(&info.created), parse_commit_time(&info.state.last_ts));
+        Ok(Self { api, stream: stream.to_owned(), created, first, last, last_at })
     }
 
     /// Returns sequence and time of the first message with a subject of `filter`, at or after a sequence.

@@ -118,14 +118,23 @@ impl StreamMark {
         self.created == created && last_sequence < self.last_sequence
     }
 
+    /// Returns whether an event of a stream with this creation time was stored already in the known state.
+    #[must_use]
+    pub fn includes(&self, created: &str, event: StoredEvent) -> bool {
+        self.event == Some(event) || (self.created == created && event.sequence <= self.last_sequence)
+    }
+
     /// Returns the event that must be read from the stream as it is `now`, if the stream's last event does not show enough.
     #[must_use]
     pub fn to_look_for(&self, now: &Self) -> Option<StoredEvent> {
-        self.event.filter(|event| self.created == now.created && now.event != Some(*event))
+        self.event.filter(|event| now.event != Some(*event))
     }
 
     /// Compares the stream with its state `now`. `found` is the position of the message at the sequence of the last known event. It is
     /// `None` if that message no longer exists; this proves nothing, because age, limits and consumers remove messages.
+    ///
+    /// Another creation time counts only if the event is not there. Older servers report the time of a restart as the creation time of a
+    /// stream that was edited after it.
     ///
     /// # Errors
     ///
@@ -136,7 +145,8 @@ impl StreamMark {
         if *last_sequence == 0 {
             return Ok(());
         }
-        let what = if now.created != *created {
+        let has_event = event.is_some_and(|event| now.event == Some(event) || found == Some(Some(event.position)));
+        let what = if now.created != *created && !has_event {
             format!("stream {stream:?} was recreated: it was created at {created}, now at {}", now.created)
         } else if now.last_sequence < *last_sequence {
             format!(

@@ -94,7 +94,7 @@ impl Claim {
         let Some(tail) = now.event.filter(|tail| tail.position.history.system_id == self.history.system_id) else {
             return Ok(());
         };
-        let was_seen = |seen: &StreamMark| seen.created == now.created && tail.sequence <= seen.last_sequence;
+        let was_seen = |seen: &StreamMark| seen.includes(&now.created, tail);
         let may_be_of_another = self.shares_stream && tail.position.commit_lsn <= self.wal_end;
         if may_be_of_another || self.checkpoint.stream.as_ref().is_some_and(was_seen) {
             return Ok(());

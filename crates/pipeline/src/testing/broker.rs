@@ -209,6 +209,14 @@ impl Broker {
         state.restart(0, others);
     }
 
+    /// Restarts the broker, which loses nothing but reports another creation time for the stream.
+    pub fn change_creation_time(&self) {
+        let mut state = self.lock();
+        state.made += 1;
+        let all = state.stream.len();
+        state.restart(all, 0);
+    }
+
     /// Returns the state of the stream.
     #[must_use]
     pub fn mark(&self) -> StreamMark {

@@ -160,7 +160,7 @@ impl Queue {
     fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
         let (Some(tail), Some(identity)) = (&opened.tail, &self.identity) else { return Ok(()) };
         // The stream's content at the time of the checkpoint was compared then.
-        let known = |seen: &StreamMark| seen.created == opened.created && tail.sequence <= seen.last_sequence;
+        let known = |seen: &StreamMark| seen.includes(&opened.created, *tail);
         let checked = self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
         if checked || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
             return Ok(());

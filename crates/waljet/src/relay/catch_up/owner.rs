@@ -67,7 +67,8 @@ impl Owner {
     /// it, and shows that this is the database's own stream.
     pub(super) fn own_part(&self, stream: StreamMark) -> StreamMark {
         let Self::Poll(leased) = self else { return stream };
-        let is_own = leased.stream.as_ref().is_some_and(|seen| seen.created == stream.created);
+        let is_same = |seen: &StreamMark| seen.created == stream.created || seen.event == stream.event;
+        let is_own = leased.stream.as_ref().is_some_and(is_same);
         let system_id = leased.server.history.system_id;
         StreamMark {
             event: stream.event.filter(|event| !is_own || event.position.history.system_id == system_id),
