@@ -92,7 +92,7 @@ async fn a_stream_that_only_reports_another_creation_time_is_read_on() -> Result
             world.effects(effects).await?;
             change_creation_time(&world.nats).await
         };
-        world.run_until(world.consumer().await?, async |tx, event| record(tx, event).await, changed).await?;
+        world.run_until(world.consumer().await?, async |tx, event| record(tx, event).await, Box::pin(changed)).await?;
     }
     world.check().await
 }
