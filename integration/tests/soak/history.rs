@@ -109,9 +109,11 @@ async fn changed(run: &str, pair: &Pair, mode: &str, store: &str) -> Result<()> 
     say(&bench.tally.report(&bench.rig.log(), &comparison));
     say(&format!("{run}: {times} gaps were closed by `waljet run --catch-up`"));
     ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
+    // Beside another publisher, a new stream accepts the messages that are in flight, before the older events of the catch-up.
+    let reordered = if shared { 0 } else { comparison.reordered_in_key };
     // What the database forgot stays in the stream, where consumers may have seen it.
     ensure!(
-        (comparison.lost, comparison.duplicated) == (0, 0),
+        (comparison.lost, comparison.duplicated, reordered) == (0, 0, 0),
         "the committed and the stored events differ: {comparison}\n{}",
         bench.rig.log()
     );
