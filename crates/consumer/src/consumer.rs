@@ -4,12 +4,11 @@ use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
-use async_nats::jetstream::Context;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use waljet_fault::Fault;
+use waljet_stream::{Broker, Requests};
 
-use crate::broker::Broker;
 use crate::delivery::Events;
 use crate::error::{Error, SETTINGS};
 use crate::keeper::Keeper;
@@ -32,10 +31,10 @@ const LONGEST_NAME: usize = 200;
 ///
 /// The server cannot be reached, or refuses the login.
 pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<Consumer<P>, Error> {
-    let context = nats.into().connect().await?;
+    let requests = nats.into().connect().await?;
     let retries = Retries { in_memory: Duration::from_secs(30), attempts: 15 };
     Ok(Consumer {
-        context,
+        requests,
         pool,
         timeout: retries.in_memory,
         name: String::new(),
@@ -52,7 +51,7 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
 /// A consumer that is being set up. It begins with [`run`](Self::run), [`call`](Self::call) or [`events`](Self::events).
 #[must_use = "it begins with `run`, `call` or `events`"]
 pub struct Consumer<P> {
-    context: Context,
+    requests: Requests,
     pool: P,
     timeout: Duration,
     name: String,
@@ -79,7 +78,7 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets which events are read, such as `outbox.order.>`. Call it again for more subjects (nats-server 2.10 or later).
+    /// Sets which events are read, such as `outbox.order.>`. Call it again for more subjects.
     ///
     /// A subject that is added later counts from the consumer's position on.
     pub fn subject(mut self, subject: impl Into<String>) -> Self {
@@ -192,7 +191,7 @@ impl<P: Pool + Clone> Consumer<P> {
         if subjects.is_empty() {
             subjects.push(">".to_owned());
         }
-        let broker = Broker::find(self.context, self.stream, subjects).await?;
+        let broker = Broker::find(self.requests, self.stream, subjects).await?;
         let keeper = Keeper::new(self.pool);
         keeper.prepare().await?;
         let (deliveries, receiver) = mpsc::channel(self.limits.lanes);

@@ -4,6 +4,7 @@
 
 mod ownership;
 mod waiting;
+pub(crate) mod watchdog;
 
 pub(crate) use self::ownership::{Begun, Looked, Owned, STAND_BY, Taken, add, begin, look, prepare, take_over};
 pub(crate) use self::waiting::WAKE;

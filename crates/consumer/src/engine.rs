@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_fault::Fault;
+use waljet_stream::Refused;
 
-use crate::broker::Refused;
 use crate::database::{STAND_BY, Taken};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
 use crate::keeper::{Job, Reply};
@@ -39,7 +39,11 @@ impl Service {
                 after = taken.position.sequence,
                 "owner of the consumer"
             );
-            let end = self.own(since, taken).await;
+            let guard = Box::pin(self.keeper.guard(owned));
+            let end = tokio::select! {
+                end = self.own(since, taken) => end,
+                () = guard => Ok(End::TakenOver),
+            };
             if let Ok(End::TakenOver) = end {
                 tracing::warn!(
                     consumer = self.name,
@@ -137,8 +141,17 @@ impl Service {
         };
         match Session::new(self, since, &taken, opened).run(self).await? {
             End::Gap(gap) => Err(self.fault(gap, None)),
+            End::Removed { from, to } => {
+                Err(self.fault(Gap::Expired { from, to }, Some(&removed_id(taken.created, to))))
+            }
             end => Ok(end),
         }
+    }
+
+    /// Returns whether the loss of removed messages up to this sequence was accepted.
+    pub(crate) fn accepts_removed(&self, created: i64, sequence: u64) -> bool {
+        let end = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
+        self.accepted.iter().filter_map(end).any(|end: u64| end >= sequence)
     }
 
     /// Reports a gap. It has an id only if the consumer's position is known to be affected.
@@ -166,6 +179,11 @@ impl Service {
         );
         Fault::new(code, format!("events may be missing: {what}")).hint(hint)
     }
+}
+
+/// Names the messages that were removed from the middle of a stream, up to a sequence.
+fn removed_id(created: i64, to: u64) -> String {
+    format!("removed-{created}-{to}")
 }
 
 /// Names a gap, so that accepting it accepts no other one.

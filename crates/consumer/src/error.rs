@@ -3,15 +3,12 @@
 use std::fmt;
 
 pub use waljet_fault::{Code, Fault};
+pub use waljet_stream::{BROKER, STREAM};
 
 /// A setting of the consumer cannot be used.
 pub const SETTINGS: Code = Code::halt("consumer-settings");
 /// The database refused a statement of the crate, or could not be reached at the start.
 pub const DATABASE: Code = Code::halt("consumer-database");
-/// The NATS server could not be reached at the start, or gave an unexpected answer.
-pub const BROKER: Code = Code::halt("consumer-nats");
-/// There is no stream that can be read.
-pub const STREAM: Code = Code::halt("consumer-stream");
 /// Somebody removed the consumer from the database.
 pub const REMOVED: Code = Code::halt("consumer-removed");
 /// Another process has become the owner.

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use async_nats::HeaderMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use waljet_event::headers;
+use waljet_stream::{Message, StreamPosition};
 
 /// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for each other.
 const LONGEST_KEY: usize = 500;
@@ -29,7 +29,7 @@ const LONGEST_KEY: usize = 500;
 pub struct Event {
     id: Arc<str>,
     subject: String,
-    headers: HeaderMap,
+    headers: Vec<(String, String)>,
     payload: Bytes,
 }
 
@@ -43,11 +43,20 @@ struct Head<'a> {
 
 impl Event {
     /// Takes a message. One without an id gets the stream's name and its sequence.
-    pub(crate) fn new(message: async_nats::Message, stream: &str, sequence: u64) -> Self {
-        let headers = message.headers.unwrap_or_default();
-        let id = headers.get(headers::MSG_ID).map(|id| headers::decoded(id.as_str()).into());
-        let id = id.unwrap_or_else(|| format!("{stream}:{sequence}").into());
-        Self { id, subject: message.subject.as_str().to_owned(), headers, payload: message.payload }
+    pub(crate) fn new(message: Message, stream: &str) -> Self {
+        let id = message.header(headers::MSG_ID).map(|id| headers::decoded(id).into());
+        let id = id.unwrap_or_else(|| format!("{stream}:{}", message.position.sequence).into());
+        Self { id, subject: message.subject, headers: message.headers, payload: message.payload }
+    }
+
+    /// Returns what turns the messages of a stream into events.
+    pub(crate) fn of_stream(stream: &str) -> impl Fn(Message) -> (StreamPosition, Self) + use<> {
+        let stream = stream.to_owned();
+        move |message| (message.position, Self::new(message, &stream))
+    }
+
+    fn sent_header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has its own.
@@ -95,7 +104,7 @@ impl Event {
     /// Returns a header's value, decoded if waljet had to encode it.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<Cow<'_, str>> {
-        self.headers.get(name).map(|value| headers::decoded(value.as_str()))
+        self.sent_header(name).map(headers::decoded)
     }
 
     /// Returns the payload as it was inserted into the outbox.
@@ -130,21 +139,19 @@ impl Event {
 
     /// Returns what keeps its order, and the same without the aggregate's type if the message states it.
     pub(crate) fn keys(&self) -> (Arc<str>, Option<Arc<str>>) {
-        let Some(id) = self.headers.get(headers::AGGREGATE_ID) else {
+        let Some(id) = self.sent_header(headers::AGGREGATE_ID) else {
             return (key(&headers::encoded(&self.subject)), None);
         };
-        let short = key(&["/", &headers::encoded(id.as_str())].concat());
-        match self.headers.get(headers::AGGREGATE_TYPE) {
-            Some(of) => (key(&[&*headers::encoded(of.as_str()), &short].concat()), Some(short)),
+        let short = key(&["/", &headers::encoded(id)].concat());
+        match self.sent_header(headers::AGGREGATE_TYPE) {
+            Some(of) => (key(&[&*headers::encoded(of), &short].concat()), Some(short)),
             None => (short, None),
         }
     }
 
     /// Returns all but the payload, to be stored.
     pub(crate) fn head(&self) -> Vec<u8> {
-        let values = self.headers.iter().flat_map(|(name, values)| {
-            values.iter().map(|value| (name.to_string().into(), Cow::Borrowed(value.as_str())))
-        });
+        let values = self.headers.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
         let head = Head { id: (&*self.id).into(), subject: (&*self.subject).into(), headers: values.collect() };
         // Texts have no values that JSON cannot hold.
         serde_json::to_vec(&head).unwrap_or_default()
@@ -153,10 +160,7 @@ impl Event {
     /// Reads what was stored.
     pub(crate) fn from_parts(head: &[u8], payload: Vec<u8>) -> Result<Self, serde_json::Error> {
         let head: Head<'_> = serde_json::from_slice(head)?;
-        let mut headers = HeaderMap::new();
-        for (name, value) in &head.headers {
-            headers.append(name.as_ref(), value.as_ref());
-        }
+        let headers = head.headers.into_iter().map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
         Ok(Self { id: head.id.into(), subject: head.subject.into_owned(), headers, payload: payload.into() })
     }
 }
@@ -171,18 +175,13 @@ mod tests {
     use super::*;
 
     fn event(headers: &[(&str, &str)]) -> Event {
-        let mut map = HeaderMap::new();
-        headers.iter().for_each(|(name, value)| map.append(*name, *value));
-        let message = async_nats::Message {
+        let message = Message {
+            position: StreamPosition { sequence: 7, stored_at: 0 },
             subject: "outbox.order.created".into(),
-            reply: None,
+            headers: headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
             payload: "{\"total\": 1.5}".into(),
-            headers: Some(map),
-            status: None,
-            description: None,
-            length: 0,
         };
-        Event::new(message, "OUTBOX", 7)
+        Event::new(message, "OUTBOX")
     }
 
     #[test]

@@ -91,6 +91,11 @@ impl Keeper {
         })
     }
 
+    /// Lets the server end this owner's transactions if the process freezes. Never ends.
+    pub(crate) fn guard(&self, owned: Owned) -> impl Future<Output = ()> + use<> {
+        crate::database::watchdog::guard(self.pool.clone(), owned)
+    }
+
     /// Does a job, and tries again for as long as the database is unavailable.
     pub(crate) async fn perform(self, job: Job) -> Result<Reply, Fault> {
         let mut pause = PAUSES.0;

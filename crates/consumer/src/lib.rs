@@ -111,6 +111,9 @@
 //! The id stands for this one gap, so it does no harm if it stays in the code. The copies are at the end of the stream, so they are processed
 //! **after** later events of their aggregates.
 //!
+//! Messages that were removed behind an older one count, too: by a limit for each subject, a purge of a subject, or one by one.
+//! The stream does not tell their subjects, so the consumer also ends if they were for others.
+//!
 //! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored stream with events that the consumer
 //! may have processed before. After you accept the gap, these have their effects **again**. If that must never happen, let the handler call
 //! `waljet.first_time` (from `waljet init --consumer`) or use a unique index on the event's original id.
@@ -131,7 +134,6 @@
 #[cfg(not(any(feature = "sqlx", feature = "tokio-postgres", feature = "reader")))]
 compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` or `tokio-postgres`");
 
-mod broker;
 mod consumer;
 mod database;
 mod delivery;
@@ -149,6 +151,7 @@ mod rules;
 mod service;
 mod session;
 mod sql;
+mod tls;
 
 pub use consumer::{Consumer, connect};
 pub use database::SCHEMA;

@@ -4,12 +4,13 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::path::PathBuf;
 
-use async_nats::jetstream::{self, Context};
 use async_nats::{ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
 use waljet_fault::Fault;
+use waljet_stream::Requests;
 
 use crate::error::BROKER;
+use crate::tls;
 
 /// A NATS server, and how to log in. A URL alone is enough in many cases.
 ///
@@ -24,13 +25,26 @@ pub struct Nats {
     credentials: Option<PathBuf>,
     authorities: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
+    nkey: Option<String>,
+    tls_first: bool,
+    api_prefix: String,
+    inbox_prefix: Option<String>,
 }
 
 impl Nats {
     /// Names the server, or several ones with commas between them. A URL can have a user and a password, or a token.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
-        Self { url: url.into(), credentials: None, authorities: None, identity: None }
+        Self {
+            url: url.into(),
+            credentials: None,
+            authorities: None,
+            identity: None,
+            nkey: None,
+            tls_first: false,
+            api_prefix: "$JS.API".to_owned(),
+            inbox_prefix: None,
+        }
     }
 
     /// Sets the file with the user's credentials (`.creds`).
@@ -54,7 +68,41 @@ impl Nats {
         self
     }
 
-    pub(crate) async fn connect(self) -> Result<Context, Fault> {
+    /// Sets the seed of the user's NKey, which begins with `SU`.
+    #[must_use]
+    pub fn nkey(mut self, seed: impl Into<String>) -> Self {
+        self.nkey = Some(seed.into());
+        self
+    }
+
+    /// Begins with TLS at once, for a server with `handshake_first`.
+    #[must_use]
+    pub fn tls_first(mut self) -> Self {
+        self.tls_first = true;
+        self
+    }
+
+    /// Names the JetStream domain of the stream, if the server is outside of it, as a leaf node is.
+    #[must_use]
+    pub fn domain(self, domain: impl Into<String>) -> Self {
+        self.api_prefix(format!("$JS.{}.API", domain.into()))
+    }
+
+    /// Sets the prefix under which the account has imported the JetStream API. It replaces a domain.
+    #[must_use]
+    pub fn api_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.api_prefix = prefix.into();
+        self
+    }
+
+    /// Sets the prefix of the subjects for answers, for a user that may not subscribe to `_INBOX.>`.
+    #[must_use]
+    pub fn inbox_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.inbox_prefix = Some(prefix.into());
+        self
+    }
+
+    pub(crate) async fn connect(self) -> Result<Requests, Fault> {
         let failed = |cause: Box<dyn StdError + Send + Sync>| {
             Fault::new(BROKER, "could not connect to the NATS server")
                 .hint("check its URL and the credentials")
@@ -64,12 +112,16 @@ impl Nats {
         if let Some(file) = self.credentials {
             options = options.credentials_file(file).await.map_err(|error| failed(error.into()))?;
         }
-        if let Some(file) = self.authorities {
-            options = options.add_root_certificates(file);
+        if let Some(seed) = self.nkey {
+            options = options.nkey(seed.trim().to_owned());
         }
-        if let Some((certificate, key)) = self.identity {
-            options = options.add_client_certificate(certificate, key);
+        if self.tls_first {
+            options = options.tls_first();
         }
+        if let Some(prefix) = self.inbox_prefix {
+            options = options.custom_inbox_prefix(prefix.trim_end_matches('.'));
+        }
+        options = options.tls_client_config(tls::config(self.authorities.as_deref(), self.identity).map_err(failed)?);
         let urls: Result<Vec<ServerAddr>, _> = self.url.split(',').map(|url| url.trim().parse()).collect();
         let urls = urls.map_err(|error| failed(error.into()))?;
         // The client ignores the login in a URL.
@@ -80,7 +132,7 @@ impl Nats {
             None => options,
         };
         let client = options.connect(urls).await.map_err(|error| failed(error.into()))?;
-        Ok(jetstream::new(client))
+        Ok(Requests::new(client, &self.api_prefix))
     }
 }
 

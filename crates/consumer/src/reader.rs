@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::Context;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
+pub use waljet_stream::Requests;
+use waljet_stream::{Broker, Part, Refused};
 
-use crate::broker::{Broker, Refused};
 use crate::event::Event;
 pub use crate::rules::Position;
 pub use crate::rules::gap::Gap;
@@ -34,8 +34,8 @@ impl Stream {
     /// # Errors
     ///
     /// There is none, or it cannot be read by position.
-    pub async fn open(context: Context, name: &str, subjects: &str) -> Result<Self, Fault> {
-        let broker = Broker::find(context, Some(name.to_owned()), vec![subjects.to_owned()]).await?;
+    pub async fn open(requests: Requests, name: &str, subjects: &str) -> Result<Self, Fault> {
+        let broker = Broker::find(requests, Some(name.to_owned()), vec![subjects.to_owned()]).await?;
         let created = broker.look(Position::default()).await.map_err(not_seen)?.created;
         Ok(Self { broker, created })
     }
@@ -66,7 +66,15 @@ impl Stream {
     ///
     /// Any fault of a request. A stream that does not exist is one, too: it may come back from a backup.
     pub async fn event(&self, position: Position) -> Result<Option<Event>, Fault> {
-        self.broker.event(position).await.map_err(|refused| refused.fault("read a message"))
+        let found = self.broker.message(position.sequence, Part::Whole).await;
+        let found = found.map_err(|refused| refused.fault("read a message"))?;
+        Ok(found.filter(|found| found.position == position).map(|found| Event::new(found, &self.broker.stream)))
+    }
+
+    /// Returns why a reader of this stream is stuck, if one is.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<Arc<String>> {
+        self.broker.obstacle()
     }
 
     /// Begins to read after a position. When nothing arrives for `idle`, the stream is looked at.
@@ -74,7 +82,13 @@ impl Stream {
         let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE);
         let (sender, messages) = mpsc::channel(size as usize);
         // It ends when nobody takes its messages any more.
-        tokio::spawn(self.broker.clone().read(self.created, after, after.sequence, sender));
+        tokio::spawn(self.broker.clone().read(
+            self.created,
+            after,
+            after.sequence,
+            sender,
+            Event::of_stream(&self.broker.stream),
+        ));
         Pages {
             stream: self.clone(),
             messages,
@@ -100,9 +114,11 @@ pub struct Page {
     pub events: Vec<(Position, Event)>,
     /// The last message, which may have another subject.
     pub to: Position,
+    /// The range in which messages were removed that were not read. Their subjects are unknown.
+    pub removed: Option<(u64, u64)>,
 }
 
-/// Reads pages. Nothing is missing in or between them.
+/// Reads pages. Nothing is missing in or between them, unless a page says so.
 #[derive(Debug)]
 pub struct Pages {
     stream: Stream,
@@ -155,25 +171,27 @@ impl Pages {
                         after: to,
                         events: std::mem::take(&mut events),
                         to: self.last,
+                        removed: None,
                     });
                 }
                 looked?;
             }
             if self.last.sequence > after {
-                return Ok(Page { after, events, to: self.last });
+                return Ok(Page { after, events, to: self.last, removed: self.reading.take_removed() });
             }
         }
     }
 
     /// Checks that the messages that did not arrive have other subjects, and moves on over those at the end.
     async fn look(&mut self) -> Result<(), Gap> {
+        let (broker, mut obstacle) = (&self.stream.broker, None);
         let seen = loop {
-            match self.stream.broker.look(self.last).await {
+            match Box::pin(broker.look_ahead(self.last, self.reading.checked(), self.reading.read())).await {
                 Ok(seen) => break seen,
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
-                // The task that reads has the same problem, and logs it.
-                Err(Refused::Failed(_)) => sleep(LOOK_AGAIN).await,
+                Err(refused) => drop(obstacle.replace(broker.report(not_seen(refused).summary()))),
             }
+            sleep(LOOK_AGAIN).await;
         };
         same_stream(self.stream.created, self.last, &seen)?;
         let end = self.reading.check(self.reading.read(), &seen)?;

@@ -3,8 +3,8 @@
 use std::future::pending;
 
 use tokio::sync::{mpsc, watch};
+use waljet_stream::Broker;
 
-use crate::broker::Broker;
 use crate::delivery::Delivery;
 use crate::keeper::Keeper;
 use crate::rules::Limits;

@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use waljet_fault::Fault;
+use waljet_stream::Refused;
 
-use crate::broker::Refused;
 use crate::database::{Taken, WAKE};
 use crate::delivery::{Delivery, Outcome, Ownership};
 use crate::event::Event;
@@ -32,6 +32,11 @@ pub(crate) enum End {
     Stopped,
     TakenOver,
     Gap(Gap),
+    /// Messages in this range were removed behind an older one, and not all of them were read.
+    Removed {
+        from: u64,
+        to: u64,
+    },
 }
 
 /// What the stream looked like, and what was read and finished before it was asked.
@@ -74,7 +79,8 @@ impl Session {
         let (sender, messages) = mpsc::channel(READ_AHEAD);
         // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any more.
         let (broker, after) = (service.broker.clone(), taken.position.sequence.saturating_sub(REMEMBERED));
-        tokio::spawn(broker.read(taken.created, taken.position, after, sender));
+        let convert = Event::of_stream(&broker.stream);
+        tokio::spawn(broker.read(taken.created, taken.position, after, sender, convert));
         Self {
             flow: Flow::new(opened, service.limits),
             reading: Reading::new(taken.position),
@@ -134,8 +140,8 @@ impl Session {
                 }
                 (read, position, seen) = ready(self.look.as_mut()) => {
                     self.look = None;
-                    if let Err(gap) = self.looked(read, position, seen) {
-                        return Ok(End::Gap(gap));
+                    if let Err(end) = self.looked(service, read, position, seen) {
+                        return Ok(end);
                     }
                 }
                 _ = tick.tick() => self.look_again(service),
@@ -149,9 +155,10 @@ impl Session {
     /// Moves the position on once more, so that the next start has less to read.
     async fn finish(mut self, service: &Service) -> End {
         let (read, position) = (self.reading.read(), self.flow.done_to());
-        let Ok(seen) = timeout(TICK, service.broker.look(position)).await else { return End::Stopped };
-        if let Err(gap) = self.looked(read, position, seen) {
-            return End::Gap(gap);
+        let look = Box::pin(service.broker.look_ahead(position, self.reading.checked(), read));
+        let Ok(seen) = timeout(TICK, look).await else { return End::Stopped };
+        if let Err(end) = self.looked(service, read, position, seen) {
+            return end;
         }
         let job = Job::Settle { owned: self.ownership.owned, from: self.settled.0, to: self.position };
         // If it fails, the next owner skips what is finished.
@@ -233,21 +240,36 @@ impl Session {
         let is_idle = read == read_then && position == position_then;
         if self.look.is_none() && !self.stopping && (!is_idle || at.elapsed() >= IDLE) {
             self.looked = (Instant::now(), read, position);
-            self.look = Some(Box::pin(async move { (read, position, broker.look(position).await) }));
+            let checked = self.reading.checked();
+            self.look =
+                Some(Box::pin(async move { (read, position, broker.look_ahead(position, checked, read).await) }));
         }
     }
 
-    fn looked(&mut self, read: u64, position: Position, seen: Result<Seen, Refused>) -> Result<(), Gap> {
+    fn looked(
+        &mut self,
+        service: &Service,
+        read: u64,
+        position: Position,
+        seen: Result<Seen, Refused>,
+    ) -> Result<(), End> {
         let seen = match seen {
             Ok(seen) => seen,
-            Err(Refused::NotFound) => return Err(Gap::Recreated),
+            Err(Refused::NotFound) => return Err(End::Gap(Gap::Recreated)),
             Err(refused) => {
                 tracing::warn!(error = refused.fault("look at the stream").summary(), "the position does not move on");
                 return Ok(());
             }
         };
-        same_stream(self.created, position, &seen)?;
-        if let Some(last) = self.reading.check(read, &seen)? {
+        same_stream(self.created, position, &seen).map_err(End::Gap)?;
+        let end = self.reading.check(read, &seen).map_err(End::Gap)?;
+        if let Some((from, to)) =
+            self.reading.take_removed().filter(|(_, to)| !service.accepts_removed(self.created, *to))
+        {
+            // With those that are still ahead, so that an operator has to decide only once.
+            return Err(End::Removed { from, to: seen.removed.iter().map(|(_, to)| *to).fold(to, u64::max) });
+        }
+        if let Some(last) = end {
             self.flow.skip_to(last);
         }
         self.position = position;

@@ -7,10 +7,10 @@ use async_nats::jetstream::{self, Context};
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::time::Instant;
-use waljet_consumer::reader::{Gap, Page, Pages, Position, Stream};
+use waljet_consumer::reader::{Gap, Page, Pages, Position, Requests, Stream};
 use waljet_fault::{Action, Fault};
 
-use crate::error::{GAP, STREAM};
+use crate::error::{EXPIRED, GAP, STREAM};
 
 /// How often the stream is looked at while no event arrives.
 const IDLE: Duration = Duration::from_secs(2);
@@ -26,6 +26,7 @@ const SKIPPED: u64 = 1000;
 #[derive(Clone, Debug)]
 pub struct Source {
     pub(crate) context: Context,
+    requests: Requests,
     stream: String,
     subjects: String,
 }
@@ -35,6 +36,7 @@ impl Source {
     #[must_use]
     pub fn new(client: async_nats::Client, api_prefix: &str, (stream, subjects): (&str, &str)) -> Self {
         Self {
+            requests: Requests::new(client.clone(), api_prefix),
             context: jetstream::with_prefix(client, api_prefix),
             stream: stream.to_owned(),
             subjects: subjects.to_owned(),
@@ -42,7 +44,7 @@ impl Source {
     }
 
     pub(crate) async fn open(&self) -> Result<Stream, Fault> {
-        Stream::open(self.context.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)
+        Stream::open(self.requests.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -94,7 +96,17 @@ pub(crate) fn stream_fault(fault: Fault) -> Fault {
 
 /// Returns the pages of the main reader. Waiting for the next one is cancel safe.
 pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'static, Result<Page, Gap>> {
-    unfold(stream.pages(after, IDLE).await, |mut pages| async move { Some((pages.next().await, pages)) }).boxed()
+    unfold(stream.pages(after, IDLE).await, |mut pages| async move { Some((next(&mut pages).await, pages)) }).boxed()
+}
+
+/// Reads a page, and reports the messages that were removed from it. One erased message must not stop all targets.
+async fn next(pages: &mut Pages) -> Result<Page, Gap> {
+    let page = pages.next().await?;
+    if let Some((from, to)) = page.removed {
+        let hint = "to send them: add a name to deliver.replays, and run waljet replay with that name";
+        tracing::error!(code = %EXPIRED, from, to, hint, "messages were removed from the stream that may have been for a target");
+    }
+    Ok(page)
 }
 
 /// The open scans, the last one that was used at the end.
@@ -127,7 +139,7 @@ impl Scans {
         };
         let mut page = Ok(scan.page.clone());
         while scan.page.to.sequence <= after {
-            page = scan.pages.next().await.map(Arc::new);
+            page = next(&mut scan.pages).await.map(Arc::new);
             scan.page = match &page {
                 Ok(page) => page.clone(),
                 Err(Gap::Expired { to, .. }) => empty_page(*to),
@@ -144,5 +156,5 @@ impl Scans {
 }
 
 fn empty_page(after: u64) -> Arc<Page> {
-    Arc::new(Page { after, events: Vec::new(), to: Position { sequence: after, stored_at: 0 } })
+    Arc::new(Page { after, events: Vec::new(), to: Position { sequence: after, stored_at: 0 }, removed: None })
 }

@@ -321,7 +321,7 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
         STREAM_MISSING => "waljet init".to_owned(),
         STREAM_FULL => format!("raise the limit that nats stream info {stream} shows, or nats stream purge {stream} --keep=N"),
         STREAM_SEALED => format!("create another stream: a sealed one never accepts messages again (nats stream info {stream})"),
-        STREAM_SUBJECTS => format!("nats stream edit {stream} --subjects=SUBJECT,..."),
+        STREAM_SUBJECTS => format!("give this relay a stream of its own with nats.stream and waljet init; or nats stream edit {stream} --subjects=SUBJECT,... with the present subjects and the new ones, because it replaces the list"),
         STREAM_LEADERLESS => format!("start the missing servers; see nats stream info {stream}"),
         RESOURCES => "nats account info shows the limits; raise max_file of the server or of the account, or free space".to_owned(),
         JETSTREAM_UNAVAILABLE => {

@@ -38,3 +38,4 @@ pub use setup::check::check;
 pub use setup::provision::{Done, Outcome, StreamSettings, check_init, init, plan};
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};
+pub use waljet_stream::gap::Gap;

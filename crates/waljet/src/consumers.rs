@@ -8,7 +8,7 @@ pub(crate) mod monitor;
 use serde::Serialize;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{Client, NatsOptions, StreamTimes};
+use waljet_jetstream::{Client, Gap, NatsOptions, StreamTimes};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 
@@ -119,17 +119,11 @@ impl<'a> Reader<'a> {
 
 /// Returns the code of the crate if the stream does not continue at the consumer's position.
 pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Option<&'static str>, Fault> {
-    let found = stream.stored_at(row.position).await?;
-    let last_at = stream.last_at.filter(|_| stream.last == row.position && row.position > 0);
-    let has_message = row.stored_at.is_some() && row.stored_at == found.or(last_at);
-    if stream.created != Some(row.stream_created) && !has_message {
-        return Ok(Some("consumer-stream-recreated"));
-    }
-    let times = row.stored_at.zip(found);
-    if stream.last < row.position || times.is_some_and(|(expected, found)| expected != found) {
-        return Ok(Some("consumer-stream-went-back"));
-    }
-    Ok((stream.first > row.position + 1).then_some("consumer-events-expired"))
+    Ok(stream.gap(row.stream_created, row.position, row.stored_at).await?.map(|gap| match gap {
+        Gap::Recreated => "consumer-stream-recreated",
+        Gap::WentBack => "consumer-stream-went-back",
+        Gap::Expired { .. } => "consumer-events-expired",
+    }))
 }
 
 /// Finds the one consumer of this name.

@@ -7,6 +7,7 @@ mod gaps;
 mod handlers;
 mod monitoring;
 mod processes;
+mod reading;
 mod settings;
 mod world;
 

@@ -9,7 +9,7 @@ use crate::rules::{LEASE, Opened, Position, Ticket};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// The number of the locks, WALJ in ASCII. The second half is the consumer's id.
-const LOCK: i32 = 1_463_897_418;
+pub(super) const LOCK: i32 = 1_463_897_418;
 
 /// How long a new owner waits for open transactions of the last one, before it ends the old ones.
 const PATIENCE: &str = "SET LOCAL lock_timeout = '1s'";

@@ -17,7 +17,6 @@
 //! The simulation runs all of it with crashes at each step.
 
 mod flow;
-pub(crate) mod gap;
 mod lane;
 mod lease;
 mod recent;
@@ -33,7 +32,8 @@ pub(crate) use lane::{Arrived, Loaded, Stored, Ticket, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use recent::REMEMBERED;
 pub(crate) use retry::{Failure, Retries, Tried, Tries};
-pub use window::Position;
+pub use waljet_stream::StreamPosition as Position;
+pub(crate) use waljet_stream::gap;
 
 /// Time since the process became the owner.
 pub(crate) type Time = Duration;

@@ -2,14 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// A position in the stream: everything up to this message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Position {
-    /// The message's sequence; 0 is before the first one.
-    pub sequence: u64,
-    /// When the stream stored it, in microseconds since 2000. Another message with the same sequence has another time. 0 if unknown.
-    pub stored_at: i64,
-}
+use super::Position;
 
 /// The messages that were read, from the first unfinished one on.
 #[derive(Debug)]

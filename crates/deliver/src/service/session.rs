@@ -203,7 +203,10 @@ impl Session {
             None if !deliverer.source.is_connected() => {
                 State::Waiting { code: STREAM, reason: "the connection to NATS is lost".to_owned() }
             }
-            None => self.sender.recent_fault().unwrap_or(State::Delivering),
+            None => match self.sender.stream.obstacle() {
+                Some(reason) => State::Waiting { code: STREAM, reason: reason.to_string() },
+                None => self.sender.recent_fault().unwrap_or(State::Delivering),
+            },
         };
         if state != self.reported.0 {
             state.log();

@@ -3,6 +3,7 @@
 //! async-nats parses replies into types that servers before 2.10 do not fill completely. So the few necessary fields are parsed here,
 //! each with a default.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Client, RequestErrorKind, Subscriber};
@@ -12,10 +13,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use waljet_fault::Fault;
+use waljet_stream::{Part, Requests, Selection};
 
 use crate::connect::answer::{ApiError, parse};
-use crate::connect::client::{Connection, ConnectionEvents};
+use crate::connect::client::{Connection, ConnectionEvents, Reconnect};
 use crate::connect::stored::{Message, Stored, body, is_marker, message, stored};
+use crate::options::NatsOptions;
 use crate::{error, subject};
 
 /// The JetStream API of one account.
@@ -23,6 +26,7 @@ use crate::{error, subject};
 pub(crate) struct Api {
     client: Client,
     events: Option<watch::Receiver<ConnectionEvents>>,
+    origin: Option<Arc<(NatsOptions, Vec<String>)>>,
     prefix: String,
     timeout: Duration,
 }
@@ -121,12 +125,69 @@ pub(crate) struct ConsumerConfig {
 impl Api {
     /// Creates the API on a connection that a lane owns.
     pub(crate) fn new(connection: &Connection, prefix: String, timeout: Duration) -> Self {
-        Self { client: connection.client.clone(), events: Some(connection.events.clone()), prefix, timeout }
+        Self {
+            client: connection.client.clone(),
+            events: Some(connection.events.clone()),
+            origin: Some(connection.origin.clone()),
+            prefix,
+            timeout,
+        }
     }
 
     /// Creates the API on an existing client.
     pub(crate) fn on_client(client: &Client, prefix: String, timeout: Duration) -> Self {
-        Self { client: client.clone(), events: None, prefix, timeout }
+        Self { client: client.clone(), events: None, origin: None, prefix, timeout }
+    }
+
+    /// Returns the way to the shared reader.
+    pub(crate) fn requests(&self) -> Requests {
+        Requests::new(self.client.clone(), &self.prefix)
+    }
+
+    /// The same for a consumer. The client drops its connection at a header that is not UTF-8, and a lane must not lose
+    /// its own. So it gets another one, if the server allows that.
+    pub(crate) async fn requests_apart(&self) -> Requests {
+        let Some((options, known)) = self.origin.as_deref() else { return self.requests() };
+        let opened = Box::pin(Connection::open(options, known, Reconnect::Once)).await;
+        opened.map_or_else(|_| self.requests(), |connection| Requests::new(connection.client, &self.prefix))
+    }
+
+    /// Reads the headers of the first message at or after a sequence, if the leader's answer with the whole message
+    /// might end a leaf node's connection. After `None` the leader has to be asked.
+    async fn peek(&self, stream: &str, filter: &str, from: u64) -> Option<Message> {
+        if !self.requests().is_remote() {
+            return None;
+        }
+        // A consumer would be a real one in a stream that removes consumed messages. Half of the limit is safe.
+        let info = self.stream_info(stream).await.ok()?;
+        if info.removes_consumed() || info.state.bytes < self.client.server_info().max_payload as u64 / 2 {
+            return None;
+        }
+        let (filters, requests) = ([filter.to_owned()], self.requests_apart().await);
+        let found = Box::pin(requests.peek(Selection { stream, filters: &filters, from, part: Part::Headers })).await;
+        found.ok().flatten().map(Message::without_body)
+    }
+
+    /// Reads the message with a sequence, perhaps without its body.
+    async fn head(&self, stream: &str, sequence: u64) -> Result<Option<Message>, ApiError> {
+        if let Some(found) = Box::pin(self.peek(stream, ">", sequence)).await.filter(|found| found.seq == sequence) {
+            return Ok(Some(found));
+        }
+        let request = format!("STREAM.MSG.GET.{stream}");
+        message(&self.request_raw(&request, json!({ "seq": sequence }).to_string().into()).await?)
+    }
+
+    /// Reads the first message with a subject of `filter` and at least this sequence, perhaps without its body.
+    pub(crate) async fn next_head(
+        &self,
+        stream: &str,
+        filter: &str,
+        sequence: u64,
+    ) -> Result<Option<Message>, ApiError> {
+        match Box::pin(self.peek(stream, filter, sequence)).await {
+            Some(found) => Ok(Some(found)),
+            None => self.next_whole(stream, filter, sequence).await,
+        }
     }
 
     /// Reads the stream's information from its leader.
@@ -179,9 +240,7 @@ impl Api {
     /// Reads one message from the stream's leader. A marker that the server wrote for a removed message belongs to no publisher; it is
     /// returned as an unreadable message.
     pub(crate) async fn message(&self, stream: &str, sequence: u64) -> Result<Option<Stored>, ApiError> {
-        let request = format!("STREAM.MSG.GET.{stream}");
-        let answer = self.request_raw(&request, json!({ "seq": sequence }).to_string().into()).await?;
-        let Some(found) = message(&answer)? else { return Ok(None) };
+        let Some(found) = self.head(stream, sequence).await? else { return Ok(None) };
         let block = found.headers();
         let stored = Stored::read(found.seq, &block);
         Ok(Some(Stored { unreadable: stored.unreadable || is_marker(&block), ..stored }))
@@ -243,9 +302,7 @@ impl Api {
 
     /// Reads the subject and the time of a message.
     pub(crate) async fn place(&self, stream: &str, sequence: u64) -> Result<Option<(String, String)>, ApiError> {
-        let request = format!("STREAM.MSG.GET.{stream}");
-        let found = message(&self.request_raw(&request, json!({ "seq": sequence }).to_string().into()).await?)?;
-        Ok(found.map(|Message { subject, time, .. }| (subject, time)))
+        Ok(self.head(stream, sequence).await?.map(|Message { subject, time, .. }| (subject, time)))
     }
 
     /// Reads the first message that matches `filter`, at or after a sequence, from the stream's leader.
@@ -255,7 +312,8 @@ impl Api {
         filter: &str,
         sequence: u64,
     ) -> Result<Option<Stored>, ApiError> {
-        self.get(stream, json!({ "seq": sequence, "next_by_subj": filter })).await
+        let found = self.next_head(stream, filter, sequence).await?;
+        Ok(found.map(|found| Stored::read(found.seq, &found.headers())))
     }
 
     /// Reads the sequences between the stream's first and last one that were removed.
@@ -276,15 +334,23 @@ impl Api {
 
     /// Creates a consumer that is removed when it is not used. Returns its name and its number of messages.
     pub(crate) async fn create_consumer(&self, stream: &str, config: &Value) -> Result<(String, u64), ApiError> {
+        self.create_limited(stream, config).await.map(|(name, pending, _)| (name, pending))
+    }
+
+    /// The same, and also returns how many messages one request may ask for.
+    pub(crate) async fn create_limited(&self, stream: &str, config: &Value) -> Result<(String, u64, u64), ApiError> {
         #[derive(Deserialize)]
         struct Created {
             name: String,
             #[serde(default)]
             num_pending: u64,
+            #[serde(default)]
+            config: Value,
         }
         let body = json!({ "stream_name": stream, "config": config });
         let created: Created = self.request(&format!("CONSUMER.CREATE.{stream}"), body.to_string().into()).await?;
-        Ok((created.name, created.num_pending))
+        let most = created.config["max_batch"].as_u64().filter(|most| *most > 0);
+        Ok((created.name, created.num_pending, most.unwrap_or(u64::MAX)))
     }
 
     /// Reads all consumers of a stream.

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::future::ready;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(crate) struct Connection {
     pub(crate) client: Client,
     /// The events of the connection.
     pub(crate) events: watch::Receiver<ConnectionEvents>,
+    /// How it was made, and which other servers were known.
+    pub(crate) origin: Arc<(NatsOptions, Vec<String>)>,
 }
 
 /// The events of a connection since it was made.
@@ -100,7 +103,7 @@ impl Connection {
         }
         let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
         match tokio::time::timeout(limit, connect.connect(servers)).await {
-            Ok(Ok(client)) => Ok(Self { client, events }),
+            Ok(Ok(client)) => Ok(Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) }),
             Ok(Err(error)) => Err(fault(options, &witness, error)),
             Err(_) => Err(silent(options)),
         }

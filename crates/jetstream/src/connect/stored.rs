@@ -7,6 +7,7 @@ use serde::Deserialize;
 use waljet_event::{Position, Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::IdDigest;
+use waljet_stream::headers::value as header;
 
 use crate::connect::answer::{ApiError, parse};
 use crate::error;
@@ -83,14 +84,22 @@ pub(crate) struct Message {
 }
 
 impl Message {
+    /// Takes the headers of a message that a consumer has sent.
+    pub(crate) fn without_body(message: waljet_stream::Message) -> Self {
+        let lines = message.headers.iter().flat_map(|(name, value)| [name.as_str(), ": ", value.as_str(), "\r\n"]);
+        let block: String = std::iter::once("NATS/1.0\r\n").chain(lines).collect();
+        Self {
+            seq: message.position.sequence,
+            subject: message.subject,
+            time: headers::commit_time(Timestamp(message.position.stored_at)).unwrap_or_default(),
+            hdrs: Some(STANDARD.encode(block)),
+            data: String::new(),
+        }
+    }
+
     /// Returns the header block in the form of NATS.
     pub(crate) fn headers(&self) -> Vec<u8> {
         self.hdrs.as_ref().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default()
-    }
-
-    /// Returns the payload.
-    pub(crate) fn body(&self) -> Result<Vec<u8>, ApiError> {
-        body(&self.data)
     }
 }
 
@@ -111,15 +120,6 @@ pub(crate) fn message(answer: &[u8]) -> Result<Option<Message>, ApiError> {
         }
         Err(error) => Err(error),
     }
-}
-
-/// Returns a header's value from a header block, in the form in which it was sent.
-fn header<'a>(block: &'a [u8], name: &str) -> Option<&'a str> {
-    let text = std::str::from_utf8(block).ok()?;
-    text.split("\r\n").skip(1).find_map(|line| {
-        let (found, value) = line.split_once(':')?;
-        (found == name).then(|| value.trim_matches([' ', '\t']))
-    })
 }
 
 /// Decodes the body of a message. An empty body is a deleted key, so unreadable data must not result in an empty body.

@@ -11,6 +11,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Action, Fault};
+use waljet_stream::{Part, Receipt, Selection};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
@@ -18,6 +19,7 @@ use crate::connect::client::connect;
 use crate::connect::link::{self, Consumed, Link, Outgoing};
 use crate::connect::stored::{Message, Stored};
 use crate::options::NatsOptions;
+use crate::read::failed;
 use crate::read::placed::places;
 use crate::{error, subject};
 
@@ -31,8 +33,6 @@ const BATCH_BYTES: usize = 4 * 1024 * 1024;
 const EXPIRES: Duration = Duration::from_secs(5);
 /// How long to wait for any answer.
 const SILENCE: Duration = Duration::from_secs(10);
-/// An unused consumer is removed after this time.
-const CONSUMER_LIFE: Duration = Duration::from_secs(30);
 /// After this many attempts without a new message, reading has failed.
 const ATTEMPTS: u32 = 5;
 
@@ -155,7 +155,7 @@ impl BulkReader {
             || limit(config.max_bytes).is_some_and(|most| state.bytes + LARGE_MESSAGE.min(most / 2) >= most);
         let mut up_to = None;
         if is_full && config.discard != "new" {
-            let first = self.api.next_whole(&self.stream, ">", state.first_seq).await;
+            let first = self.api.next_head(&self.stream, ">", state.first_seq).await;
             if let Some(first) = first.map_err(|error| self.failed(error))? {
                 // The database's clock may be ahead of the broker's.
                 up_to =
@@ -200,42 +200,33 @@ impl BulkReader {
             self.next = end + 1;
             return Ok(());
         }
-        let mut config = json!({
-            "deliver_policy": "by_start_sequence", "opt_start_seq": self.next,
-            "ack_policy": "none", "replay_policy": "instant", "mem_storage": true, "num_replicas": 1,
-            "inactive_threshold": CONSUMER_LIFE.as_nanos() as u64,
-        });
-        match self.filters.as_slice() {
-            [all] if all == ">" => {}
-            [filter] => config["filter_subject"] = json!(filter),
-            filters => config["filter_subjects"] = json!(filters),
-        }
-        let consumer = match self.api.create_consumer(&self.stream, &config).await {
-            Ok((consumer, _)) => consumer,
+        let selection = Selection { stream: &self.stream, filters: &self.filters, from: self.next, part: Part::Whole };
+        let (consumer, batch) = match self.api.create_limited(&self.stream, &selection.consumer()).await {
+            Ok((consumer, _, most)) => (consumer, most.min(BATCH)),
             // The maximum of consumers is reached, or this kind is not allowed.
             Err(ApiError::Broker { .. }) => return self.read_singly(end.min(self.next + BATCH), take).await,
             Err(error) => return Err(self.failed(error)),
         };
-        let result = self.pull(&consumer, end, take).await;
+        let result = self.pull(&consumer, batch, end, take).await;
         // If this fails, the server removes it after a while.
         let _ = self.api.delete_consumer(&self.stream, &consumer).await;
         result
     }
 
-    async fn pull(&mut self, consumer: &str, end: u64, take: &mut Take<'_>) -> Result<(), Fault> {
+    async fn pull(&mut self, consumer: &str, batch: u64, end: u64, take: &mut Take<'_>) -> Result<(), Fault> {
         let inbox = format!("{}.{consumer}", self.inbox);
         let mut link: Link = Box::pin(link::open(&self.nats, &[])).await?;
         link.subscribe(&inbox, SILENCE).await?;
         let subject = format!("{}.CONSUMER.MSG.NEXT.{}.{consumer}", self.nats.js_prefix(), self.stream);
         let bytes = BATCH_BYTES + link.max_payload;
-        let body = json!({ "batch": BATCH, "max_bytes": bytes, "expires": EXPIRES.as_nanos() as u64 });
+        let body = json!({ "batch": batch, "max_bytes": bytes, "expires": EXPIRES.as_nanos() as u64 });
         let body = Bytes::from(body.to_string());
         let request = Outgoing { subject: &subject, reply: (&inbox, ""), payload: Some(&body), ..Outgoing::default() };
         link.publish(&request);
         let (mut delivered, mut of_request) = (0, 0);
         loop {
             let then = link.consume(|message: &Consumed<'_>| {
-                let Some([sequence, number, nanos, pending]) = numbers(message.reply) else {
+                let Some(Receipt { position, number, pending }) = Receipt::parse(message.reply) else {
                     // A status ends the request. Newer servers send one even after a complete batch.
                     return Ok(match of_request {
                         0 if message.headers.starts_with(b"NATS/1.0 409 Batch Completed") => Then::Continue,
@@ -243,17 +234,18 @@ impl BulkReader {
                         _ => Then::Request,
                     });
                 };
+                let sequence = position.sequence;
                 (delivered, of_request) = (delivered + 1, of_request + 1);
                 if number != delivered || !(self.next..=end).contains(&sequence) {
                     return Ok(Then::Stop);
                 }
-                let stored_at = i64::try_from(nanos / 1000).ok().map(Timestamp::from_unix_micros);
+                let stored_at = Some(Timestamp(position.stored_at));
                 let Consumed { subject, headers, payload, .. } = *message;
                 take(&StreamMessage { sequence, stored_at, subject: self.original(subject), headers, payload })?;
                 self.next = sequence + 1;
                 Ok::<_, Fault>(match of_request {
                     _ if sequence == end || pending == 0 => Then::Stop,
-                    BATCH => Then::Request,
+                    _ if of_request == batch => Then::Request,
                     _ => Then::Continue,
                 })
             });
@@ -273,15 +265,22 @@ impl BulkReader {
     }
 
     async fn read_singly(&mut self, end: u64, take: &mut Take<'_>) -> Result<(), Fault> {
-        while let Some(found) = self.message_from(self.next).await?.filter(|found| found.seq <= end) {
+        let requests = self.api.requests();
+        loop {
+            let selection =
+                Selection { stream: &self.stream, filters: &self.filters, from: self.next, part: Part::Whole };
+            let found = Box::pin(requests.first(selection)).await.map_err(|refused| failed(refused, &self.stream))?;
+            let Some(found) = found.filter(|found| found.position.sequence <= end) else { break };
+            let lines = found.headers.iter().flat_map(|(name, value)| [name.as_str(), ": ", value.as_str(), "\r\n"]);
+            let block: String = std::iter::once("NATS/1.0\r\n").chain(lines).chain(["\r\n"]).collect();
             take(&StreamMessage {
-                sequence: found.seq,
-                stored_at: headers::parse_commit_time(&found.time),
+                sequence: found.position.sequence,
+                stored_at: Some(Timestamp(found.position.stored_at)),
                 subject: self.original(found.subject.as_bytes()),
-                headers: &found.headers(),
-                payload: &found.body().map_err(|error| self.failed(error))?,
+                headers: block.as_bytes(),
+                payload: &found.payload,
             })?;
-            self.next = found.seq + 1;
+            self.next = found.position.sequence + 1;
         }
         self.next = end + 1;
         Ok(())
@@ -291,8 +290,7 @@ impl BulkReader {
     async fn message_from(&self, sequence: u64) -> Result<Option<Message>, Fault> {
         let mut found = Vec::new();
         for filter in &self.filters {
-            found
-                .extend(self.api.next_whole(&self.stream, filter, sequence).await.map_err(|error| self.failed(error))?);
+            found.extend(self.api.next_head(&self.stream, filter, sequence).await.map_err(|error| self.failed(error))?);
         }
         Ok(found.into_iter().min_by_key(|message| message.seq))
     }
@@ -307,24 +305,3 @@ impl BulkReader {
 }
 
 type Take<'a> = dyn FnMut(&StreamMessage<'_>) -> Result<(), Fault> + 'a;
-
-/// Parses the stream sequence, the consumer sequence, the time and the number of pending messages from a reply subject. Its two forms are
-/// described at [`place`](crate::read::scan::place).
-fn numbers(reply: &[u8]) -> Option<[u64; 4]> {
-    let before = if memchr::memchr_iter(b'.', reply).count() == 8 { 5 } else { 7 };
-    let mut tokens = reply.split(|byte| *byte == b'.').skip(before);
-    let mut next = || std::str::from_utf8(tokens.next()?).ok()?.parse().ok();
-    Some([next()?, next()?, next()?, next()?])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn both_forms_of_the_reply_subject_have_the_numbers() {
-        assert_eq!(numbers(b"$JS.ACK.S.c.1.42.7.1700.3"), Some([42, 7, 1700, 3]));
-        assert_eq!(numbers(b"$JS.ACK._.account.S.c.1.42.7.1700.3.token"), Some([42, 7, 1700, 3]));
-        assert_eq!(numbers(b""), None);
-    }
-}

@@ -5,35 +5,26 @@
 
 use std::time::Duration;
 
-use async_nats::{Client, Subscriber};
+use async_nats::Client;
 use bytes::Bytes;
-use futures_util::StreamExt;
-use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use waljet_event::Timestamp;
 use waljet_event::headers::{MARKER_REASON, parse_commit_time};
 use waljet_fault::Fault;
+use waljet_stream::{Cursor, Message, Part, Refused, Selection};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
-use crate::connect::stored::Message;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
+use crate::read::failed;
 use crate::read::placed::places;
-use crate::read::scan::place;
 use crate::read::seek::{SeekTarget, seek};
 
 /// Messages that are asked for at once.
-const BATCH: usize = 64;
-/// How long the server keeps a request for messages that are not there yet.
-const EXPIRES: Duration = Duration::from_secs(5);
-/// How much later its answer may come.
+const BATCH: u64 = 64;
+/// How long a new leader may take to apply its log.
 const LATE: Duration = Duration::from_secs(2);
-/// The server removes an unused consumer after this time.
-const CONSUMER_LIFE: Duration = Duration::from_secs(60);
 /// The polling interval if there is no consumer, and the pause before a lost consumer is recreated.
 const AGAIN: Duration = Duration::from_millis(200);
-/// The answers to a request that found nothing in its time.
-const NOTHING_YET: [u16; 2] = [404, 408];
 
 /// Where to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,9 +62,9 @@ pub struct Follower {
     next: u64,
     /// Whether a consumer can read the stream without changing it.
     consumes: bool,
-    consumer: Option<String>,
-    /// Messages that were asked for, and how many are still to come.
-    batch: Option<(Subscriber, usize)>,
+    /// Whether the stream removes consumed messages.
+    is_queue: bool,
+    cursor: Option<Cursor>,
 }
 
 impl Follower {
@@ -108,8 +99,8 @@ impl Follower {
             filters,
             next: next.max(1),
             consumes,
-            consumer: None,
-            batch: None,
+            is_queue: !consumes,
+            cursor: None,
         })
     }
 
@@ -124,19 +115,11 @@ impl Follower {
     /// A message may be lost if it is cancelled.
     pub async fn next(&mut self) -> Result<Arrived, Fault> {
         loop {
-            let arrived = if self.consumes { self.take_next().await? } else { self.ask_for_next().await? };
-            match arrived {
-                Some(arrived) => {
-                    self.next = arrived.sequence + 1;
-                    if arrived.headers.iter().all(|(name, _)| name != MARKER_REASON) {
-                        return Ok(arrived);
-                    }
-                }
-                None if self.consumes && self.consumer.is_some() => {}
-                None => {
-                    sleep(AGAIN).await;
-                    self.follow_reset().await?;
-                }
+            let Some(message) = Box::pin(self.take_next()).await? else { continue };
+            let Message { position, subject, headers, payload } = message;
+            self.next = position.sequence + 1;
+            if headers.iter().all(|(name, _)| name != MARKER_REASON) {
+                return Ok(Arrived { sequence: position.sequence, subject, headers, payload });
             }
         }
     }
@@ -158,120 +141,45 @@ impl Follower {
 
     /// Returns whether the stream has a message from before this creation time. Then the server has only changed that time.
     async fn has_older_message(&self, created: &str) -> Result<bool, Fault> {
-        let first = self.api.next_whole(&self.stream, ">", 1).await;
+        let first = self.api.next_head(&self.stream, ">", 1).await;
         let first = first.map_err(|error| error.fault("follow the stream", &self.stream))?;
         Ok(first.is_some_and(|first| parse_commit_time(&first.time) < parse_commit_time(created)))
     }
 
-    /// Takes the next message of the consumer, which is created if there is none. `None` if the request has to be repeated.
-    async fn take_next(&mut self) -> Result<Option<Arrived>, Fault> {
-        let Some(consumer) = self.consumer.clone() else {
-            return self.consume().await.map(|()| None);
-        };
-        let (mut answers, left) = match self.batch.take() {
-            Some((answers, left)) if left > 0 => (answers, left),
-            _ => (self.api.next_messages(&self.stream, &consumer, BATCH, EXPIRES).await?, BATCH),
-        };
-        let Ok(Some(message)) = timeout(EXPIRES + LATE, answers.next()).await else {
-            // The connection was lost, and maybe the consumer with it.
-            self.consumer = None;
-            return Ok(None);
-        };
-        if let Some(status) = message.status {
-            if !NOTHING_YET.contains(&status.as_u16()) {
-                self.consumer = None;
-            }
-            return Ok(None);
+    /// Takes the next message from the consumer, or else from the leader. `None` if there is none yet.
+    async fn take_next(&mut self) -> Result<Option<Message>, Fault> {
+        if let Some(cursor) = &mut self.cursor
+            && let Ok(Some(message)) = cursor.next().await
+        {
+            return Ok(Some(message));
         }
-        let Some((sequence, _)) = message.reply.as_deref().and_then(place) else { return Ok(None) };
-        self.batch = Some((answers, left - 1));
-        // A consumer that was recreated starts at the position of the previous one.
-        if sequence < self.next {
-            return Ok(None);
+        // Its replica may be behind, or the client cannot parse the next message.
+        if let Some(cursor) = self.cursor.take() {
+            cursor.close().await;
         }
-        let headers = message.headers.iter().flat_map(async_nats::HeaderMap::iter);
-        let headers =
-            headers.flat_map(|(name, values)| values.iter().map(move |value| (name.to_string(), value.to_string())));
-        Ok(Some(Arrived {
-            sequence,
-            subject: message.subject.to_string(),
-            headers: headers.collect(),
-            payload: message.payload,
-        }))
-    }
-
-    /// Creates a consumer.
-    async fn consume(&mut self) -> Result<(), Fault> {
-        self.batch = None;
         self.follow_reset().await?;
-        let mut config = json!({
-            "deliver_policy": "by_start_sequence", "opt_start_seq": self.next,
-            "ack_policy": "none", "replay_policy": "instant", "mem_storage": true, "num_replicas": 1,
-            "inactive_threshold": u64::try_from(CONSUMER_LIFE.as_nanos()).unwrap_or(u64::MAX),
-        });
-        match self.filters.as_slice() {
-            [filter] => config["filter_subject"] = json!(filter),
-            // Servers that transform subjects take several.
-            filters => config["filter_subjects"] = json!(filters),
-        }
-        match self.api.create_consumer(&self.stream, &config).await {
-            Ok((consumer, _)) => self.consumer = Some(consumer),
-            // The stream has as many consumers as it may have, or is gone: asking for the message shows which of the two.
-            Err(ApiError::Broker { err_code, description }) => {
-                tracing::debug!(
-                    stream = self.stream,
-                    err_code,
-                    description,
-                    "no consumer to follow the stream: asking for each message"
-                );
-                self.consumes = false;
+        let requests = self.api.requests();
+        let selection = Selection { stream: &self.stream, filters: &self.filters, from: self.next, part: Part::Whole };
+        let found =
+            if self.is_queue { requests.first_of_leader(selection).await } else { requests.first(selection).await };
+        let found = found.map_err(|refused| failed(refused, &self.stream))?;
+        if self.consumes {
+            let from = found.as_ref().map_or(self.next, |found| found.position.sequence + 1);
+            match Cursor::open(&requests, Selection { from, ..selection }, BATCH).await {
+                Ok(cursor) => self.cursor = Some(cursor),
+                Err(Refused::Answered(..)) => self.consumes = false,
+                Err(refused) => return Err(failed(refused, &self.stream)),
             }
-            Err(error) => return Err(error.fault("follow the stream", &self.stream)),
+        } else if found.is_none() {
+            sleep(AGAIN).await;
         }
-        Ok(())
-    }
-
-    /// Asks for the next message. `None` if there is none yet.
-    async fn ask_for_next(&mut self) -> Result<Option<Arrived>, Fault> {
-        let mut first: Option<Message> = None;
-        for filter in &self.filters {
-            let found = self.api.next_whole(&self.stream, filter, self.next).await;
-            let found = found.map_err(|error| error.fault("follow the stream", &self.stream))?;
-            let is_first = |found: &Message| first.as_ref().is_none_or(|first| found.seq < first.seq);
-            if let Some(found) = found.filter(is_first) {
-                first = Some(found);
-            }
-        }
-        let Some(found) = first else { return Ok(None) };
-        let payload = found.body().map_err(|error| error.fault("follow the stream", &self.stream))?;
-        let headers = header_lines(&found.headers());
-        Ok(Some(Arrived { sequence: found.seq, subject: found.subject, headers, payload: payload.into() }))
+        Ok(found)
     }
 
     /// Removes the consumer. Otherwise the server would remove it after a while.
     pub async fn close(self) {
-        if let Some(consumer) = &self.consumer {
-            let _ = self.api.delete_consumer(&self.stream, consumer).await;
+        if let Some(cursor) = self.cursor {
+            cursor.close().await;
         }
-    }
-}
-
-/// Reads a header block as NATS encodes it.
-fn header_lines(block: &[u8]) -> Vec<(String, String)> {
-    let text = String::from_utf8_lossy(block);
-    let line = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
-    text.split("\r\n").skip(1).filter_map(line).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn headers_of_a_stored_message_are_read_in_their_order() {
-        let found = header_lines(b"NATS/1.0\r\nNats-Msg-Id: 7\r\nA: b: c\r\nA: \r\n\r\n");
-        let own = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert_eq!(found, [own("Nats-Msg-Id", "7"), own("A", "b: c"), own("A", "")]);
-        assert!(header_lines(b"").is_empty());
     }
 }

@@ -6,26 +6,18 @@
 
 use std::ops::{ControlFlow, RangeInclusive};
 
-use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use serde_json::json;
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, Instant};
 use waljet_fault::Fault;
+use waljet_stream::{Cursor, Part, Selection};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::stored::Stored;
-use crate::error;
 use crate::read::placed::places;
 
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
 const BATCH: u64 = 1024;
-
-/// An unused consumer is removed after this time.
-const CONSUMER_LIFE: Duration = Duration::from_secs(30);
-
-/// If the stream sends nothing for this long, the read has failed.
-const SILENCE: Duration = Duration::from_secs(5);
 
 /// The first step of a search from the end of the stream: one window, which is enough if a relay was killed.
 const FIRST_STEP: u64 = 1024;
@@ -39,9 +31,6 @@ const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
 
 /// How often the progress of a long read is logged.
 const PROGRESS: Duration = Duration::from_secs(3);
-
-/// The status if a request found nothing in time, or without waiting.
-const NOTHING_MORE: [u16; 2] = [404, 408];
 
 /// A reader of one stream, which counts its messages.
 #[derive(Debug)]
@@ -135,36 +124,48 @@ impl<'a> Scan<'a> {
         range: RangeInclusive<u64>,
         mut take: impl FnMut(&Stored) -> ControlFlow<()> + Send,
     ) -> Result<(), Fault> {
-        // A replica that lacks the latest messages may serve the consumer. So only the leader's last message shows that everything was
-        // read.
-        let mut last = None;
-        for filter in &self.filters {
-            let found = self.api.last_message(self.stream, filter).await.map_err(|e| self.failed(e))?;
-            last = last.max(found.map(|found| found.sequence));
-        }
-        let Some(last) = last.filter(|_| !self.consumed) else {
-            // 2.9 does not find the message if it was deleted.
+        if self.consumed {
             return self.read_singly(range, take).await;
-        };
-        if last < *range.start() {
-            return Ok(());
         }
-        let end = last.min(*range.end());
-        let config = consumer_config(&self.filters, *range.start());
-        let (consumer, pending) = match self.api.create_consumer(self.stream, &config).await {
-            Ok(created) => created,
-            // The maximum of consumers is reached, or consumers must have a shorter life or more replicas.
-            Err(ApiError::Broker { err_code, description }) => {
-                let stream = self.stream;
-                tracing::debug!(%stream, err_code, description, "no consumer to read the stream back: asking for each message");
-                return self.read_singly(*range.start()..=end, take).await;
+        let (mut from, end) = range.into_inner();
+        let (mut singly, mut requests) = (1, None);
+        // A replica that lacks the latest messages may serve the consumer. So only the leader shows that everything was read.
+        while from <= end {
+            let Some(first) = self.next(from).await?.filter(|first| first.sequence <= end) else { break };
+            if take(&first).is_break() || first.sequence == end {
+                break;
             }
-            Err(error) => return Err(self.failed(error)),
-        };
-        let result = self.pull(&consumer, pending, end, &mut take).await;
-        // If this fails, the server removes it after a while.
-        let _ = self.api.delete_consumer(self.stream, &consumer).await;
-        result
+            from = first.sequence + 1;
+            let requests = match &requests {
+                Some(requests) => requests,
+                None => &*requests.insert(Box::pin(self.api.requests_apart()).await),
+            };
+            let selection = Selection { stream: self.stream, filters: &self.filters, from, part: Part::Headers };
+            let opened = Box::pin(Cursor::open(requests, selection, BATCH.min(end + 1 - from))).await;
+            let Ok(mut cursor) = opened else {
+                tracing::debug!(stream = self.stream, "no consumer to read the stream back: asking for each message");
+                return self.read_singly(from..=end, take).await;
+            };
+            let before = from;
+            let is_done = Box::pin(self.pull(&mut cursor, &mut from, end, &mut take)).await.is_break();
+            Box::pin(cursor.close()).await;
+            if is_done {
+                break;
+            }
+            // The more often a consumer brings nothing, the more is read without one.
+            singly = if from > before { 1 } else { (singly * 2).min(BATCH) };
+            if singly > 2 {
+                let (to, mut is_done) = (end.min(from + singly), false);
+                let note = |message: &Stored| {
+                    let flow = take(message);
+                    is_done = flow.is_break();
+                    flow
+                };
+                self.read_singly(from..=to, note).await?;
+                from = if is_done { end } else { to } + 1;
+            }
+        }
+        Ok(())
     }
 
     async fn read_singly(
@@ -195,51 +196,30 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
+    /// Reads as far as the consumer gets. Breaks if nothing more is needed.
     async fn pull(
         &mut self,
-        consumer: &str,
-        mut pending: u64,
+        cursor: &mut Cursor,
+        from: &mut u64,
         end: u64,
         take: &mut (impl FnMut(&Stored) -> ControlFlow<()> + Send),
-    ) -> Result<(), Fault> {
-        loop {
-            // If none is pending, the replica lacks the latest messages, which will arrive.
-            let (most, expires) = (if pending == 0 { BATCH } else { pending.min(BATCH) }, SILENCE);
-            let size = usize::try_from(most).unwrap_or(usize::MAX);
-            let mut batch = self.api.next_messages(self.stream, consumer, size, expires).await?;
-            let mut any = false;
-            for _ in 0..most {
-                let Ok(Some(message)) = timeout(expires + SILENCE, batch.next()).await else {
-                    return Err(self.silent(end));
-                };
-                if let Some(status) = message.status {
-                    if NOTHING_MORE.contains(&status.as_u16()) {
-                        break;
-                    }
-                    let what = format!("read back stream {:?}: the consumer ended with {status}", self.stream);
-                    return Err(Fault::new(error::UNEXPECTED_ANSWER, what));
-                }
-                let Some((sequence, left)) = message.reply.as_deref().and_then(place) else {
-                    let what = format!("read back stream {:?}: a message names no sequence", self.stream);
-                    return Err(Fault::new(error::UNEXPECTED_ANSWER, what));
-                };
-                // Another publisher may have continued to write.
-                if sequence > end {
-                    return Ok(());
-                }
-                (any, pending) = (true, left);
-                self.messages += 1;
-                self.log_progress(sequence, end);
-                let headers = message.headers.as_ref();
-                let header = |name: &str| headers.and_then(|headers| headers.get(name)).map(|value| value.as_str());
-                if take(&Stored::new(sequence, header)).is_break() || sequence == end {
-                    return Ok(());
-                }
+    ) -> ControlFlow<()> {
+        while cursor.pending() > 0
+            && let Ok(Some(message)) = cursor.next().await
+        {
+            let sequence = message.position.sequence;
+            // Another publisher may have continued to write.
+            if sequence > end {
+                return ControlFlow::Break(());
             }
-            if !any {
-                return Err(self.silent(end));
+            (*from, self.messages) = (sequence + 1, self.messages + 1);
+            self.log_progress(sequence, end);
+            take(&Stored::new(sequence, |name| message.header(name)))?;
+            if sequence == end {
+                return ControlFlow::Break(());
             }
         }
+        ControlFlow::Continue(())
     }
 
     /// Logs the progress of a long read.
@@ -254,50 +234,9 @@ impl<'a> Scan<'a> {
     fn failed(&self, error: ApiError) -> Fault {
         error.fault("read back the stream", self.stream)
     }
-
-    fn silent(&self, end: u64) -> Fault {
-        let what = format!("read back stream {:?}: no more messages arrived before sequence {end}", self.stream);
-        Fault::new(error::TIMEOUT, what)
-    }
 }
 
-fn consumer_config(filters: &[String], start: u64) -> serde_json::Value {
-    let mut config = json!({
-        "deliver_policy": "by_start_sequence", "opt_start_seq": start,
-        "ack_policy": "none", "replay_policy": "instant",
-        "headers_only": true, "mem_storage": true, "num_replicas": 1,
-        "inactive_threshold": u64::try_from(CONSUMER_LIFE.as_nanos()).unwrap_or(u64::MAX),
-    });
-    match filters {
-        [filter] => config["filter_subject"] = json!(filter),
-        // Servers with subject transforms accept several.
-        filters => config["filter_subjects"] = json!(filters),
-    }
-    config
-}
-
-/// Parses the stream sequence and the number of pending messages from a reply subject of the form
-/// `$JS.ACK.<stream>.<consumer>.<deliveries>.<stream sequence>.<consumer sequence>.<time>.<pending>`. Two more tokens, domain and
-/// account, may come before the stream, and one at the end.
+/// Returns the stream sequence and the number of pending messages from the reply subject of a delivered message.
 pub(crate) fn place(reply: &str) -> Option<(u64, u64)> {
-    let tokens: Vec<&str> = reply.split('.').collect();
-    let at = match tokens.len() {
-        9 => 5,
-        11.. => 7,
-        _ => return None,
-    };
-    Some((tokens.get(at)?.parse().ok()?, tokens.get(at + 3)?.parse().ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_sequence_is_found_in_both_forms_of_the_reply_subject() {
-        assert_eq!(place("$JS.ACK.S.c.1.42.7.1700000000000000000.3"), Some((42, 3)));
-        assert_eq!(place("$JS.ACK._.acc.S.c.1.42.7.1700000000000000000.3"), Some((42, 3)));
-        assert_eq!(place("$JS.ACK._.acc.S.c.1.42.7.1700000000000000000.3.token"), Some((42, 3)));
-        assert_eq!(place("$JS.ACK.S"), None);
-    }
+    waljet_stream::Receipt::parse(reply.as_bytes()).map(|receipt| (receipt.position.sequence, receipt.pending))
 }

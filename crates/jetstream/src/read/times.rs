@@ -4,6 +4,8 @@ use async_nats::Client;
 use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
+use waljet_stream::StreamPosition;
+use waljet_stream::gap::{Gap, Seen, can_begin};
 
 use crate::connect::api::Api;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
@@ -44,7 +46,7 @@ impl StreamTimes {
     ///
     /// Any fault of the request.
     pub async fn next(&self, filter: &str, sequence: u64) -> Result<Option<(u64, Timestamp)>, Fault> {
-        let found = self.api.next_whole(&self.stream, filter, sequence).await;
+        let found = self.api.next_head(&self.stream, filter, sequence).await;
         let found = found.map_err(|error| error.fault("read a message", &self.stream))?;
         Ok(found.and_then(|message| Some((message.seq, parse_commit_time(&message.time)?))))
     }
@@ -57,6 +59,28 @@ impl StreamTimes {
     pub async fn stored_at(&self, sequence: u64) -> Result<Option<Timestamp>, Fault> {
         let next = self.next(">", sequence.max(1)).await?;
         Ok(next.filter(|(found, _)| *found == sequence).map(|(_, time)| time))
+    }
+
+    /// Returns what is missing after a position, in the stream that was created at this time.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the request.
+    pub async fn gap(
+        &self,
+        created: Timestamp,
+        sequence: u64,
+        stored_at: Option<Timestamp>,
+    ) -> Result<Option<Gap>, Fault> {
+        let micros = |time: Option<Timestamp>| time.map_or(0, |time| time.0);
+        let seen = Seen {
+            created: micros(self.created),
+            first: self.first,
+            last: StreamPosition { sequence: self.last, stored_at: micros(self.last_at) },
+            stored_at: self.stored_at(sequence).await?.map(|time| time.0),
+            ..Seen::default()
+        };
+        Ok(can_begin(created.0, StreamPosition { sequence, stored_at: micros(stored_at) }, &seen).err())
     }
 
     /// Returns the sequence after which all messages were stored at this time or later.

@@ -101,10 +101,13 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
     } else {
         let what = format!("stream {stream:?} stores {taken}, expected {space}");
         let fault = Fault::acting(error::STREAM_SUBJECTS, Action::Halt, what);
-        checks.push(Check::fault(
-            "stream subjects",
-            fault.hint(format!("nats stream edit {stream} --subjects={space:?}")),
-        ));
+        // The command replaces the list, and the other subjects may be those of another relay.
+        let kept = filters.iter().filter(|filter| !subject::covers(space, filter));
+        let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
+        let hint = format!(
+            "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: nats stream edit {stream} --subjects={all:?}"
+        );
+        checks.push(Check::fault("stream subjects", fault.hint(hint)));
     }
     checks
 }

@@ -105,7 +105,8 @@ impl Stream {
             created: self.created,
             first: self.messages.front().map_or(self.last.sequence + 1, |first| first.position.sequence),
             last: self.last,
-            last_match: matching.map(|message| message.position.sequence),
+            removed: Vec::new(),
+            unread: matching.map(|message| message.position.sequence),
             stored_at: at.map(|message| message.position.stored_at),
         }
     }

@@ -3,21 +3,23 @@
 //! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A reader gets no notice of
 //! this, and would continue after the gap.
 
-use super::Position;
+use crate::StreamPosition as Position;
 
 /// What the stream looks like.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Seen {
+#[derive(Clone, Debug, Default)]
+pub struct Seen {
     /// When the stream was created.
-    pub(crate) created: i64,
+    pub created: i64,
     /// The sequence of the first message that it still has.
-    pub(crate) first: u64,
+    pub first: u64,
     /// The last message that it ever had.
-    pub(crate) last: Position,
-    /// The last message that this consumer reads.
-    pub(crate) last_match: Option<u64>,
+    pub last: Position,
+    /// Ranges, with both ends, in which messages were removed behind an older one that stays.
+    pub removed: Vec<(u64, u64)>,
+    /// A message for this reader. If one follows after those that were read, it is such a one.
+    pub unread: Option<u64>,
     /// When the message was stored that was asked for, if the stream still has it.
-    pub(crate) stored_at: Option<i64>,
+    pub stored_at: Option<i64>,
 }
 
 /// Events may be missing.
@@ -41,7 +43,7 @@ pub enum Gap {
 /// # Errors
 ///
 /// It is not.
-pub(crate) fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
+pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     // Older servers report the time of a restart as the creation time of a stream that was edited after it. A message keeps its time.
     let has_message = position.sequence > 0 && (seen.stored_at == Some(position.stored_at) || seen.last == position);
     if seen.created != created && !has_message {
@@ -56,7 +58,7 @@ pub(crate) fn same_stream(created: i64, position: Position, seen: &Seen) -> Resu
 /// # Errors
 ///
 /// Something is missing.
-pub(crate) fn can_begin(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
+pub fn can_begin(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     same_stream(created, position, seen)?;
     nothing_gone(position.sequence, seen.first)
 }
@@ -66,32 +68,55 @@ fn nothing_gone(read: u64, first: u64) -> Result<(), Gap> {
     if first > read + 1 { Err(Gap::Expired { from: read + 1, to: first - 1 }) } else { Ok(()) }
 }
 
+/// Returns the first and the last removed message between two sequences.
+fn removed_between(before: u64, after: u64, seen: &Seen) -> Option<(u64, u64)> {
+    let inside = seen.removed.iter().map(|(from, to)| ((*from).max(before + 1), (*to).min(after - 1)));
+    inside.filter(|(from, to)| from <= to).fold(None, |all, range| join(all, Some(range)))
+}
+
+fn join(a: Option<(u64, u64)>, b: Option<(u64, u64)>) -> Option<(u64, u64)> {
+    a.into_iter().chain(b).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
+}
+
 /// Watches that nothing disappears in front of the reader.
 ///
-/// The reader gets only messages that match its subjects, so their sequences have holes. A hole is harmless if the stream still has the first
-/// message of it afterwards: a stream loses its oldest messages first.
+/// The reader gets only messages that match its subjects, so their sequences have holes. A hole is harmless if the stream still has all
+/// messages of it afterwards.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub struct Reading {
     read: u64,
     /// Since the last check: the message before each hole, and the one after it.
     holes: Vec<(u64, u64)>,
     /// Where the last check found that messages are gone, while nothing more was to come.
     idle_at: Option<u64>,
+    /// The first and the last message that were removed from a hole, until they are taken.
+    removed: Option<(u64, u64)>,
 }
 
 impl Reading {
     /// Begins after a position.
-    pub(crate) fn new(position: Position) -> Self {
-        Self { read: position.sequence, holes: Vec::new(), idle_at: None }
+    pub fn new(position: Position) -> Self {
+        Self { read: position.sequence, holes: Vec::new(), idle_at: None, removed: None }
     }
 
     /// Returns up to where everything was read.
-    pub(crate) fn read(&self) -> u64 {
+    pub fn read(&self) -> u64 {
         self.read
     }
 
+    /// Returns the sequence up to which no hole has to be checked.
+    #[must_use]
+    pub fn checked(&self) -> u64 {
+        self.holes.first().map_or(self.read, |(before, _)| *before)
+    }
+
+    /// Returns the range in which the checks have found removed messages that were not read. Their subjects are unknown.
+    pub fn take_removed(&mut self) -> Option<(u64, u64)> {
+        self.removed.take()
+    }
+
     /// Records the next message.
-    pub(crate) fn received(&mut self, sequence: u64) {
+    pub fn received(&mut self, sequence: u64) {
         if sequence > self.read + 1 {
             self.holes.push((self.read, sequence));
         }
@@ -105,17 +130,27 @@ impl Reading {
     /// # Errors
     ///
     /// Messages are gone that may not have been read.
-    pub(crate) fn check(&mut self, read: u64, seen: &Seen) -> Result<Option<Position>, Gap> {
+    pub fn check(&mut self, read: u64, seen: &Seen) -> Result<Option<Position>, Gap> {
         for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
             nothing_gone(*before, seen.first.min(*after))?;
         }
+        for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
+            self.removed = join(self.removed, removed_between(*before, *after, seen));
+        }
         self.holes.retain(|(_, after)| *after > read);
-        if self.read > read || seen.last_match.is_some_and(|last| last > read) {
+        if self.read > read || seen.unread.is_some_and(|last| last > read) {
             return Ok(None);
         }
         if let Err(gap) = nothing_gone(read, seen.first) {
             // They may still be on their way to this reader. At the next check they have arrived.
             return if self.idle_at.replace(read) == Some(read) { Err(gap) } else { Ok(None) };
+        }
+        if let Some(removed) = removed_between(read, seen.last.sequence + 1, seen) {
+            // These may be on their way, too.
+            if self.idle_at.replace(read) != Some(read) {
+                return Ok(None);
+            }
+            self.removed = join(self.removed, Some(removed));
         }
         self.idle_at = None;
         self.read = self.read.max(seen.last.sequence);
@@ -134,8 +169,8 @@ mod tests {
             created: 1,
             first,
             last: Position { sequence: last, stored_at: 9 },
-            last_match: Some(last),
-            stored_at: None,
+            unread: Some(last),
+            ..Seen::default()
         }
     }
 
@@ -174,7 +209,7 @@ mod tests {
     #[test]
     fn messages_for_others_can_expire_while_there_is_nothing_to_read() {
         let mut reading = Reading::new(POSITION);
-        let others = |first, last| Seen { last_match: Some(90), ..seen(first, last) };
+        let others = |first, last| Seen { unread: Some(90), ..seen(first, last) };
         assert_eq!(reading.check(100, &others(50, 150)), Ok(Some(Position { sequence: 150, stored_at: 9 })));
         assert_eq!(
             reading.check(150, &others(140, 300)).map(|position| position.map(|position| position.sequence)),

@@ -1,0 +1,284 @@
+//! The stream: what it looks like, and single messages.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::sleep;
+use waljet_event::filter::{of_destination, overlap};
+use waljet_fault::Fault;
+
+use crate::gap::Seen;
+use crate::requests::micros;
+use crate::{Cursor, Message, Part, Refused, Requests, STREAM, Selection, StreamPosition};
+
+/// The server lists removed sequences in one answer, which must stay below `max_payload`.
+const LISTED: u64 = 50_000;
+/// A server of a cluster that has just started may not know a stream yet. So it is asked again after this pause.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+
+/// A stream, and the subjects that are read.
+#[derive(Clone, Debug)]
+pub struct Broker {
+    pub(crate) requests: Requests,
+    /// The name of the stream.
+    pub stream: String,
+    /// Filters for the subjects.
+    pub subjects: Vec<String>,
+    /// Why readers cannot read. Each keeps its own text alive while it is stuck.
+    obstacles: Arc<Mutex<Vec<Weak<String>>>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Info {
+    created: String,
+    config: Config,
+    state: State,
+}
+
+#[derive(Debug, Deserialize)]
+struct Config {
+    #[serde(default)]
+    retention: String,
+    subject_transform: Option<Transform>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Transform {
+    #[serde(default)]
+    src: String,
+    dest: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct State {
+    messages: u64,
+    bytes: u64,
+    first_seq: u64,
+    last_seq: u64,
+    last_ts: String,
+    #[serde(default)]
+    num_deleted: u64,
+    deleted: Option<Vec<u64>>,
+}
+
+impl State {
+    fn average_size(&self) -> u64 {
+        (self.bytes / self.messages.max(1)).max(1)
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct Names {
+    #[serde(default)]
+    streams: Option<Vec<String>>,
+}
+
+impl Broker {
+    /// Finds the stream that has these subjects, unless it is named.
+    ///
+    /// # Errors
+    ///
+    /// There is none, or it cannot be read by position.
+    pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
+        let mut broker = Self { requests, stream: stream.unwrap_or_default(), subjects, obstacles: Arc::default() };
+        if broker.stream.is_empty() {
+            let subject = broker.subjects.first().map_or(">", String::as_str);
+            let names: Names = broker
+                .requests
+                .send("STREAM.NAMES", &json!({ "subject": subject }))
+                .await
+                .map_err(|refused| refused.fault("ask for the stream's name"))?;
+            let names = names.streams.unwrap_or_default();
+            let [name] = names.as_slice() else {
+                let found =
+                    if names.is_empty() { "no stream has".to_owned() } else { format!("streams {names:?} have") };
+                return Err(Fault::new(
+                    STREAM,
+                    format!("{found} messages on subject {subject:?}, expected one stream"),
+                )
+                .hint("name it with `.stream(\"OUTBOX\")`, or correct the subject"));
+            };
+            broker.stream.clone_from(name);
+        }
+        let info = match broker.info().await {
+            Err(Refused::NotFound) => {
+                return Err(Fault::new(STREAM, format!("there is no stream {:?}", broker.stream))
+                    .hint("create it with `waljet init`, or correct its name"));
+            }
+            info => info.map_err(|refused| refused.fault("look at the stream"))?,
+        };
+        if info.config.retention != "limits" {
+            let what =
+                format!("stream {:?} has retention {:?}, expected \"limits\"", broker.stream, info.config.retention);
+            return Err(
+                Fault::new(STREAM, what).hint("others would remove its messages before this consumer has read them")
+            );
+        }
+        broker.check_transform(&info.config)?;
+        Ok(broker)
+    }
+
+    /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages for others.
+    fn check_transform(&self, config: &Config) -> Result<(), Fault> {
+        let Some(Transform { src, dest }) = &config.subject_transform else { return Ok(()) };
+        let (from, to) = (if src.is_empty() { ">" } else { src }, of_destination(dest));
+        let is_read = |filter: &str| self.subjects.iter().any(|subject| overlap(subject, filter));
+        if !is_read(from) || is_read(&to) {
+            return Ok(());
+        }
+        let what = format!(
+            "stream {:?} stores the messages of {from:?} under {to:?}, but only {:?} is read",
+            self.stream,
+            self.subjects.join(", ")
+        );
+        Err(Fault::new(STREAM, what).hint(
+            "change the stream's subject transform; a service can also name the stream and read the stored subjects",
+        ))
+    }
+
+    /// Returns why a reader of this stream is stuck, if one is.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<Arc<String>> {
+        self.obstacles.lock().unwrap_or_else(PoisonError::into_inner).iter().find_map(Weak::upgrade)
+    }
+
+    /// Shows this as the [obstacle](Self::obstacle) until the result is dropped.
+    #[must_use]
+    pub fn report(&self, reason: String) -> Arc<String> {
+        let (reason, mut obstacles) = (Arc::new(reason), self.obstacles.lock().unwrap_or_else(PoisonError::into_inner));
+        obstacles.retain(|obstacle| obstacle.strong_count() > 0);
+        obstacles.push(Arc::downgrade(&reason));
+        reason
+    }
+
+    async fn info(&self) -> Result<Info, Refused> {
+        let (subject, body) = (format!("STREAM.INFO.{}", self.stream), json!({}));
+        match self.requests.send(&subject, &body).await {
+            Err(Refused::NotFound) => sleep(ASK_AGAIN).await,
+            answer => return answer,
+        }
+        self.requests.send(&subject, &body).await
+    }
+
+    pub(crate) fn selection(&self, from: u64, part: Part) -> Selection<'_> {
+        Selection { stream: &self.stream, filters: &self.subjects, from, part }
+    }
+
+    pub(crate) async fn first(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
+        self.requests.first(self.selection(from, part)).await
+    }
+
+    /// Reads the message with a sequence, whatever its subject is.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn message(&self, sequence: u64, part: Part) -> Result<Option<Message>, Refused> {
+        if sequence == 0 {
+            return Ok(None);
+        }
+        let all = [">".to_owned()];
+        let found = self.requests.first(Selection { filters: &all, ..self.selection(sequence, part) }).await?;
+        Ok(found.filter(|found| found.position.sequence == sequence))
+    }
+
+    /// Returns the average bytes of a message; at least 1.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the request.
+    pub async fn average_size(&self) -> Result<u64, Refused> {
+        self.info().await.map(|info| info.state.average_size())
+    }
+
+    /// Returns what the stream looks like, and whether it still has the message at this position.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn look(&self, position: StreamPosition) -> Result<Seen, Refused> {
+        self.describe(&self.info().await?, position).await
+    }
+
+    async fn describe(&self, info: &Info, position: StreamPosition) -> Result<Seen, Refused> {
+        self.check_transform(&info.config).map_err(|fault| Refused::failed(fault.summary()))?;
+        let last = StreamPosition { sequence: info.state.last_seq, stored_at: micros(&info.state.last_ts) };
+        let stored_at = if last == position {
+            Some(last.stored_at)
+        } else {
+            self.message(position.sequence, Part::Headers).await?.map(|at| at.position.stored_at)
+        };
+        // An empty stream that never had a message says 0.
+        let first = info.state.first_seq.max(1);
+        Ok(Seen { created: micros(&info.created), first, last, stored_at, ..Seen::default() })
+    }
+
+    /// Like [`look`](Self::look), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message follows
+    /// after `read`, and which ones were removed after `checked`.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn look_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
+        let mut info = self.info().await?;
+        let mut unread = None;
+        if read < info.state.last_seq {
+            // Not the last message of a subject: 2.9 finds none after the newest one was deleted.
+            unread = self.first(read + 1, Part::Headers).await?.map(|next| next.position.sequence);
+            // A message that was not found may have been removed since the first answer.
+            let State { first_seq, num_deleted, .. } = self.info().await?.state;
+            (info.state.first_seq, info.state.num_deleted) = (first_seq, num_deleted);
+        }
+        let removed = Box::pin(self.removed(&info.state, checked)).await?;
+        Ok(Seen { unread, removed, ..self.describe(&info, position).await? })
+    }
+
+    /// Returns the ranges after a sequence in which messages were removed behind an older one that stays.
+    async fn removed(&self, state: &State, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
+        let (from, to) = ((after + 1).max(state.first_seq), state.last_seq);
+        if state.num_deleted == 0 || from > to {
+            return Ok(Vec::new());
+        }
+        if state.num_deleted <= LISTED {
+            let subject = format!("STREAM.INFO.{}", self.stream);
+            let info: Info = self.requests.send(&subject, &json!({ "deleted_details": true })).await?;
+            let listed = info.state.deleted.into_iter().flatten().filter(|sequence| (from..=to).contains(sequence));
+            return Ok(listed.map(|sequence| (sequence, sequence)).collect());
+        }
+        // A new consumer tells how many messages there are from its start on.
+        let all = [">".to_owned()];
+        let selection = Selection { filters: &all, ..self.selection(from, Part::Headers) };
+        let present = match Cursor::open(&self.requests, selection, 1).await {
+            Ok(cursor) => {
+                let present = cursor.pending();
+                cursor.close().await;
+                present
+            }
+            Err(Refused::Answered(..)) => 0,
+            Err(refused) => return Err(refused),
+        };
+        Ok(if present > to - from { Vec::new() } else { vec![(from, to)] })
+    }
+
+    /// Returns the position after which the messages are that were stored after this one.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
+        // Not with a consumer that starts at a time: its replica may be behind, and an account may allow none.
+        let (state, all) = (self.info().await?.state, [">".to_owned()]);
+        let mut low = StreamPosition { sequence: state.first_seq.max(1) - 1, ..position };
+        let mut high = state.last_seq;
+        while low.sequence < high {
+            let middle = low.sequence + (high - low.sequence).div_ceil(2);
+            match self.requests.first(Selection { filters: &all, ..self.selection(middle, Part::Headers) }).await? {
+                Some(found) if found.position.stored_at <= position.stored_at => low = found.position,
+                _ => high = middle - 1,
+            }
+        }
+        Ok(low)
+    }
+}

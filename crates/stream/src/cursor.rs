@@ -1,0 +1,215 @@
+//! A consumer without acknowledgements, which changes nothing in the stream.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use async_nats::Subscriber;
+use futures_util::{FutureExt, StreamExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
+use waljet_event::filter::{covers, overlap};
+
+use crate::{Message, Receipt, Refused, Requests};
+
+/// The server removes a consumer that nobody reads after this.
+const LIFE: Duration = Duration::from_secs(60);
+/// How long the server keeps a request for messages, and how much later its answer may come.
+const EXPIRES: Duration = Duration::from_secs(5);
+const LATE: Duration = Duration::from_secs(3);
+/// How often the connection is checked while nothing arrives.
+const CHECK: Duration = Duration::from_millis(250);
+/// The answers to a request that found nothing in its time.
+const NOTHING_YET: [u16; 2] = [404, 408];
+
+/// What is needed of each message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// All but the payload.
+    Headers,
+    /// Everything.
+    Whole,
+}
+
+/// Which messages are read.
+#[derive(Clone, Copy, Debug)]
+pub struct Selection<'a> {
+    /// The name of the stream.
+    pub stream: &'a str,
+    /// Filters for the subjects under which they are stored.
+    pub filters: &'a [String],
+    /// The first sequence.
+    pub from: u64,
+    /// What is needed of each.
+    pub part: Part,
+}
+
+impl Selection<'_> {
+    /// Returns the settings of a consumer for these messages. It may send others, too: nats-server 2.9 ignores a list
+    /// of filters, and later versions refuse filters that overlap.
+    #[must_use]
+    pub fn consumer(&self) -> Value {
+        let mut config = json!({
+            "deliver_policy": "by_start_sequence", "opt_start_seq": self.from.max(1), "ack_policy": "none",
+            "replay_policy": "instant", "headers_only": self.part == Part::Headers, "mem_storage": true,
+            "num_replicas": 1, "inactive_threshold": LIFE.as_nanos() as u64,
+        });
+        let overlaps = |(index, a): (usize, &String)| self.filters.iter().take(index).any(|b| overlap(a, b));
+        match self.filters {
+            // The server is faster without a filter.
+            [all] if all == ">" => {}
+            [filter] => config["filter_subject"] = json!(filter),
+            filters if filters.iter().enumerate().any(overlaps) => {}
+            filters => config["filter_subjects"] = json!(filters),
+        }
+        config
+    }
+}
+
+#[derive(Deserialize)]
+struct Description {
+    name: String,
+    #[serde(default)]
+    num_pending: u64,
+    config: Limits,
+}
+
+#[derive(Deserialize)]
+struct Limits {
+    /// The server enters its `max_request_batch` here.
+    #[serde(default)]
+    max_batch: u64,
+}
+
+/// Reads messages in order and without omitting one, or fails. It may run on a replica that is behind.
+#[derive(Debug)]
+pub struct Cursor {
+    requests: Requests,
+    /// Stream and consumer, as in the subjects of requests.
+    name: String,
+    filters: Vec<String>,
+    from: u64,
+    inbox: String,
+    answers: Subscriber,
+    batch: u64,
+    /// How many messages of the last request may still come.
+    left: u64,
+    delivered: u64,
+    pending: u64,
+    /// How often the client had connected at the beginning.
+    connects: u64,
+}
+
+fn connects(requests: &Requests) -> u64 {
+    requests.client.statistics().connects.load(Ordering::Relaxed)
+}
+
+impl Cursor {
+    /// Creates the consumer. At most `batch` messages are on their way at a time.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused::Answered`] if the stream or the account allows no such consumer, or any fault of a request.
+    pub async fn open(requests: &Requests, selection: Selection<'_>, batch: u64) -> Result<Self, Refused> {
+        let (stream, connects) = (selection.stream, connects(requests));
+        let subject = format!("CONSUMER.CREATE.{stream}");
+        let mut body = json!({ "stream_name": stream, "config": selection.consumer() });
+        let mut created = requests.send::<Description>(&subject, &body).await;
+        if matches!(&created, Err(Refused::Answered(_, text)) if text.contains("inactive")) {
+            // The stream allows only a shorter life. With 0, the server takes that one.
+            body["config"]["inactive_threshold"] = json!(0);
+            created = requests.send(&subject, &body).await;
+        }
+        let Description { name, num_pending, config } = created?;
+        let inbox = requests.client.new_inbox();
+        Ok(Self {
+            answers: requests.client.subscribe(inbox.clone()).await.map_err(Refused::failed)?,
+            requests: requests.clone(),
+            name: format!("{stream}.{name}"),
+            filters: selection.filters.to_vec(),
+            from: selection.from,
+            inbox,
+            batch: if config.max_batch > 0 { batch.min(config.max_batch) } else { batch }.max(1),
+            left: 0,
+            delivered: 0,
+            pending: num_pending,
+            connects,
+        })
+    }
+
+    /// Returns how many more messages the consumer's replica had at its last answer.
+    #[must_use]
+    pub fn pending(&self) -> u64 {
+        self.pending
+    }
+
+    /// Waits for the next message. `None` if there was none for some seconds.
+    ///
+    /// # Errors
+    ///
+    /// A message may have been lost. The cursor must not be used any more, and neither after a cancelled call.
+    pub async fn next(&mut self) -> Result<Option<Message>, Refused> {
+        loop {
+            if self.left == 0 {
+                let subject = format!("{}.CONSUMER.MSG.NEXT.{}", self.requests.prefix, self.name);
+                let body = json!({ "batch": self.batch, "expires": EXPIRES.as_nanos() as u64 }).to_string();
+                let sent = self.requests.client.publish_with_reply(subject, self.inbox.clone(), body.into());
+                sent.await.map_err(Refused::failed)?;
+                self.left = self.batch;
+            }
+            let answer = self.answer().await?;
+            let Some(receipt) = answer.reply.as_deref().and_then(|reply| Receipt::parse(reply.as_bytes())) else {
+                let (status, text) = (answer.status.map_or(0, |status| status.as_u16()), answer.description);
+                if NOTHING_YET.contains(&status) {
+                    self.left = 0;
+                    return Ok(None);
+                }
+                return Err(Refused::failed(format!("the consumer ended with {status} {}", text.unwrap_or_default())));
+            };
+            (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, receipt.pending);
+            if receipt.number != self.delivered {
+                return Err(Refused::failed(format!("message {} of the consumer got lost on its way", self.delivered)));
+            }
+            // A replica of 2.9 that is behind begins at its own end, and sends all that it catches up.
+            if receipt.position.sequence < self.from {
+                return Err(Refused::failed("the consumer's replica is behind the stream's leader"));
+            }
+            if self.filters.len() > 1 && !self.filters.iter().any(|filter| covers(filter, &answer.subject)) {
+                continue;
+            }
+            let mut headers = Vec::new();
+            for (name, values) in answer.headers.iter().flat_map(async_nats::HeaderMap::iter) {
+                headers.extend(values.iter().map(|value| (name.to_string(), value.as_str().to_owned())));
+            }
+            let subject = answer.subject.as_str().to_owned();
+            return Ok(Some(Message { position: receipt.position, subject, headers, payload: answer.payload }));
+        }
+    }
+
+    async fn answer(&mut self) -> Result<async_nats::Message, Refused> {
+        if let Some(Some(answer)) = self.answers.next().now_or_never() {
+            return Ok(answer);
+        }
+        let began = Instant::now();
+        loop {
+            match timeout(CHECK, self.answers.next()).await {
+                Ok(answer) => return answer.ok_or_else(|| Refused::failed("the connection was closed")),
+                // The client also connects again if it cannot parse the headers of a message.
+                Err(_) if connects(&self.requests) != self.connects => {
+                    return Err(Refused::failed("the connection was lost"));
+                }
+                Err(_) if began.elapsed() > EXPIRES + LATE => {
+                    return Err(Refused::failed("the consumer does not answer"));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Removes the consumer. It would go by itself, but a stream may allow only a few at once.
+    pub async fn close(self) {
+        let Self { requests, name, answers, .. } = self;
+        drop(answers);
+        let _ = timeout(LATE, requests.send::<Value>(&format!("CONSUMER.DELETE.{name}"), &Value::Null)).await;
+    }
+}

@@ -1,0 +1,151 @@
+//! Reads the messages of the stream in order, through all faults of the connection.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::gap::{Gap, same_stream};
+use crate::{Broker, Cursor, Message, Part, Refused, StreamPosition};
+
+/// Messages that are asked for at once, and their bytes, as large as those of the stream are on average.
+const BATCH: u64 = 500;
+const BATCH_BYTES: u64 = 8 << 20;
+/// The pauses between two tries to read.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+
+struct Follower<T, F> {
+    broker: Broker,
+    created: i64,
+    /// The last message that was read for certain.
+    last: StreamPosition,
+    after: u64,
+    /// How many messages are requested singly after the consumer has failed. It grows while consumers bring nothing.
+    singly: u64,
+    messages: mpsc::Sender<Result<T, Gap>>,
+    convert: F,
+    /// Why nothing can be read. The broker shows it for as long as it is here.
+    obstacle: Option<std::sync::Arc<String>>,
+}
+
+impl Broker {
+    /// Sends the messages after a sequence, in order. Begins again after each fault, until nobody takes them any more.
+    ///
+    /// `last` is the last message that was read for certain. If the stream has another one there when reading begins
+    /// again, the messages after it are others, too, and what is sent last is this gap.
+    pub async fn read<T: Send>(
+        self,
+        created: i64,
+        last: StreamPosition,
+        after: u64,
+        messages: mpsc::Sender<Result<T, Gap>>,
+        convert: impl Fn(Message) -> T + Send + Sync,
+    ) {
+        let mut follower =
+            Follower { broker: self, created, last, after, singly: 1, messages, convert, obstacle: None };
+        let mut pause = PAUSES.0;
+        loop {
+            let before = follower.after;
+            match Box::pin(follower.round()).await {
+                Ok(Break(())) => return,
+                Ok(Continue(())) => (follower.obstacle, pause) = (None, PAUSES.0),
+                Err(refused) => {
+                    let doing = format!("read stream {:?} after message {}", follower.broker.stream, follower.after);
+                    let error = refused.fault(&doing).summary();
+                    tracing::warn!(error, stream = follower.broker.stream, "reading the stream failed, trying again");
+                    follower.obstacle = Some(follower.broker.report(error));
+                    pause = if follower.after > before { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
+                }
+            }
+            if follower.after == before {
+                tokio::select! {
+                    () = sleep(pause) => {}
+                    () = follower.messages.closed() => return,
+                }
+            }
+        }
+    }
+}
+
+impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
+    /// Reads as far as one consumer gets, and then some messages without it.
+    async fn round(&mut self) -> Result<ControlFlow<()>, Refused> {
+        if self.check().await?.is_break() {
+            return Ok(Break(()));
+        }
+        let batch = (BATCH_BYTES / self.broker.average_size().await?).clamp(1, BATCH);
+        let selection = self.broker.selection(self.after + 1, Part::Whole);
+        match Cursor::open(&self.broker.requests, selection, batch).await {
+            Ok(mut cursor) => {
+                let followed = self.follow(&mut cursor).await;
+                cursor.close().await;
+                if let Err(refused) = followed {
+                    tracing::debug!(error = refused.fault("read with a consumer").summary(), "asking the leader");
+                }
+                // The server may have been restored meanwhile.
+                if self.messages.is_closed() || self.check().await?.is_break() {
+                    return Ok(Break(()));
+                }
+            }
+            Err(Refused::Answered(..)) => self.singly = BATCH,
+            Err(refused) => return Err(refused),
+        }
+        for _ in 0..self.singly {
+            let Some(message) = self.broker.first(self.after + 1, Part::Whole).await? else { break };
+            if self.send(message).await.is_break() {
+                return Ok(Break(()));
+            }
+        }
+        self.singly = (self.singly * 2).min(BATCH);
+        Ok(Continue(()))
+    }
+
+    /// Ends with a gap if the stream is not the one that was read.
+    async fn check(&self) -> Result<ControlFlow<()>, Refused> {
+        let gap = match self.broker.look(self.last).await {
+            Ok(seen) => same_stream(self.created, self.last, &seen).err(),
+            Err(Refused::NotFound) => Some(Gap::Recreated),
+            Err(refused) => return Err(refused),
+        };
+        let Some(gap) = gap else { return Ok(Continue(())) };
+        // If nobody takes it, nobody reads any more.
+        let _ = self.messages.send(Err(gap)).await;
+        Ok(Break(()))
+    }
+
+    /// Reads until nobody takes the messages, or the consumer does not send what the leader has.
+    async fn follow(&mut self, cursor: &mut Cursor) -> Result<(), Refused> {
+        let mut is_behind = false;
+        if cursor.pending() == 0 && self.broker.first(self.after + 1, Part::Headers).await?.is_none() {
+            self.obstacle = None;
+        }
+        loop {
+            let message = tokio::select! {
+                message = cursor.next() => message?,
+                () = self.messages.closed() => return Ok(()),
+            };
+            match message {
+                Some(message) => {
+                    (self.singly, is_behind) = (1, false);
+                    if self.send(message).await.is_break() {
+                        return Ok(());
+                    }
+                }
+                None if is_behind => return Err(Refused::failed("it does not send the messages that the leader has")),
+                None => is_behind = self.broker.first(self.after + 1, Part::Headers).await?.is_some(),
+            }
+        }
+    }
+
+    async fn send(&mut self, message: Message) -> ControlFlow<()> {
+        let position = message.position;
+        self.obstacle = None;
+        if self.messages.send(Ok((self.convert)(message))).await.is_err() {
+            return Break(());
+        }
+        self.after = position.sequence;
+        self.last = if position.sequence > self.last.sequence { position } else { self.last };
+        Continue(())
+    }
+}

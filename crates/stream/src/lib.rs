@@ -1,0 +1,28 @@
+//! Reads a NATS JetStream stream in order, and finds out what it has lost.
+//!
+//! This crate is a part of `waljet-consumer` and of the program `waljet`. Services use `waljet-consumer`.
+//!
+//! A server has two ways to send a message, and each fails for some messages:
+//!
+//! | way | fails if |
+//! | --- | --- |
+//! | a consumer ([`Cursor`]) | the account or the stream allows none; its replica is behind; a header is not UTF-8 |
+//! | a request to the leader | the answer, a third larger than the message, is too large for a leaf node's connection |
+//!
+//! So a [`Broker`] reads with a consumer, and asks the leader when that brings nothing. Only the leader decides that
+//! nothing is left. Behind a leaf node, single messages come from a consumer, too.
+
+#![forbid(unsafe_code)]
+
+mod broker;
+mod cursor;
+mod follow;
+pub mod gap;
+pub mod headers;
+mod message;
+mod requests;
+
+pub use broker::Broker;
+pub use cursor::{Cursor, Part, Selection};
+pub use message::{Message, Receipt, StreamPosition};
+pub use requests::{BROKER, Refused, Requests, STREAM};

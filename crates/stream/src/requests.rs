@@ -1,0 +1,190 @@
+//! Requests to the JetStream API, and single messages.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use async_nats::Client;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use waljet_event::headers::parse_commit_time;
+use waljet_fault::{Code, Fault};
+
+use crate::{Cursor, Message, Selection, StreamPosition, headers};
+
+/// The NATS server could not be reached at the start, or gave an unexpected answer.
+pub const BROKER: Code = Code::halt("consumer-nats");
+/// There is no stream that can be read.
+pub const STREAM: Code = Code::halt("consumer-stream");
+
+/// How long an answer may take.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const NO_STREAM: u64 = 10059;
+const NO_MESSAGE: [u64; 2] = [10037, 10043];
+
+/// Why the broker gave no answer that helps.
+#[derive(Debug)]
+pub enum Refused {
+    /// There is no such stream.
+    NotFound,
+    /// The server has answered with this code and text.
+    Answered(u64, String),
+    /// Anything else. It may be better the next time.
+    Failed(Box<dyn StdError + Send + Sync>),
+}
+
+impl Refused {
+    /// Creates the fault.
+    #[must_use]
+    pub fn fault(self, doing: &str) -> Fault {
+        let fault = Fault::new(BROKER, format!("could not {doing}"));
+        match self {
+            Self::NotFound => fault.cause("the server has found no such stream"),
+            Self::Answered(code, text) => fault.cause(format!("{text} (error code {code})")),
+            Self::Failed(cause) => fault.cause(cause),
+        }
+    }
+
+    pub(crate) fn failed(cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        Self::Failed(cause.into())
+    }
+}
+
+/// Microseconds since 2000, as PostgreSQL counts.
+pub(crate) fn micros(time: &str) -> i64 {
+    parse_commit_time(time).map_or(0, |time| time.0)
+}
+
+#[derive(Deserialize)]
+struct Failure {
+    error: Reason,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Reason {
+    err_code: u64,
+    description: String,
+}
+
+#[derive(Deserialize)]
+struct MessageAnswer {
+    message: EncodedMessage,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EncodedMessage {
+    seq: u64,
+    subject: String,
+    time: String,
+    hdrs: String,
+    data: String,
+}
+
+/// The JetStream API of one account.
+#[derive(Clone, Debug)]
+pub struct Requests {
+    pub(crate) client: Client,
+    pub(crate) prefix: String,
+}
+
+impl Requests {
+    /// Takes a connection. The prefix is usually `$JS.API`.
+    #[must_use]
+    pub fn new(client: Client, prefix: &str) -> Self {
+        Self { client, prefix: prefix.trim_end_matches('.').to_owned() }
+    }
+
+    /// Returns whether answers may pass a leaf node's connection. One that is larger than `max_payload` ends it, for
+    /// all services that share it.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        let server = self.client.server_info();
+        let is_own_domain = server.domain.is_some_and(|domain| self.prefix == format!("$JS.{domain}.API"));
+        !server.jetstream || (self.prefix != "$JS.API" && !is_own_domain)
+    }
+
+    pub(crate) async fn send<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T, Refused> {
+        let subject = format!("{}.{request}", self.prefix);
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let answer = timeout(TIMEOUT, self.client.request(subject.clone(), body.into())).await;
+        let silent = |_| Refused::failed(format!("no answer on {subject:?}; the user may lack the permission"));
+        let answer = answer.map_err(silent)?.map_err(Refused::failed)?.payload;
+        // An answer with an error is short. A message may be large, so it is parsed only once.
+        match Some(&answer).filter(|answer| answer.len() < 4096).and_then(|answer| serde_json::from_slice(answer).ok())
+        {
+            Some(Failure { error }) if error.err_code == NO_STREAM => Err(Refused::NotFound),
+            Some(Failure { error }) => Err(Refused::Answered(error.err_code, error.description)),
+            None => serde_json::from_slice(&answer).map_err(Refused::failed),
+        }
+    }
+
+    /// Asks the stream's leader for the first message of a filter, at or after a sequence.
+    async fn ask_leader(&self, stream: &str, filter: &str, sequence: u64) -> Result<Option<Message>, Refused> {
+        let query = json!({ "seq": sequence, "next_by_subj": filter });
+        let found = match self.send(&format!("STREAM.MSG.GET.{stream}"), &query).await {
+            Ok(MessageAnswer { message }) => message,
+            Err(Refused::Answered(code, _)) if NO_MESSAGE.contains(&code) => return Ok(None),
+            Err(refused) => return Err(refused),
+        };
+        let decoded = |text: &str| STANDARD.decode(text).map_err(Refused::failed);
+        Ok(Some(Message {
+            position: StreamPosition { sequence: found.seq, stored_at: micros(&found.time) },
+            headers: headers::parse(&decoded(&found.hdrs)?),
+            payload: decoded(&found.data)?.into(),
+            subject: found.subject,
+        }))
+    }
+
+    /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
+    ///
+    /// # Errors
+    ///
+    /// The server does not answer.
+    pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        let mut cursor = match Cursor::open(self, selection, 1).await {
+            Ok(cursor) => cursor,
+            Err(Refused::Answered(..)) => return Ok(None),
+            Err(refused) => return Err(refused),
+        };
+        let found = if cursor.pending() == 0 { None } else { cursor.next().await.ok().flatten() };
+        cursor.close().await;
+        Ok(found)
+    }
+
+    /// Reads the first message of a selection. `None` is the leader's answer that there is none.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn first(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        if self.is_remote()
+            && let Some(found) = Box::pin(self.peek(selection)).await?
+        {
+            return Ok(Some(found));
+        }
+        self.first_of_leader(selection).await
+    }
+
+    /// The same without a consumer, which would count as a real one in a stream that removes consumed messages.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn first_of_leader(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        let mut found = Vec::new();
+        // A message for an earlier filter may arrive while a later one is asked for. So those are asked for again.
+        let again = selection.filters.split_last().map_or(&[][..], |(_, earlier)| earlier);
+        for (index, filter) in selection.filters.iter().chain(again).enumerate() {
+            if index == selection.filters.len() && found.is_empty() {
+                break;
+            }
+            found.extend(self.ask_leader(selection.stream, filter, selection.from.max(1)).await?);
+        }
+        Ok(found.into_iter().min_by_key(|message| message.position.sequence))
+    }
+}
