@@ -44,7 +44,8 @@ async fn two_subjects_select_on_an_old_server_and_a_latin_1_header_stops_nothing
     socket.write_all(&[line.as_bytes(), head, b"9\r\n"].concat())?;
     let stored = async || anyhow::Ok(world.jetstream.get_stream(STREAM).await?.cached_info().state.messages == 4);
     wait_for("the foreign message", LIMIT, stored).await?;
-    let headers = async_nats::HeaderMap::from_iter([("Aggregate-Id".parse()?, "0".parse()?)]);
+    let mut headers = async_nats::HeaderMap::new();
+    headers.insert("Aggregate-Id", "0");
     world.jetstream.publish_with_headers("outbox.audit.seen", headers, "9".into()).await?.await?;
     world.publish(3).await?;
     until_all(&world, world.consumer().await?.subject("outbox.refund.>")).await
