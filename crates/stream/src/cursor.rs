@@ -8,12 +8,10 @@ use futures_util::{FutureExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
-use waljet_event::filter::{covers, overlap};
+use waljet_event::filter::covers;
 
-use crate::{Message, Receipt, Refused, Requests};
+use crate::{Message, Receipt, Refused, Requests, Selection};
 
-/// The server removes a consumer that nobody reads after this.
-const LIFE: Duration = Duration::from_secs(60);
 /// How long the server keeps a request for messages, and how much later its answer may come.
 const EXPIRES: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(3);
@@ -21,50 +19,6 @@ const LATE: Duration = Duration::from_secs(3);
 const CHECK: Duration = Duration::from_millis(250);
 /// The answers to a request that found nothing in its time.
 const NOTHING_YET: [u16; 2] = [404, 408];
-
-/// What is needed of each message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// All but the payload.
-    Headers,
-    /// Everything.
-    Whole,
-}
-
-/// Which messages are read.
-#[derive(Clone, Copy, Debug)]
-pub struct Selection<'a> {
-    /// The name of the stream.
-    pub stream: &'a str,
-    /// Filters for the subjects under which they are stored.
-    pub filters: &'a [String],
-    /// The first sequence.
-    pub from: u64,
-    /// What is needed of each.
-    pub part: Part,
-}
-
-impl Selection<'_> {
-    /// Returns the settings of a consumer for these messages. It may send others, too: nats-server 2.9 ignores a list
-    /// of filters, and later versions refuse filters that overlap.
-    #[must_use]
-    pub fn consumer(&self) -> Value {
-        let mut config = json!({
-            "deliver_policy": "by_start_sequence", "opt_start_seq": self.from.max(1), "ack_policy": "none",
-            "replay_policy": "instant", "headers_only": self.part == Part::Headers, "mem_storage": true,
-            "num_replicas": 1, "inactive_threshold": LIFE.as_nanos() as u64,
-        });
-        let overlaps = |(index, a): (usize, &String)| self.filters.iter().take(index).any(|b| overlap(a, b));
-        match self.filters {
-            // The server is faster without a filter.
-            [all] if all == ">" => {}
-            [filter] => config["filter_subject"] = json!(filter),
-            filters if filters.iter().enumerate().any(overlaps) => {}
-            filters => config["filter_subjects"] = json!(filters),
-        }
-        config
-    }
-}
 
 #[derive(Deserialize)]
 struct Description {
@@ -211,5 +165,37 @@ impl Cursor {
         let Self { requests, name, answers, .. } = self;
         drop(answers);
         let _ = timeout(LATE, requests.send::<Value>(&format!("CONSUMER.DELETE.{name}"), &Value::Null)).await;
+    }
+}
+
+impl Requests {
+    /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
+    ///
+    /// # Errors
+    ///
+    /// The server does not answer.
+    pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        let mut cursor = match Cursor::open(self, selection, 1).await {
+            Ok(cursor) => cursor,
+            Err(Refused::Answered(..)) => return Ok(None),
+            Err(refused) => return Err(refused),
+        };
+        let found = if cursor.pending() == 0 { None } else { cursor.next().await.ok().flatten() };
+        cursor.close().await;
+        Ok(found)
+    }
+
+    /// Reads the first message of a selection. `None` is the leader's answer that there is none.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn first(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        if self.is_remote()
+            && let Some(found) = Box::pin(self.peek(selection)).await?
+        {
+            return Ok(Some(found));
+        }
+        self.first_of_leader(selection).await
     }
 }

@@ -21,8 +21,10 @@ pub mod gap;
 pub mod headers;
 mod message;
 mod requests;
+mod selection;
 
 pub use broker::Broker;
-pub use cursor::{Cursor, Part, Selection};
+pub use cursor::Cursor;
 pub use message::{Message, Receipt, StreamPosition};
 pub use requests::{BROKER, Refused, Requests, STREAM};
+pub use selection::{Part, Selection};

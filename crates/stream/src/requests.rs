@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::{Code, Fault};
 
-use crate::{Cursor, Message, Selection, StreamPosition, headers};
+use crate::{Message, Selection, StreamPosition, headers};
 
 /// The NATS server could not be reached at the start, or gave an unexpected answer.
 pub const BROKER: Code = Code::halt("consumer-nats");
@@ -140,37 +140,7 @@ impl Requests {
         }))
     }
 
-    /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
-    ///
-    /// # Errors
-    ///
-    /// The server does not answer.
-    pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
-        let mut cursor = match Cursor::open(self, selection, 1).await {
-            Ok(cursor) => cursor,
-            Err(Refused::Answered(..)) => return Ok(None),
-            Err(refused) => return Err(refused),
-        };
-        let found = if cursor.pending() == 0 { None } else { cursor.next().await.ok().flatten() };
-        cursor.close().await;
-        Ok(found)
-    }
-
-    /// Reads the first message of a selection. `None` is the leader's answer that there is none.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
-    pub async fn first(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
-        if self.is_remote()
-            && let Some(found) = Box::pin(self.peek(selection)).await?
-        {
-            return Ok(Some(found));
-        }
-        self.first_of_leader(selection).await
-    }
-
-    /// The same without a consumer, which would count as a real one in a stream that removes consumed messages.
+    /// Reads the first message of a selection without a consumer, which would count as a real one in a stream that removes consumed messages.
     ///
     /// # Errors
     ///
