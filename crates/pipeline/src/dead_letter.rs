@@ -12,6 +12,7 @@
 
 mod open;
 mod record;
+mod witness;
 mod worker;
 
 use std::collections::HashSet;
@@ -25,6 +26,7 @@ pub use record::{Change, DeadLetterRecord, Decision, Edit, HistoryEntry, Scope, 
 use serde::{Deserialize, Serialize};
 use waljet_event::{Lsn, OrderingKey, Position, Timestamp};
 use waljet_fault::{Code, Fault};
+pub use witness::{Counted, Witnessed};
 pub(crate) use worker::{Answer, Job, Worker};
 
 use crate::{IdDigest, RawEvent};
@@ -135,10 +137,13 @@ pub struct DeadLetter {
     pub sent_after: Option<u64>,
 }
 
+/// What identifies the event of a dead letter, whatever was edited: commit LSN, ordinal and commit time.
+pub type Place = (Lsn, u64, Timestamp);
+
 impl DeadLetter {
     /// Returns what identifies its event, as in [`KnownDeadLetters::places`].
     #[must_use]
-    pub fn place(&self) -> (Lsn, u64, Timestamp) {
+    pub fn place(&self) -> Place {
         (self.position.commit_lsn, self.position.ordinal, self.commit_time)
     }
 }
@@ -163,11 +168,14 @@ pub struct OpenDeadLetter {
 pub struct KnownDeadLetters {
     /// The commit LSNs, ordinals and commit times of all dead letters at or past the given position, settled ones included: these events
     /// are not published again. The time distinguishes them from events that a promoted standby writes at the same position.
-    pub places: HashSet<(Lsn, u64, Timestamp)>,
-    /// The ids of all events that were ever dead letters, if the caller asked for them.
+    pub places: HashSet<Place>,
+    /// The ids of the open and the discarded dead letters, if the caller asked for them. Published ones are left out:
+    /// only the stream shows whether it still has them.
     pub ids: HashSet<IdDigest>,
     /// The dead letters that are not settled, ordered by number.
     pub open: Vec<OpenDeadLetter>,
+    /// The events of these dead letters, in the same order.
+    pub events: Vec<(Place, Option<IdDigest>)>,
 }
 
 /// The result of handling a dead letter.
@@ -197,7 +205,7 @@ pub trait DeadLetters: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Makes this relay the only one that may write dead letters, and reads those that are stored, past the position `since`; with `ids`,
-    /// also the ids of all dead letters that were ever stored. From then on the store rejects writes of other relays.
+    /// also the ids of those that were not published. From then on the store rejects writes of other relays.
     ///
     /// # Errors
     ///

@@ -14,23 +14,27 @@
 mod operator;
 mod pass_store;
 mod plan;
+mod remains;
 mod rows;
 
+use std::collections::HashSet;
 use std::future::Future;
 
 use tracing::{info, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
-pub use self::operator::{after_advance, after_new_slot};
+pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::pass_store::PassStore;
 use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPosition, closes};
+pub use self::remains::Remains;
 pub use self::rows::{KnownId, RowId, Rows};
-use crate::error::{CATCH_UP, PUBLICATION_CHANGED};
+use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
 use crate::{
-    Checkpoint, Checkpoints, Confirmed, Identity, LastCommit, Replace, StreamMark, Visible, publication_changed,
+    Checkpoint, Checkpoints, Confirmed, IdDigest, Identity, LastCommit, Replace, StreamMark, Visible, notes,
+    publication_changed,
 };
 
 /// What a recovery finds at its start.
@@ -119,6 +123,12 @@ pub trait Site: Rows {
     /// Reads the message at a sequence of the stream, in the form that [`StreamMark::check`] takes.
     fn event_at(&self, sequence: u64) -> impl Future<Output = Result<Option<Option<Position>>, Fault>>;
 
+    /// Returns whether the store of dead letters has lost some.
+    fn dead_letters_went_back(&self) -> impl Future<Output = Result<bool, Fault>>;
+
+    /// Lets the store of dead letters continue with what it has now.
+    fn accept_dead_letters(&self) -> impl Future<Output = Result<(), Fault>>;
+
     /// Reads the state of the server and the slot.
     fn look(&mut self) -> impl Future<Output = Result<Found, Fault>>;
 
@@ -167,7 +177,10 @@ async fn went_back<S: Site>(site: &S, seen: &StreamMark, now: &StreamMark) -> Re
         Some(event) => site.event_at(event.sequence).await?,
         None => None,
     };
-    Ok(seen.check(now, found).is_err())
+    if seen.check(now, found).is_ok() {
+        return Ok(false);
+    }
+    Ok(!seen.may_have_expired(now, found) || site.stream_is_whole().await?)
 }
 
 /// A recovery whose snapshot was taken.
@@ -179,6 +192,7 @@ pub struct Recovery {
     pending: Checkpoint,
     pass_store: PassStore,
     publication: Option<String>,
+    dead_letters_ahead: HashSet<IdDigest>,
 }
 
 impl Recovery {
@@ -202,6 +216,9 @@ impl Recovery {
             Some((seen, now)) => went_back(site, seen, now).await?,
             None => false,
         };
+        // The events of lost dead letters are missing just as those that the stream lost.
+        let letters_lost = stream.is_some() && site.dead_letters_went_back().await?;
+        let stream_lost = stream_lost || letters_lost;
         let of_store = stored.as_ref().map(|checkpoint| Stored {
             checkpoint,
             own_wal: site.store().own_wal(),
@@ -221,7 +238,12 @@ impl Recovery {
             Plan::Tables { held, kept, may_be_nothing, history } => (held, kept, may_be_nothing, history),
         };
         let may_be_of_another_history = history == Past::Unknown && !site.store().in_database();
+        let noted = |stored: &Checkpoint| stored.gap.as_ref().is_some_and(|gap| notes(gap, STREAM_WENT_BACK));
+        let only_end_lost = (stream_lost || stored.as_ref().is_some_and(noted)) && history != Past::Lost;
         let known = match held.as_deref().filter(|_| found.rows_have_xid) {
+            Some(_) if only_end_lost => {
+                remains::stored_before(site, stored.as_ref().and_then(|stored| stored.visible.as_ref())).await?
+            }
             Some(held) => rows::certainly_stored(site, held, may_be_of_another_history).await?,
             None => None,
         };
@@ -277,6 +299,9 @@ impl Recovery {
             ..held
         };
         site.store().save(&pending, Replace::Anything).await?;
+        if letters_lost {
+            site.accept_dead_letters().await?;
+        }
         if kept.is_none() {
             site.drop_slot().await?;
         }
@@ -287,7 +312,22 @@ impl Recovery {
         let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
         let pass_store =
             PassStore::new(site.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
-        Ok(Some(Self { snapshot, kept, pending, pass_store, publication: found.server.publication }))
+        let dead_letters_ahead = site.open_dead_letters(known.as_ref()).await?;
+        Ok(Some(Self {
+            snapshot,
+            kept,
+            pending,
+            pass_store,
+            publication: found.server.publication,
+            dead_letters_ahead,
+        }))
+    }
+
+    /// Returns the ids of the open dead letters whose rows are read, for
+    /// [`Pipeline::with_dead_letters_ahead`](crate::Pipeline::with_dead_letters_ahead).
+    #[must_use]
+    pub fn dead_letters_ahead(&self) -> HashSet<IdDigest> {
+        self.dead_letters_ahead.clone()
     }
 
     /// Returns the rows that are read from the tables.
@@ -315,7 +355,7 @@ impl Recovery {
     ///
     /// Any fault of a pass or of the site; the recovery must then be prepared again.
     pub async fn run<S: Site, P: Passes>(self, site: &S, passes: &mut P) -> Result<Recovered, P::Error> {
-        let Self { snapshot, kept, pending, pass_store, publication } = self;
+        let Self { snapshot, kept, pending, pass_store, publication, .. } = self;
         let end = snapshot.at.lsn;
         let next = if publication.as_deref() == Some(POLLED) { "polling" } else { "the slot" };
         let former = kept.filter(|kept| kept.other_tables).map(|kept| Pass::FormerTables(kept, end));

@@ -1,6 +1,6 @@
 //! The interface to the broker: one lane to one stream.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use serde::Serialize;
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 
+use crate::dead_letter::Place;
 use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 
 /// A lane to one stream. Messages in it cannot overtake each other.
@@ -88,6 +89,21 @@ pub trait Sink: Send {
         ids: &HashSet<IdDigest>,
         sequence: u64,
     ) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>> + Send;
+
+    /// Returns which of these dead letters the stream has, by their numbers, each with its sequence. They are
+    /// identified by their places: an id may have been edited, or may belong to another event, too.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Self::open); the generation continues.
+    ///
+    /// # Cancel safety
+    ///
+    /// May be cancelled.
+    fn find_dead_letters(
+        &mut self,
+        numbers: &HashMap<Place, u64>,
+    ) -> impl Future<Output = Result<Vec<(u64, u64)>, Fault>> + Send;
 
     /// Waits for the next acknowledgement.
     ///

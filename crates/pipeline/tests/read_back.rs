@@ -2,13 +2,14 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
+use waljet_pipeline::dead_letter::Place;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, SimulatedSink, SourceFaults, Transaction, monitor, options,
 };
@@ -38,6 +39,10 @@ impl Sink for Slow {
 
     async fn flush(&mut self) -> Result<(), Fault> {
         self.0.flush().await
+    }
+
+    async fn find_dead_letters(&mut self, numbers: &HashMap<Place, u64>) -> Result<Vec<(u64, u64)>, Fault> {
+        self.0.find_dead_letters(numbers).await
     }
 
     async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashSet<IdDigest>, Fault> {

@@ -1,6 +1,6 @@
 //! The open dead letters: which of them exist, which ordering keys they block, and which of them can be published now.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::Serialize;
 use waljet_event::OrderingKey;
@@ -20,6 +20,9 @@ pub(crate) struct OpenLetters {
     to_check: BTreeSet<OrderingKey>,
     /// Dead letters without a key that are ready for the lane.
     without_key: BTreeSet<u64>,
+    /// In a catch-up: keys whose dead letters have rows that are still to come. The rows before those are earlier
+    /// events, which the stream lost. They do not wait.
+    ahead: HashSet<OrderingKey>,
     /// How many are being stored.
     being_stored: usize,
     reasons: BTreeMap<String, Waiting>,
@@ -103,8 +106,21 @@ impl OpenLetters {
 
     /// Returns why an event with this key, at this entry of the lane, must be parked; `None` if it need not be.
     pub(crate) fn park_reason(&self, key: OrderingKey, entry: u64) -> Option<&str> {
-        let queue = self.queues.get(&key).filter(|_| self.order != DeadLetterOrder::Pass)?;
+        let queue =
+            self.queues.get(&key).filter(|_| self.order != DeadLetterOrder::Pass && !self.ahead.contains(&key))?;
         (queue.outside + queue.being_stored > 0 || entry < queue.last_entry).then_some(queue.reason.as_str())
+    }
+
+    /// Lets the events of a key go before its dead letters, until these are [`reached`](Self::reached).
+    pub(crate) fn lie_ahead(&mut self, key: OrderingKey) {
+        self.ahead.insert(key);
+    }
+
+    /// Notes that all further events of a key come after its dead letters.
+    pub(crate) fn reached(&mut self, key: OrderingKey) {
+        if self.ahead.remove(&key) {
+            self.to_check.insert(key);
+        }
     }
 
     /// Returns whether a key has no dead event. Then its parked events may have been sent.
@@ -119,6 +135,7 @@ impl OpenLetters {
     pub(crate) fn being_stored(&mut self, key: Option<OrderingKey>, reason: &str) {
         self.being_stored += 1;
         if let Some(key) = key {
+            self.reached(key);
             let queue = self.queues.entry(key).or_default();
             queue.being_stored += 1;
             reason.clone_into(&mut queue.reason);
@@ -206,7 +223,7 @@ impl OpenLetters {
             }
             self.without_key.remove(&number);
         }
-        let keys: Vec<OrderingKey> = self.to_check.iter().copied().collect();
+        let keys: Vec<OrderingKey> = self.to_check.iter().filter(|key| !self.ahead.contains(key)).copied().collect();
         for key in keys {
             let numbers: Vec<u64> = self.queues.get(&key).map_or_else(Vec::new, |queue| self.free(queue));
             for number in numbers {
@@ -247,7 +264,8 @@ impl OpenLetters {
 
     /// Returns whether dead letters would be ready if nothing else had to happen first.
     pub(crate) fn has_ready(&self) -> bool {
-        let free = |key| self.queues.get(key).is_some_and(|queue| !self.free(queue).is_empty());
+        let free =
+            |key| !self.ahead.contains(key) && self.queues.get(key).is_some_and(|queue| !self.free(queue).is_empty());
         !self.without_key.is_empty() || self.to_check.iter().any(free)
     }
 

@@ -130,6 +130,14 @@ impl StreamMark {
         self.event.filter(|event| now.event != Some(*event))
     }
 
+    /// Returns whether the stream may be the same one although its creation time differs: it ends at the same sequence,
+    /// and has no message left that could show more. This counts only if the stream has removed messages. A new stream
+    /// that was told to continue the sequences has not.
+    #[must_use]
+    pub fn may_have_expired(&self, now: &Self, found: Option<Option<Position>>) -> bool {
+        now.last_sequence == self.last_sequence && now.event.is_none() && found.is_none()
+    }
+
     /// Compares the stream with its state `now`. `found` is the position of the message at the sequence of the last known event. It is
     /// `None` if that message no longer exists; this proves nothing, because age, limits and consumers remove messages.
     ///

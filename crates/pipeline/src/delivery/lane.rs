@@ -131,6 +131,12 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
 
     /// Sends messages and receives acknowledgements until the generation ends.
     async fn generation(&mut self) -> Result<End, Fault> {
+        if let Err(fault) = self.queue.compare_dead_letters(&mut self.sink).await? {
+            return Ok(End::Failed(fault));
+        }
+        if !self.queue.has_compared_dead_letters() {
+            return Ok(End::Finished);
+        }
         let mut tick = beats(TICK);
         loop {
             self.queue.take_ready()?;
@@ -165,7 +171,7 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     Err(rejection) => return Ok(End::Failed(queue.rejected(rejection))),
                 },
                 // 2. Answers of the store of dead letters free space, too, or release events.
-                answer = self.worker.done() => queue.answered(answer),
+                answer = self.worker.done() => queue.answered(answer)?,
                 // 3. New items.
                 items = queue.items.recv(), if queue.deadline.is_none() => queue.take(items, Instant::now())?,
                 // 4. If the window has no space for the rest of a transaction, waiting for it is useless.

@@ -1,5 +1,6 @@
 //! The pipeline: its two halves, run together in one task.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
@@ -21,7 +22,7 @@ use crate::delivery::window::Budget;
 use crate::message::compose::Composer;
 use crate::retry::Backoff;
 use crate::status::Monitor;
-use crate::{DeadLetters, FailureLog, Observer, PipelineOptions, Sink, Source, error};
+use crate::{DeadLetters, FailureLog, IdDigest, Observer, PipelineOptions, Sink, Source, error};
 
 /// How many batches can be between the halves. The window limits the events; this limits the marks between them.
 const BATCHES: usize = 64;
@@ -130,6 +131,14 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     #[must_use]
     pub fn observed_by(mut self, observer: Arc<dyn Observer>) -> Self {
         self.lane.queue.observer = Some(observer);
+        self
+    }
+
+    /// For a catch-up: names the open dead letters whose rows the source has. Events before these rows are published,
+    /// and not parked behind the dead letters.
+    #[must_use]
+    pub fn with_dead_letters_ahead(mut self, ids: HashSet<IdDigest>) -> Self {
+        self.lane.queue.dead_letters.rows_to_come = ids;
         self
     }
 

@@ -5,6 +5,16 @@ use waljet_event::Lsn;
 use crate::delivery::window::Entry;
 use crate::{IdDigest, Stored};
 
+impl Entry {
+    /// Returns the digest of the event's id, also if no message can be made of it.
+    pub(crate) fn id_digest(&self) -> Option<IdDigest> {
+        match (&self.message, &self.raw) {
+            (Some(message), _) => Some(IdDigest::of(&message.id)),
+            (None, raw) => raw.as_ref().and_then(|raw| raw.id_digest()),
+        }
+    }
+}
+
 impl Stored {
     /// Returns whether the stream contains an event.
     pub(crate) fn holds(&self, entry: &Entry) -> bool {
@@ -15,7 +25,11 @@ impl Stored {
         if self.before.is_some_and(|before| entry.position.commit_lsn < before) {
             return true;
         }
-        let Some(message) = entry.message.as_ref().filter(|_| !self.ids.is_empty()) else { return false };
+        if self.ids.is_empty() {
+            return false;
+        }
+        // A row that cannot be published is in the stream if its dead letter was edited and retried.
+        let Some(message) = &entry.message else { return entry.id_digest().is_some_and(|id| self.ids.contains(&id)) };
         let id = IdDigest::of(&message.id);
         let commit_lsn = message.position.commit_lsn;
         self.ids.contains(&id.at(commit_lsn))

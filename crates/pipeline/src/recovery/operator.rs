@@ -1,10 +1,10 @@
 //! What an operator's commands for the slot do to the stored checkpoint. Each rule returns the checkpoint that replaces it, if any.
 
-use waljet_event::Lsn;
+use waljet_event::{Lsn, Timestamp};
 
-use crate::error::DATABASE_CHANGED;
+use crate::error::{DATABASE_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
-use crate::{Checkpoint, Confirmed};
+use crate::{Checkpoint, Confirmed, LastCommit};
 
 /// The slot was created at a position. If that is not past the checkpoint, the database has gone back, and a gap is stored: later, this
 /// slot would look like the old one, which has all rows since the restore.
@@ -20,6 +20,22 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
         gap: Some(format!("the slot was created after the database went back [{DATABASE_CHANGED}]")),
         ..stored
     })
+}
+
+/// The broker has no checkpoint and no event, although a relay has read from the slot: it has lost both. Returns the
+/// checkpoint that stands for the lost one. The slot continues, and the tables have what came before.
+#[must_use]
+pub fn after_lost_checkpoint(slot: Confirmed, at: Timestamp) -> Checkpoint {
+    let what = "events were read from the slot, but the broker has neither a checkpoint nor one of these events";
+    Checkpoint {
+        confirmed: slot,
+        last_commit: Some(LastCommit::NONE),
+        stream: None,
+        visible: None,
+        publication: None,
+        gap: Some(format!("{what} [{STREAM_WENT_BACK}]")),
+        at,
+    }
 }
 
 /// The slot was moved on purpose. The next start does not treat this as a gap, and continues after a gap that was found earlier.
@@ -43,10 +59,10 @@ pub fn after_advance(stored: Checkpoint, to: Confirmed) -> Option<Checkpoint> {
 
 #[cfg(test)]
 mod tests {
-    use waljet_event::{History, Timestamp};
+    use waljet_event::History;
 
     use super::*;
-    use crate::{LastCommit, Visible};
+    use crate::Visible;
 
     fn at(timeline: u32, lsn: u64) -> Confirmed {
         Confirmed { history: History { system_id: 7, timeline }, lsn: Lsn(lsn) }

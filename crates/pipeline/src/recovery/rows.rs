@@ -10,8 +10,8 @@ use tracing::warn;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
-use super::KeptSlot;
 use super::plan::Past;
+use super::{KeptSlot, Remains};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
 use crate::{Checkpoint, IdDigest, Identity, Visible};
 
@@ -62,6 +62,15 @@ pub trait Rows {
     /// Returns whether the stream still has all messages that it received.
     fn stream_is_whole(&self) -> impl Future<Output = Result<bool, Fault>>;
 
+    /// Reads what the stream has after the last message that it removed.
+    fn remains(&self) -> impl Future<Output = Result<Remains, Fault>>;
+
+    /// Reads the id of each row, with the transaction that wrote it.
+    fn writers(&self, each: impl FnMut(IdDigest, u64)) -> impl Future<Output = Result<(), Fault>>;
+
+    /// Reads the ids of the rows whose events are open dead letters.
+    fn open_dead_letters(&self, stored: Option<&Visible>) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
+
     /// Returns whether a transaction id that a snapshot shows as ended may have been used after the snapshot's time.
     fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> impl Future<Output = Result<bool, Fault>>;
 
@@ -71,7 +80,7 @@ pub trait Rows {
     /// Reads the ids of the rows, once the transactions that are writing to the tables have ended.
     fn ids_in_tables(&self, stored: &Visible) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
 
-    /// Reads the ids of the stream's events and of the dead letters, from a position on.
+    /// Reads the ids of the stream's events and of the dead letters that were not published, from a position on.
     fn ids_stored(&self, from: &Position) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
 
     /// Reads the ids of the events that the slot will send.
@@ -141,7 +150,9 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows of {tables} are stored"
     );
     Err(Fault::new(CATCH_UP_BLIND, what).hint(
-        "compare the table with what consumers have, publish what is missing with waljet replay, then: waljet run --accept-gap",
+        "find out since when consumers lack events, publish these with waljet replay --since TIME --yes, then continue \
+         with waljet run --accept-gap; if the slot is lost, waljet slot drop --yes and waljet slot create \
+         come before that",
     ))
 }
 

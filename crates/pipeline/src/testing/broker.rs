@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use waljet_event::{Position, headers};
 use waljet_fault::{Action, Code, Fault};
 
+use crate::dead_letter::Place;
 use crate::{
     Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, Stored, StoredEvent,
     StreamMark,
@@ -542,6 +543,18 @@ impl Sink for SimulatedSink {
         state.deliver();
         let behind = state.stream.iter().skip(usize::try_from(sequence).unwrap_or(usize::MAX));
         Ok(behind.map(|record| IdDigest::of(&record.id)).filter(|id| ids.contains(id)).collect())
+    }
+
+    async fn find_dead_letters(&mut self, numbers: &HashMap<Place, u64>) -> Result<Vec<(u64, u64)>, Fault> {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        let numbers: HashMap<_, _> = numbers.iter().map(|((lsn, ordinal, _), n)| ((*lsn, *ordinal), *n)).collect();
+        let mut state = self.broker.lock();
+        state.deliver();
+        let found = |(record, sequence): (&Record, u64)| {
+            let position = record.position.filter(|_| record.late)?;
+            Some((*numbers.get(&(position.commit_lsn, position.ordinal))?, sequence))
+        };
+        Ok(state.stream.iter().zip(1..).filter_map(found).collect())
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use waljet_event::Position;
 use waljet_fault::{Code, Fault};
 
+use crate::dead_letter::Counted;
 use crate::error::DEAD_LETTERS_TAKEN;
 use crate::{DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome, RawEvent};
 
@@ -17,6 +18,7 @@ pub struct MemoryDeadLetters(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     dead_letters: BTreeMap<u64, Record>,
+    count: u64,
     failing: f64,
     /// How long a request takes.
     slow: Duration,
@@ -50,7 +52,32 @@ impl MemoryDeadLetters {
     #[must_use]
     pub fn new(failing: f64, slow: Duration, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
-        Self(Arc::new(Mutex::new(State { dead_letters: BTreeMap::new(), failing, slow, taken: false, random })))
+        Self(Arc::new(Mutex::new(State {
+            dead_letters: BTreeMap::new(),
+            count: 0,
+            failing,
+            slow,
+            taken: false,
+            random,
+        })))
+    }
+
+    /// Returns a store with the present content of this one.
+    #[must_use]
+    pub fn backup(&self) -> Self {
+        let backup = Self::new(0.0, Duration::ZERO, 0);
+        backup.restore(self);
+        backup
+    }
+
+    /// Replaces the content by that of a backup.
+    pub fn restore(&self, backup: &Self) {
+        let content = {
+            let backup = backup.lock();
+            (backup.dead_letters.clone(), backup.count)
+        };
+        let mut state = self.lock();
+        (state.dead_letters, state.count) = content;
     }
 
     /// Ends all faults.
@@ -168,21 +195,35 @@ impl State {
     }
 }
 
+impl Counted for MemoryDeadLetters {
+    async fn count(&self) -> Result<u64, Fault> {
+        Ok(self.lock().count)
+    }
+
+    async fn set_count(&self, count: u64) -> Result<(), Fault> {
+        self.request(|state| state.count = count).await
+    }
+}
+
 impl DeadLetters for MemoryDeadLetters {
     fn name(&self) -> &'static str {
         "memory"
     }
 
-    async fn load(&self, since: &Position, _: bool) -> Result<KnownDeadLetters, Fault> {
+    async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
         self.lock().taken = false;
         self.request(|state| {
             let dead_letters = state.dead_letters.values().map(|record| &record.dead_letter);
             let dead_letters = dead_letters.filter(|dead_letter| dead_letter.position.commit_lsn >= since.commit_lsn);
             let open = state.dead_letters.iter().filter(|(_, record)| record.open);
+            let event = |record: &Record| (record.dead_letter.place(), record.dead_letter.event.id_digest());
+            let unpublished =
+                state.dead_letters.values().filter(|record| ids && record.state != DeadLetterState::Stored);
             KnownDeadLetters {
+                ids: unpublished.filter_map(|record| event(record).1).collect(),
+                events: open.clone().map(|(_, record)| event(record)).collect(),
                 places: dead_letters.map(DeadLetter::place).collect(),
                 open: open.map(|(number, record)| record.open(*number)).collect(),
-                ..KnownDeadLetters::default()
             }
         })
         .await

@@ -10,13 +10,14 @@ use waljet_fault::Fault;
 
 use super::database::{OUTBOX, frame, frames, layout};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
+use crate::dead_letter::Witnessed;
 use crate::recovery::{
-    Found, KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, RowId, Rows, Site,
+    Found, KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowId, Rows, Site,
     SlotPosition, Snapshot,
 };
 use crate::{
-    Confirmed, DeadLetterOptions, Frame, IdDigest, Identity, Pipeline, PipelineOptions, PipelineParts, Resume, Source,
-    SourceChange, StreamMark, Visible, WindowOptions,
+    Confirmed, DeadLetterOptions, DeadLetterState, Frame, IdDigest, Identity, Pipeline, PipelineOptions, PipelineParts,
+    Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
@@ -42,6 +43,10 @@ pub struct Repair {
     pub broker: Broker,
     /// The stored checkpoint.
     pub checkpoints: MemoryCheckpoints,
+    /// The dead letters.
+    pub dead_letters: MemoryDeadLetters,
+    /// The copy of their count.
+    pub witness: MemoryCheckpoints,
     /// The seed for the pauses of its pipelines.
     pub seed: u64,
     /// Its mistake, if it is wrong on purpose.
@@ -58,7 +63,24 @@ impl Repair {
     pub fn new(database: &Database, broker: &Broker, checkpoints: &MemoryCheckpoints, seed: u64) -> Self {
         let (database, broker) = (database.clone(), broker.clone());
         let checkpoints = checkpoints.of_another_process();
-        Self { database, broker, checkpoints, seed, flaw: None, stale_readings: Cell::new(0), rows: Vec::new() }
+        let (dead_letters, witness) = (MemoryDeadLetters::new(0.0, Duration::ZERO, 0), MemoryCheckpoints::new(0.0, 0));
+        Self {
+            database,
+            broker,
+            checkpoints,
+            dead_letters,
+            witness,
+            seed,
+            flaw: None,
+            stale_readings: Cell::new(0),
+            rows: Vec::new(),
+        }
+    }
+
+    /// Returns the dead letters as a relay uses them.
+    #[must_use]
+    pub fn witnessed(&self) -> Witnessed<MemoryDeadLetters, MemoryCheckpoints> {
+        Witnessed::new(self.dead_letters.clone(), self.witness.of_another_process(), "OUTBOX", || Timestamp(0))
     }
 
     /// Publishes the missing events. May be dropped at any time, like in a crash.
@@ -72,6 +94,9 @@ impl Repair {
             database: self.database.clone(),
             broker: self.broker.clone(),
             store: recovery.pass_store(),
+            dead_letters: self.dead_letters.clone(),
+            witness: self.witness.clone(),
+            ahead: recovery.dead_letters_ahead(),
             rows: std::mem::take(&mut self.rows),
             at: recovery.snapshot().at.lsn,
             seed: self.seed,
@@ -94,7 +119,11 @@ impl Repair {
 
 /// Returns whether a transaction is visible in a snapshot: whether it was committed before a position.
 fn is_visible(transaction: &Transaction, snapshot: &Visible) -> bool {
-    snapshot.snapshot.parse().is_ok_and(|end: u64| transaction.end_lsn.0 <= end)
+    match snapshot.snapshot.split_once(':') {
+        // A recovery has made it from the rows' writers, which are these positions here.
+        Some((first, _)) => first.parse().is_ok_and(|first: u64| transaction.end_lsn.0 < first),
+        None => snapshot.snapshot.parse().is_ok_and(|end: u64| transaction.end_lsn.0 <= end),
+    }
 }
 
 impl Site for Repair {
@@ -121,6 +150,14 @@ impl Site for Repair {
 
     async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
         Ok(self.broker.event_at(sequence))
+    }
+
+    async fn dead_letters_went_back(&self) -> Result<bool, Fault> {
+        self.witnessed().went_back().await
+    }
+
+    async fn accept_dead_letters(&self) -> Result<(), Fault> {
+        self.witnessed().accept().await
     }
 
     async fn look(&mut self) -> Result<Found, Fault> {
@@ -177,6 +214,25 @@ impl Rows for Repair {
         Ok(true)
     }
 
+    async fn remains(&self) -> Result<Remains, Fault> {
+        Ok(Remains { events: self.broker.stored().iter().map(|id| IdDigest::of(id)).collect(), ..Remains::default() })
+    }
+
+    async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
+        let state = self.database.lock();
+        for tx in state.transactions[..state.visible()].iter().filter(|tx| state.is_in_table(tx)) {
+            tx.changes.iter().flatten().for_each(|id| each(IdDigest::of(id), tx.end_lsn.0));
+        }
+        Ok(())
+    }
+
+    async fn open_dead_letters(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
+        let open =
+            self.dead_letters.in_state(&[DeadLetterState::Dead, DeadLetterState::Parked, DeadLetterState::Retry]);
+        let rows = self.rows_not_in(stored);
+        Ok(open.iter().filter(|(_, id)| rows.contains(id)).map(|(_, id)| IdDigest::of(id)).collect())
+    }
+
     async fn may_reuse_xids(&self, _: &Visible, _: Timestamp) -> Result<bool, Fault> {
         Ok(self.database.lock().has_gone_back())
     }
@@ -216,6 +272,9 @@ struct Publisher {
     database: Database,
     broker: Broker,
     store: PassStore,
+    dead_letters: MemoryDeadLetters,
+    witness: MemoryCheckpoints,
+    ahead: HashSet<IdDigest>,
     rows: Vec<Option<String>>,
     at: Lsn,
     seed: u64,
@@ -249,12 +308,20 @@ impl Passes for Publisher {
             source,
             sink,
             checkpoints: self.store.clone(),
-            dead_letters: MemoryDeadLetters::new(0.0, Duration::ZERO, 0),
+            dead_letters: Witnessed::new(
+                self.dead_letters.clone(),
+                self.witness.of_another_process(),
+                "OUTBOX",
+                || Timestamp(0),
+            ),
         };
+        let ahead = if pass == Pass::Tables { std::mem::take(&mut self.ahead) } else { HashSet::new() };
         let dead_letters = DeadLetterOptions { by_id: true, ..DeadLetterOptions::default() };
         let options = PipelineOptions { endless: false, dead_letters, ..options() };
         let (stop, stopped) = watch::channel(false);
-        let running = Pipeline::new(ends, options, monitor(WindowOptions::default()), self.seed).run(stopped);
+        let running = Pipeline::new(ends, options, monitor(WindowOptions::default()), self.seed)
+            .with_dead_letters_ahead(ahead)
+            .run(stopped);
         let end = async {
             let _ = done.wait_for(|done| *done).await;
             stop.send_replace(true);

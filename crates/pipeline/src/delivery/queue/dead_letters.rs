@@ -1,15 +1,15 @@
 //! Decides which events become dead letters, and sends them to the store of dead letters.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
-use waljet_event::Position;
+use waljet_event::{OrderingKey, Position};
 use waljet_fault::{Action, Fault};
 
 use super::Queue;
-use crate::dead_letter::{Job, OpenLetters};
+use crate::dead_letter::{Job, OpenLetters, Place};
 use crate::delivery::window::Entry;
 use crate::error::{DEAD_LETTERS_FULL, PARKED};
 use crate::message::compose::Composer;
@@ -39,6 +39,10 @@ pub(crate) struct DeadLetterTracker {
     pub(super) composer: Composer,
     pub(super) open: OpenLetters,
     pub(super) known: KnownDeadLetters,
+    /// In a catch-up: the ids of the open dead letters whose rows it reads.
+    pub(crate) rows_to_come: HashSet<IdDigest>,
+    /// The ordering keys of these dead letters.
+    pub(super) keys_ahead: HashMap<IdDigest, OrderingKey>,
     /// How often another relay had the slot.
     pub(super) handovers: u64,
     /// The dead letters on their way since the last takeover of the slot.
@@ -59,6 +63,8 @@ pub(crate) struct DeadLetterTracker {
 pub(super) struct InTransit {
     /// Whether the content of the store was read.
     pub(super) loaded: bool,
+    /// The numbers of the open dead letters that were read from the store, until they are compared with the stream.
+    pub(super) to_compare: HashMap<Place, u64>,
     /// Whether another relay has taken over the dead letters, according to the store.
     pub(super) taken_over: bool,
     /// Dead letters that were sent and whose id the broker already had, or the id of another event in the same batch.
@@ -96,6 +102,8 @@ impl DeadLetterTracker {
             options,
             composer,
             known: KnownDeadLetters::default(),
+            rows_to_come: HashSet::new(),
+            keys_ahead: HashMap::new(),
             handovers: 0,
             in_transit: InTransit::default(),
             backoff,
@@ -136,13 +144,9 @@ impl DeadLetterTracker {
     /// Returns whether an event has already become a dead letter, in this process or in another.
     pub(crate) fn has(&self, entry: &Entry) -> bool {
         let Position { commit_lsn, ordinal, .. } = entry.position;
-        let id = || match (&entry.message, &entry.raw) {
-            (Some(message), _) => Some(IdDigest::of(&message.id)),
-            (None, raw) => raw.as_ref().and_then(|raw| raw.id_digest()),
-        };
         entry.dead_letter.is_none()
             && (self.known.places.contains(&(commit_lsn, ordinal, entry.commit_time))
-                || !self.known.ids.is_empty() && id().is_some_and(|id| self.known.ids.contains(&id)))
+                || !self.known.ids.is_empty() && entry.id_digest().is_some_and(|id| self.known.ids.contains(&id)))
     }
 
     /// Returns whether an event waits for the store.
@@ -293,6 +297,10 @@ impl Queue {
 
     /// Notes that an event had already become a dead letter.
     pub(crate) fn found_in_store(&mut self, number: u64) {
+        let id = self.window.get(number).and_then(Entry::id_digest);
+        if let Some(key) = id.and_then(|id| self.dead_letters.keys_ahead.remove(&id)) {
+            self.dead_letters.open.reached(key);
+        }
         self.monitor.metrics.skipped.inc();
         self.monitor.progress();
         self.done(number);

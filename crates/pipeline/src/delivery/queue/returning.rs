@@ -6,15 +6,17 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_event::{Position, headers};
-use waljet_fault::Fault;
+use waljet_fault::{Action, Fault};
 
 use super::Queue;
 use super::dead_letters::{DeadLetterTracker, InTransit};
 use super::opening::LOOK_AGAIN;
 use super::outcome::same_id;
-use crate::dead_letter::{Answer, Job};
-use crate::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
-use crate::{DeadLetter, DeadLetterState, DeadLetters, IdDigest, OutboundMessage, Outcome, PublisherMode};
+use crate::dead_letter::{Answer, Job, Place};
+use crate::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, SAME_ID};
+use crate::{
+    DeadLetter, DeadLetterState, DeadLetters, IdDigest, OpenDeadLetter, OutboundMessage, Outcome, PublisherMode, Sink,
+};
 
 impl Queue {
     /// Removes everything that was received: another relay has taken over the dead letters, and may have stored some of these events
@@ -60,12 +62,13 @@ impl Queue {
                     if !open.is_empty() {
                         info!(dead_letters = open.len(), "there are dead letters: waljet dead-letters list");
                     }
-                    self.dead_letters.open.load(open);
+                    self.take_open(open, &std::mem::take(&mut known.events));
                     self.dead_letters.known = known;
                     self.dead_letters.in_transit.loaded = true;
                     self.dead_letters.backoff.reset();
                     self.monitor.dead_letters_work();
                 }
+                Err(fault) if fault.action == Action::Gap => return Err(fault),
                 Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
                     let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
                     warn!(%code, error, hint, "an event that can never be published will stop the relay");
@@ -82,6 +85,49 @@ impl Queue {
         }
         self.show_dead_letters();
         Ok(true)
+    }
+
+    /// Takes the open dead letters that the store has, with their events.
+    fn take_open(&mut self, letters: Vec<OpenDeadLetter>, events: &[(Place, Option<IdDigest>)]) {
+        let DeadLetterTracker { open, in_transit, rows_to_come, keys_ahead, .. } = &mut self.dead_letters;
+        let both = || letters.iter().zip(events);
+        in_transit.to_compare = both().map(|(letter, (place, _))| (*place, letter.number)).collect();
+        // The row with such an id is taken for the other event, so it never shows where the dead letter is.
+        let has_own_id =
+            |letter: &OpenDeadLetter| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name();
+        *keys_ahead = both()
+            .filter(|(letter, _)| has_own_id(letter))
+            .filter_map(|(letter, (_, id))| id.filter(|id| rows_to_come.contains(id)).zip(letter.key))
+            .collect();
+        open.load(letters);
+        keys_ahead.values().for_each(|key| open.lie_ahead(*key));
+    }
+
+    /// Settles the open dead letters that the stream has: their store may have gone back to a time before they were
+    /// published. They would hold back later events, and a retry would store them twice.
+    pub(crate) async fn compare_dead_letters<K: Sink>(&mut self, sink: &mut K) -> Result<Result<(), Fault>, Fault> {
+        let (wanted, handovers) = (self.dead_letters.in_transit.to_compare.clone(), self.dead_letters.handovers);
+        if wanted.is_empty() {
+            return Ok(Ok(()));
+        }
+        let found = match self.meanwhile(sink.find_dead_letters(&wanted)).await? {
+            Some(Ok(found)) if handovers == self.dead_letters.handovers => found,
+            Some(Err(fault)) => return Ok(Err(fault)),
+            _ => return Ok(Ok(())),
+        };
+        if !found.is_empty() {
+            info!(dead_letters = found.len(), "open dead letters are in the stream already, and are closed");
+        }
+        self.dead_letters.in_transit.to_compare = HashMap::new();
+        for (number, sequence) in found {
+            self.retry_stored(number, sequence);
+        }
+        Ok(Ok(()))
+    }
+
+    /// Returns whether the open dead letters were compared with the stream. Nothing may be sent before that.
+    pub(crate) fn has_compared_dead_letters(&self) -> bool {
+        self.dead_letters.in_transit.to_compare.is_empty()
     }
 
     /// Returns whether the store of dead letters was read since the slot was last taken over.
@@ -121,13 +167,14 @@ impl Queue {
         self.window.newest().map_or_else(|| self.resume_from(), |entry| entry.position)
     }
 
-    /// Handles an answer of the store of dead letters.
-    pub(crate) fn answered(&mut self, (job, answer): (Job, Result<Answer, Fault>)) {
+    /// Handles an answer of the store of dead letters. Fails if the store has lost dead letters.
+    pub(crate) fn answered(&mut self, (job, answer): (Job, Result<Answer, Fault>)) -> Result<(), Fault> {
         if matches!(job, Job::Decisions) {
             self.dead_letters.decisions_read(Instant::now());
         }
         let answer = match answer {
             Ok(answer) => answer,
+            Err(fault) if fault.action == Action::Gap => return Err(fault),
             Err(fault) => {
                 if fault.code == DEAD_LETTERS_TAKEN {
                     self.taken_over();
@@ -137,7 +184,7 @@ impl Queue {
                 // These two are requested again anyway.
                 self.dead_letters.in_transit.failed = (!matches!(job, Job::Decisions | Job::Forget(..))).then_some(job);
                 self.store_failed(&fault);
-                return;
+                return Ok(());
             }
         };
         self.dead_letters.backoff.reset();
@@ -191,6 +238,7 @@ impl Queue {
         }
         self.confirm();
         self.show_dead_letters();
+        Ok(())
     }
 
     /// Returns whether dead letters can enter the lane now. If transactions are stored as a whole, this is possible only between two of

@@ -1,0 +1,164 @@
+//! Detects a store of dead letters that went back, or was wiped, while the checkpoint stayed.
+//!
+//! A dead letter may be the only trace of its event, whose position is confirmed. So the store counts its writes, and
+//! the store of the checkpoint keeps a copy of the count before the events count as handled. A store whose count is
+//! below that copy has lost dead letters.
+
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use waljet_event::{History, Lsn, Position, Timestamp};
+use waljet_fault::{Action, Fault};
+
+use super::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
+use crate::delivery::history::stream_went_back;
+use crate::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark};
+
+/// Stands for the stream in the copy of the count. No stream can have this name.
+const NO_STREAM: &str = "dead letters";
+
+/// A store of dead letters with a number that goes back together with them.
+pub trait Counted: DeadLetters {
+    /// Reads the number; 0 if none was written, or the store does not exist.
+    fn count(&self) -> impl Future<Output = Result<u64, Fault>> + Send;
+
+    /// Writes the number.
+    fn set_count(&self, count: u64) -> impl Future<Output = Result<(), Fault>> + Send;
+}
+
+/// A store of dead letters that reports a gap once it has lost some.
+#[derive(Debug)]
+pub struct Witnessed<D, C> {
+    store: D,
+    witness: C,
+    /// The stream that the dead letters are for. Those of another stream have another count.
+    stream: String,
+    clock: fn() -> Timestamp,
+    /// The highest count that the store is known to have had.
+    known: AtomicU64,
+    /// Whether the operator has accepted a loss, and that is not stored yet.
+    accepted: AtomicBool,
+}
+
+impl<D: Counted, C: Checkpoints> Witnessed<D, C> {
+    /// Watches a store. `witness` keeps the copy of the count, and must not be used for anything else.
+    #[must_use]
+    pub fn new(store: D, witness: C, stream: &str, clock: fn() -> Timestamp) -> Self {
+        let (known, accepted) = (AtomicU64::new(0), AtomicBool::new(false));
+        Self { store, witness, stream: stream.to_owned(), clock, known, accepted }
+    }
+
+    /// Returns the store itself.
+    pub fn store(&self) -> &D {
+        &self.store
+    }
+
+    /// Makes the next [`load`](DeadLetters::load) accept what the store has lost until then.
+    pub fn accept_at_load(&self) {
+        self.accepted.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the store has lost dead letters.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the two stores.
+    pub async fn went_back(&self) -> Result<bool, Fault> {
+        Ok(self.witnessed().await? > self.store.count().await?)
+    }
+
+    /// Continues with what the store has now.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the two stores.
+    pub async fn accept(&self) -> Result<(), Fault> {
+        if self.went_back().await? {
+            self.tell_witness(self.store.count().await?).await?;
+        }
+        Ok(())
+    }
+
+    async fn witnessed(&self) -> Result<u64, Fault> {
+        let mark = unless_unusable(self.witness.load().await)?.and_then(|copy| copy.stream);
+        Ok(mark.filter(|mark| mark.created == self.stream).map_or(0, |mark| mark.last_sequence))
+    }
+
+    async fn tell_witness(&self, count: u64) -> Result<(), Fault> {
+        let (stream, created) = (NO_STREAM.to_owned(), self.stream.clone());
+        let copy = Checkpoint {
+            confirmed: Confirmed { history: History { system_id: 0, timeline: 0 }, lsn: Lsn::ZERO },
+            last_commit: None,
+            stream: Some(StreamMark { stream, created, last_sequence: count, event: None }),
+            visible: None,
+            publication: None,
+            gap: None,
+            at: (self.clock)(),
+        };
+        unless_unusable(self.witness.save(&copy, Replace::Anything).await)
+    }
+
+    /// Returns the count of the store, or a gap.
+    async fn compare(&self) -> Result<u64, Fault> {
+        let count = self.store.count().await?;
+        let known = self.known.fetch_max(count, Ordering::Relaxed);
+        if count >= known {
+            return Ok(count);
+        }
+        Err(stream_went_back(format!(
+            "the dead letters of stream {:?} went back: their store had taken {known} writes, now it has {count}",
+            self.stream
+        )))
+    }
+}
+
+/// A relay works without a store for its checkpoint, and has warned of that.
+fn unless_unusable<T: Default>(result: Result<T, Fault>) -> Result<T, Fault> {
+    result.or_else(|fault| if fault.action == Action::Halt { Ok(T::default()) } else { Err(fault) })
+}
+
+impl<D: Counted, C: Checkpoints + 'static> DeadLetters for Witnessed<D, C> {
+    fn name(&self) -> &'static str {
+        self.store.name()
+    }
+
+    async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
+        if self.accepted.load(Ordering::Relaxed) {
+            self.accept().await?;
+            self.accepted.store(false, Ordering::Relaxed);
+        }
+        // Another relay may have accepted a loss since the last time.
+        self.known.store(self.witnessed().await?, Ordering::Relaxed);
+        self.compare().await?;
+        self.store.load(since, ids).await
+    }
+
+    async fn put(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
+        let count = self.compare().await? + 1;
+        let open = self.store.put(dead_letters).await?;
+        self.store.set_count(count).await?;
+        self.known.fetch_max(count, Ordering::Relaxed);
+        self.tell_witness(count).await?;
+        Ok(open)
+    }
+
+    async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
+        self.compare().await?;
+        self.store.decisions().await
+    }
+
+    async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
+        // A lost dead letter would look as if an operator had removed it.
+        self.compare().await?;
+        self.store.take(numbers, sequence).await
+    }
+
+    async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
+        self.store.settle(outcomes).await
+    }
+
+    async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
+        self.store.forget(keep, keep_payload).await
+    }
+}
