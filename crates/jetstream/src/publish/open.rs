@@ -22,6 +22,7 @@ use crate::publish::mode::Traits;
 use crate::publish::snapshot::SinkWatch;
 use crate::publish::{atomic, fast};
 use crate::read::readback::{read_back, read_copies};
+use crate::read::removed::front_removed;
 use crate::read::tail;
 use crate::read::tail::Tail;
 use crate::{error, subject};
@@ -204,8 +205,14 @@ impl JetStreamSink {
     async fn compare(&self, api: &Api, seen: &StreamMark, (info, tail): (&StreamInfo, &Tail)) -> Result<(), Fault> {
         let (stream, created) = (seen.stream.clone(), info.created.clone());
         let now = StreamMark { stream, created, last_sequence: info.state.last_seq, event: tail.event() };
-        let Some(event) = seen.to_look_for(&now) else { return seen.check(&now, None) };
-        seen.check(&now, tail::read_event(api, &seen.stream, event.sequence).await?)
+        let found = match seen.to_look_for(&now) {
+            Some(event) => tail::read_event(api, &seen.stream, event.sequence).await?,
+            None => None,
+        };
+        if front_removed(info) && seen.may_have_expired(&now, found) {
+            return Ok(());
+        }
+        seen.check(&now, found)
     }
 
     /// Chooses the mode.

@@ -1,11 +1,12 @@
 //! The implementation of the sink. Each generation begins with reading the end of the stream.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep_until};
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::dead_letter::Place;
 use waljet_pipeline::{Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark};
 
 use crate::connect::client::Violation;
@@ -69,6 +70,11 @@ impl Sink for JetStreamSink {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
         let place = (self.stream.stream.as_str(), self.stream.subject_space.as_str());
         readback::find_behind(&api, place, ids, sequence).await
+    }
+
+    async fn find_dead_letters(&mut self, numbers: &HashMap<Place, u64>) -> Result<Vec<(u64, u64)>, Fault> {
+        let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
+        readback::find_dead_letters(&api, (&self.stream.stream, &self.stream.subject_space), numbers).await
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {

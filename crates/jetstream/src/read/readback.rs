@@ -10,12 +10,13 @@
 //! range is extended at both ends accordingly.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BinaryHeap, HashSet, VecDeque};
+use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 
 use tokio::time::{Duration, Instant};
 use waljet_event::Position;
 use waljet_fault::Fault;
+use waljet_pipeline::dead_letter::Place;
 use waljet_pipeline::{IdDigest, ReadBack, Stored};
 
 use crate::connect::api::{Api, StreamInfo};
@@ -132,6 +133,32 @@ pub(crate) async fn find_behind(
     Ok(ids)
 }
 
+/// Returns the numbers of those dead letters that the stream has, each with its sequence.
+///
+/// # Errors
+///
+/// Any fault of a request.
+pub(crate) async fn find_dead_letters(
+    api: &Api,
+    (stream, space): (&str, &str),
+    numbers: &HashMap<Place, u64>,
+) -> Result<Vec<(u64, u64)>, Fault> {
+    let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+    let (first, last, mut found) = (info.state.first_seq.max(1), info.state.last_seq, Vec::new());
+    let Some(oldest) = numbers.keys().map(|(lsn, ..)| *lsn).min().filter(|_| first <= last) else { return Ok(found) };
+    let mut scan = Scan::new(api, stream, space, &info);
+    // A dead letter is published after the events that were committed before it.
+    let before = |message: &stored::Stored| message.position.is_some_and(|position| position.commit_lsn < oldest);
+    let start = scan.in_front(first..=last, before).await?.saturating_sub(DISORDER as u64).clamp(first, last);
+    let take = |message: &stored::Stored| {
+        let place = message.late.zip(message.commit_time).map(|(late, at)| (late.commit_lsn, late.ordinal, at));
+        found.extend(place.and_then(|place| numbers.get(&place)).map(|number| (*number, message.sequence)));
+        ControlFlow::Continue(())
+    };
+    scan.read(start..=last, take).await?;
+    Ok(found)
+}
+
 /// The ids that were read so far, and up to which position they are complete.
 pub(crate) struct Collected {
     pub(crate) from: Position,
@@ -186,6 +213,11 @@ impl Collected {
     /// Takes one message. Events before the position where publishing resumes are ignored.
     pub(crate) fn take(&mut self, message: &stored::Stored) {
         let Some(position) = message.position else {
+            // A catch-up has nothing but the stream to tell that a dead letter was published.
+            if self.matching == Matching::Id && message.late.is_some() {
+                self.ids.extend(message.id);
+                return;
+            }
             self.unplaced.extend(message.id);
             if self.unplaced.len() > self.most {
                 self.unplaced.pop_front();

@@ -6,15 +6,21 @@
 //!                                        ▲      ▲       may have been an event past it
 //! ```
 
+use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use async_nats::ServerInfo;
+use async_nats::{Client, ServerInfo};
 use tokio::time::Instant;
 use waljet_fault::Fault;
-use waljet_pipeline::Missing;
+use waljet_pipeline::recovery::Remains;
+use waljet_pipeline::{IdDigest, Missing};
 
 use crate::connect::api::{Api, StreamInfo};
+use crate::connect::stored::Stored;
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 use crate::read::readback::Collected;
+use crate::read::scan::Scan;
 
 /// The server lists removed sequences in one answer, so this is the largest range that is requested.
 const LISTED: u64 = 100_000;
@@ -51,6 +57,45 @@ impl Collected {
     }
 }
 
+/// Reads what a stream has after the last message that it removed. `published` has the ids of the dead letters that
+/// were published, with their sequences.
+///
+/// # Errors
+///
+/// Any fault of a request.
+#[allow(clippy::implicit_hasher, reason = "there is one caller")]
+pub async fn remains(
+    client: &Client,
+    nats: &NatsOptions,
+    (stream, space): (&str, &str),
+    mut published: HashMap<IdDigest, u64>,
+) -> Result<Remains, Fault> {
+    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+    let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+    let removed = match info.state.num_deleted {
+        0 => 0,
+        1..=LISTED => {
+            let listed = api.removed(stream).await.map_err(|e| e.fault("read which messages were removed", stream))?;
+            listed.iter().copied().max().unwrap_or(0)
+        }
+        _ => info.state.last_seq,
+    };
+    let first = info.state.first_seq.max(removed + 1);
+    published.retain(|_, sequence| *sequence >= first);
+    let mut events = Vec::new();
+    if first <= info.state.last_seq {
+        let take = |message: &Stored| {
+            if let Some(id) = message.id {
+                published.remove(&id);
+                events.extend(message.position.map(|_| id));
+            }
+            ControlFlow::Continue(())
+        };
+        Scan::new(&api, stream, space, &info).read(first..=info.state.last_seq, take).await?;
+    }
+    Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
+}
+
 /// The server that remembers the message ids of a stream.
 ///
 /// After a restart, it no longer knows the ids of removed messages, and the time of its restart is unknown. So it certainly knows only
@@ -76,7 +121,7 @@ impl Memory {
 }
 
 /// Returns whether the stream had messages before its present first one.
-fn front_removed(info: &StreamInfo) -> bool {
+pub(crate) fn front_removed(info: &StreamInfo) -> bool {
     let begin = info.config.first_seq.max(1);
     let state = &info.state;
     state.first_seq > begin || (state.messages == 0 && state.last_seq >= begin)

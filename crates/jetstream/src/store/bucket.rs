@@ -186,13 +186,24 @@ impl Bucket {
 
     /// Reads all keys of a filter in the order of their last changes. `missing` creates the fault for a bucket that does not exist.
     pub(crate) async fn all(&self, filter: &str, missing: impl FnOnce() -> Fault) -> Result<Vec<Value>, Fault> {
+        let mut values = Vec::new();
+        self.each(filter, missing, |value| values.push(value)).await.map(|()| values)
+    }
+
+    /// Like [`all`](Self::all), but keeps nothing. A key that is changed meanwhile may come twice.
+    pub(crate) async fn each(
+        &self,
+        filter: &str,
+        missing: impl FnOnce() -> Fault,
+        each: impl FnMut(Value),
+    ) -> Result<(), Fault> {
         let (api, stream, subject) = (self.api().await?.1, self.stream(), self.subject(filter));
         let failed = |error: ApiError| error.fault("read the bucket", &stream);
         // A replica that lacks the latest changes may serve the consumer. So only the leader's last message shows that everything was
         // read.
         let last = match api.last_message(&stream, &subject).await {
             Ok(Some(last)) => last.sequence,
-            Ok(None) => return Ok(Vec::new()),
+            Ok(None) => return Ok(()),
             Err(ApiError::Broker { err_code: 10059, .. }) => return Err(missing()),
             Err(error) => return Err(failed(error)),
         };
@@ -203,32 +214,39 @@ impl Bucket {
         let (consumer, pending) = match api.create_consumer(&stream, &config).await {
             Ok(created) => created,
             // The account may allow no more consumers, or not this kind.
-            Err(ApiError::Broker { .. }) => return self.singly(&api, &subject, last).await.map_err(failed),
+            Err(ApiError::Broker { .. }) => return self.singly(&api, &subject, last, each).await.map_err(failed),
             Err(error) => return Err(failed(error)),
         };
-        let result = self.pull(&api, &consumer, pending, last).await;
+        let result = self.pull(&api, &consumer, pending, last, each).await;
         // If this fails, the server removes it after a while.
         let _ = api.delete_consumer(&stream, &consumer).await;
         result
     }
 
     /// Requests each value up to a sequence.
-    async fn singly(&self, api: &Api, filter: &str, last: u64) -> Result<Vec<Value>, ApiError> {
-        let (stream, mut values, mut next) = (self.stream(), Vec::new(), 1);
+    async fn singly(&self, api: &Api, filter: &str, last: u64, mut each: impl FnMut(Value)) -> Result<(), ApiError> {
+        let (stream, mut next) = (self.stream(), 1);
         while let Some((sequence, subject, value)) = api.next_value(&stream, filter, next).await? {
             if sequence > last {
                 break;
             }
-            values.push(Value { key: key(&subject), sequence, value: value.into() });
+            each(Value { key: key(&subject), sequence, value: value.into() });
             next = sequence + 1;
         }
-        Ok(values)
+        Ok(())
     }
 
-    async fn pull(&self, api: &Api, consumer: &str, mut pending: u64, last: u64) -> Result<Vec<Value>, Fault> {
+    async fn pull(
+        &self,
+        api: &Api,
+        consumer: &str,
+        mut pending: u64,
+        last: u64,
+        mut each: impl FnMut(Value),
+    ) -> Result<(), Fault> {
         let stream = self.stream();
         let silent = || Fault::new(error::TIMEOUT, format!("read the bucket {:?}: no more values arrived", self.name));
-        let (mut values, mut reached) = (Vec::new(), 0);
+        let mut reached = 0;
         while pending > 0 || reached < last {
             let mut batch = api.next_messages(&stream, consumer, BATCH, SILENCE).await?;
             let before = reached;
@@ -236,16 +254,16 @@ impl Bucket {
                 let Ok(Some(message)) = timeout(SILENCE * 2, batch.next()).await else { return Err(silent()) };
                 let Some((sequence, left)) = message.reply.as_deref().and_then(place) else { break };
                 (reached, pending) = (sequence, left);
-                values.push(Value { key: key(&message.subject), sequence, value: message.payload });
+                each(Value { key: key(&message.subject), sequence, value: message.payload });
                 if pending == 0 && reached >= last {
-                    return Ok(values);
+                    return Ok(());
                 }
             }
             if reached == before {
                 return Err(silent());
             }
         }
-        Ok(values)
+        Ok(())
     }
 }
 

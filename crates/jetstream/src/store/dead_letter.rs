@@ -4,23 +4,25 @@
 //! <stream>.<slot>.<number>.letter              the data for lists; written last, so that a dead letter is stored completely or not at all
 //! <stream>.<slot>.<number>.part.<version>.<n>  the event in parts, because it may be larger than a message; each version has its own name
 //! <stream>.<slot>.relay                        which run of a relay stores dead letters: one that was suspended meanwhile must not
+//! <stream>.<slot>.count                        how often dead letters were stored, to detect a bucket that went back
 //! <stream>.<slot>.<number>.ask                 exists until the relay has read the decision of an operator
 //! ```
 
 mod operator;
 mod record;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use record::{Parts, Record, join, split};
 use tokio::sync::Mutex;
-use waljet_event::{Position, Timestamp};
+use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
+use waljet_pipeline::dead_letter::Counted;
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
-use waljet_pipeline::{DeadLetter, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome};
+use waljet_pipeline::{DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome};
 
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
@@ -77,9 +79,9 @@ impl DeadLetterBucket {
     /// Checks whether the bucket can be read.
     pub async fn check(&self) -> Check {
         const NAME: &str = "dead letters";
-        match self.records().await {
-            Ok(records) => {
-                let waiting = records.values().filter(|record| record.open).count();
+        match self.records(|_, record| record.open.then_some(())).await {
+            Ok((open, _)) => {
+                let waiting = open.len();
                 Check::good(NAME, format!("{waiting} open dead letters in bucket {DEAD_LETTER_BUCKET:?}"))
             }
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
@@ -93,28 +95,30 @@ impl DeadLetterBucket {
         format!("{}.{number}.{what}", self.prefix)
     }
 
-    /// Reads the list data of all dead letters, by number.
-    async fn records(&self) -> Result<HashMap<u64, Record>, Fault> {
-        Ok(self.numbered().await?.0)
-    }
-
-    /// Reads all dead letters, and the last used number. The number of a dead letter that somebody deleted by hand is not used again.
-    async fn numbered(&self) -> Result<(HashMap<u64, Record>, u64), Fault> {
-        let values = self.bucket.all(&format!("{}.*.letter", self.prefix), missing).await?;
-        let (mut records, mut last) = (HashMap::new(), 0);
-        for value in values {
-            let invalid = || {
-                let what =
-                    format!("the value of key {:?} in bucket {DEAD_LETTER_BUCKET:?} is not a dead letter", value.key);
-                Fault::new(error::UNEXPECTED_ANSWER, what)
+    /// Reads the list data of all dead letters, and returns the last used number. The number of a dead letter that
+    /// somebody deleted by hand is not used again. Only what `pick` returns is kept: whole records need much memory.
+    async fn records<T>(
+        &self,
+        mut pick: impl FnMut(u64, Record) -> Option<T>,
+    ) -> Result<(BTreeMap<u64, T>, u64), Fault> {
+        let (mut picked, mut last, mut invalid) = (BTreeMap::new(), 0, None);
+        let each = |value: Value| {
+            let number = value.key.rsplit('.').nth(1).and_then(|number| number.parse::<u64>().ok());
+            let record = (!value.value.is_empty()).then(|| serde_json::from_slice(&value.value)).transpose();
+            let (Some(number), Ok(record)) = (number, record) else {
+                invalid = Some(value.key);
+                return;
             };
-            let number = value.key.rsplit('.').nth(1).and_then(|number| number.parse().ok()).ok_or_else(invalid)?;
             last = last.max(number);
-            if !value.value.is_empty() {
-                records.insert(number, serde_json::from_slice(&value.value).map_err(|_| invalid())?);
-            }
-        }
-        Ok((records, last))
+            match record.and_then(|record| pick(number, record)) {
+                Some(kept) => picked.insert(number, kept),
+                None => picked.remove(&number),
+            };
+        };
+        self.bucket.each(&format!("{}.*.letter", self.prefix), missing, each).await?;
+        let Some(key) = invalid else { return Ok((picked, last)) };
+        let what = format!("the value of key {key:?} in bucket {DEAD_LETTER_BUCKET:?} is not a dead letter");
+        Err(Fault::new(error::UNEXPECTED_ANSWER, what))
     }
 
     async fn record(&self, number: u64) -> Result<Option<(u64, Record)>, Fault> {
@@ -215,7 +219,10 @@ impl DeadLetterBucket {
         // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may use numbers, too.
         let (mut known, mut last) = (HashMap::new(), held.take());
         if last.is_none() {
-            let (records, highest) = self.numbered().await?;
+            let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::place).collect();
+            let pick =
+                |_, record: Record| record.place().is_some_and(|place| wanted.contains(&place)).then_some(record);
+            let (records, highest) = self.records(pick).await?;
             known.extend(records.into_iter().filter_map(|(number, record)| Some((record.place()?, (number, record)))));
             last = Some(highest);
         }
@@ -258,34 +265,45 @@ fn missing() -> Fault {
     Fault::new(DEAD_LETTERS_MISSING, format!("the bucket {DEAD_LETTER_BUCKET:?} does not exist")).hint("waljet init")
 }
 
+impl Counted for DeadLetterBucket {
+    async fn count(&self) -> Result<u64, Fault> {
+        match self.bucket.settle(self.bucket.get(&format!("{}.count", self.prefix), missing).await).await {
+            Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(0),
+            found => Ok(found?.and_then(|count| std::str::from_utf8(&count.value).ok()?.parse().ok()).unwrap_or(0)),
+        }
+    }
+
+    async fn set_count(&self, count: u64) -> Result<(), Fault> {
+        let written = self.bucket.put(&format!("{}.count", self.prefix), None, count.to_string().into()).await;
+        self.bucket.settle(written).await.map(drop)
+    }
+}
+
 impl DeadLetters for DeadLetterBucket {
     fn name(&self) -> &'static str {
         "nats"
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
+        let mut known = KnownDeadLetters::default();
+        let near = |position: Position| {
+            position.history.system_id == since.history.system_id && position.commit_lsn >= since.commit_lsn
+        };
+        let pick = |number, record: Record| {
+            let (place, id) = (record.place(), record.event_id.as_ref().map(|id| IdDigest::of(id)));
+            known.places.extend(place.filter(|_| record.position.parse().is_ok_and(near)));
+            known.ids.extend(id.filter(|_| ids && record.state != DeadLetterState::Stored));
+            let event = (place.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
+            record.open.then(|| Box::new((record.open_letter(number), event)))
+        };
         let take = async {
             self.bucket.get(&self.relay_key(), missing).await?;
             self.bucket.put(&self.relay_key(), None, Bytes::copy_from_slice(self.token.as_bytes())).await?;
-            self.records().await
+            self.records(pick).await
         };
-        let records = self.bucket.settle(take.await).await?;
+        let (open, _) = self.bucket.settle(take.await).await?;
         *self.last.lock().await = None;
-        let mut known = KnownDeadLetters::default();
-        for (number, record) in &records {
-            let position = record.position.parse::<Position>().ok();
-            let near = |position: Position| {
-                position.history.system_id == since.history.system_id && position.commit_lsn >= since.commit_lsn
-            };
-            known.places.extend(record.place().filter(|_| position.is_some_and(near)));
-            if ids {
-                known.ids.extend(record.event_id.as_ref().map(|id| IdDigest::of(id)));
-            }
-            if record.open {
-                known.open.push(record.open_letter(*number));
-            }
-        }
-        known.open.sort_unstable_by_key(|dead_letter| dead_letter.number);
+        (known.open, known.events) = open.into_values().map(|both| *both).unzip();
         Ok(known)
     }
 
@@ -357,12 +375,12 @@ impl DeadLetters for DeadLetterBucket {
             !record.open && now.unix_micros() - record.last_at > i64::try_from(than.as_micros()).unwrap_or(i64::MAX)
         };
         let forget = async {
-            for (number, record) in self.records().await? {
-                if older(&record, keep) {
-                    self.bucket.purge(&self.key(number, ">")).await?;
-                } else if older(&record, keep_payload) && record.event.parts > 0 {
-                    self.bucket.purge(&self.key(number, "part.>")).await?;
-                }
+            let keys = |_, record: Record| {
+                let parts = older(&record, keep_payload) && record.event.parts > 0;
+                if older(&record, keep) { Some(">") } else { parts.then_some("part.>") }
+            };
+            for (number, keys) in self.records(keys).await?.0 {
+                self.bucket.purge(&self.key(number, keys)).await?;
             }
             Ok(())
         };

@@ -238,6 +238,17 @@ pub async fn show(options: &ConnectOptions, name: &str) -> Result<Option<SlotSta
     read(&Control::connect(options).await?, name).await
 }
 
+/// Returns whether a transaction was ever decoded from a slot. The server forgets this when it crashes.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn was_read(options: &ConnectOptions, name: &str) -> Result<bool, Fault> {
+    let name = quote_literal(name);
+    let sql = format!("SELECT total_txns FROM pg_stat_replication_slots WHERE slot_name = {name} AND total_txns > 0");
+    Ok(!Control::connect(options).await?.rows("read the statistics of the slot", &sql).await?.is_empty())
+}
+
 /// Reads all slots of the server.
 ///
 /// # Errors

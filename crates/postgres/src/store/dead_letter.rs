@@ -12,7 +12,7 @@ use futures_util::{TryStreamExt, pin_mut};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::{Row, Statement, Transaction};
-use waljet_event::Position;
+use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
@@ -30,6 +30,9 @@ pub const DEAD_LETTER_TABLE: &str = "waljet.dead_letter";
 /// The privileges that a relay needs.
 const GRANTS: &str =
     "SELECT, INSERT, UPDATE, DELETE ON waljet.dead_letter, waljet.dead_letter_payload, waljet.dead_letter_relay";
+
+/// The columns that [`row::place`] reads.
+const PLACE: &str = "commit_lsn::text, ordinal::text, (extract(epoch FROM commit_time) * 1000000)::bigint";
 
 /// Payloads are stored in parts of this size.
 const PART: usize = 8 * 1024 * 1024;
@@ -346,19 +349,26 @@ async fn load(
     step(session.control.execute(&sql)).await?;
     let transaction = step(session.control.transaction()).await?;
     let (system, lsn) = (since.history.system_id.to_string(), since.commit_lsn.to_string());
-    let sql = "SELECT commit_lsn::text, ordinal::text, (extract(epoch FROM commit_time) * 1000000)::bigint FROM waljet.dead_letter \
-               WHERE slot = $1 AND system_id = $2::text::numeric AND commit_lsn >= $3::text::pg_lsn";
-    let places = step(transaction.query(sql, &[&slot, &system, &lsn])).await?;
+    let sql = format!(
+        "SELECT {PLACE} FROM waljet.dead_letter \
+         WHERE slot = $1 AND system_id = $2::text::numeric AND commit_lsn >= $3::text::pg_lsn"
+    );
+    let places = step(transaction.query(&sql, &[&slot, &system, &lsn])).await?;
     let columns = row::open(encoding);
-    let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE slot = $1 AND open ORDER BY number");
-    let open = step(transaction.query(&sql, &[&slot])).await?;
-    let sql = format!("SELECT convert_to(event_id, '{encoding}') FROM waljet.dead_letter WHERE slot = $1");
+    let event_id = format!("convert_to(event_id, '{encoding}') AS event_id");
+    let sql = format!(
+        "SELECT {PLACE}, {event_id}, {columns} FROM waljet.dead_letter WHERE slot = $1 AND open ORDER BY number"
+    );
+    let mut known = KnownDeadLetters::default();
+    let mut open = Box::pin(step(transaction.query_raw(&sql, [slot])).await?);
+    while let Some(found) = step(open.try_next()).await? {
+        known.open.push(row::open_letter(&found));
+        known.events.push((row::place(&found).unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id(&found)));
+    }
+    let sql = format!("SELECT {event_id} FROM waljet.dead_letter WHERE slot = $1 AND state <> 'stored'");
     let ids = if ids { step(transaction.query(&sql, &[&slot])).await? } else { Vec::new() };
-    let known = KnownDeadLetters {
-        places: places.iter().filter_map(row::place).collect(),
-        ids: ids.iter().filter_map(id).collect(),
-        open: open.iter().map(row::open_letter).collect(),
-    };
+    known.places = places.iter().filter_map(row::place).collect();
+    known.ids = ids.iter().filter_map(id).collect();
     drop((places, ids, open));
     step(transaction.commit()).await.map(|()| known)
 }
@@ -446,7 +456,7 @@ async fn forget(session: &mut Session, slot: &str, keep: Duration, keep_payload:
 }
 
 fn id(row: &Row) -> Option<IdDigest> {
-    let id: Option<&[u8]> = row.get(0);
+    let id: Option<&[u8]> = row.get("event_id");
     std::str::from_utf8(id?).ok().map(IdDigest::of)
 }
 

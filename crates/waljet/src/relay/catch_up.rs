@@ -84,7 +84,8 @@ impl Servers {
         let (done, store) = (source.done(), recovery.pass_store());
         let watch = watch::channel(SourceState::default()).1;
         let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process: process.clone() };
-        let relay = assemble_with(&without_window(&self.config), parts, Gap::Refuse)?;
+        let mut relay = assemble_with(&without_window(&self.config), parts, Gap::Refuse)?;
+        relay.pipeline = relay.pipeline.with_dead_letters_ahead(recovery.dead_letters_ahead());
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
         relay.views.catches_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });

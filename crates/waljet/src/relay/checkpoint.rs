@@ -1,12 +1,14 @@
 //! Which store keeps the checkpoint, as `checkpoint.store` says.
 
+mod bucket;
+
 use waljet_fault::{Action, Check, Fault};
-use waljet_jetstream::CheckpointBucket;
 use waljet_pipeline::poll::PollCheckpoints;
 use waljet_pipeline::recovery::after_advance;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
+use self::bucket::NatsStore;
 use crate::config::{CheckpointStore, Config};
 
 /// One of the stores.
@@ -15,7 +17,7 @@ pub(crate) enum Store {
     /// A table of the source database.
     Postgres(CheckpointTable),
     /// A JetStream bucket.
-    Nats(CheckpointBucket),
+    Nats(Box<NatsStore>),
     /// The same table, for a polling relay while it has the lease.
     Poll(PollCheckpoints<PolledDatabase>),
     /// None.
@@ -30,9 +32,20 @@ impl Store {
             CheckpointStore::Postgres => {
                 Self::Postgres(CheckpointTable::new(source.connect.clone(), &source.slot, control))
             }
-            CheckpointStore::Nats => {
-                Self::Nats(CheckpointBucket::new(config.nats.clone(), &config.stream.stream, &source.slot))
+            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::of_slot(config))),
+            CheckpointStore::None => Self::None(NoCheckpoints),
+        }
+    }
+
+    /// Takes the place in the configured store that keeps the count of the dead letters in JetStream.
+    pub(crate) fn witness(config: &Config) -> Self {
+        // No slot has a slash in its name.
+        let name = format!("{}/dead-letters", config.source.slot);
+        match config.checkpoint.store {
+            CheckpointStore::Postgres => {
+                Self::Postgres(CheckpointTable::new(config.source.connect.clone(), name, SharedControl::default()))
             }
+            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::named(config, &name))),
             CheckpointStore::None => Self::None(NoCheckpoints),
         }
     }

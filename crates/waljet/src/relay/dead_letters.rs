@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use waljet_event::{Position, Timestamp, headers};
 use waljet_fault::{Check, Fault};
 use waljet_jetstream::DeadLetterBucket;
-use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Outcome, Scope};
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Outcome, Scope, Witnessed};
 use waljet_pipeline::{
     DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, RawEvent,
 };
@@ -15,6 +15,7 @@ use waljet_postgres::DeadLetterTable;
 
 use crate::clock::now;
 use crate::config::{Config, DeadLetterStore};
+use crate::relay::checkpoint::Store;
 
 /// One of the stores.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ pub(crate) enum RelayDeadLetters {
     /// Tables of the source database.
     Postgres(DeadLetterTable),
     /// A JetStream bucket.
-    Nats(DeadLetterBucket),
+    Nats(Box<Witnessed<DeadLetterBucket, Store>>),
     /// None: a replay leaves out what cannot be published.
     None(NoDeadLetters),
 }
@@ -36,16 +37,26 @@ impl RelayDeadLetters {
             }
             DeadLetterStore::Nats => {
                 let (nats, stream) = (config.nats.clone(), &config.stream.stream);
-                Self::Nats(DeadLetterBucket::new(nats, stream, &config.source.slot, now))
+                let bucket = DeadLetterBucket::new(nats, stream, &config.source.slot, now);
+                Self::Nats(Box::new(Witnessed::new(bucket, Store::witness(config), stream, now)))
             }
         }
+    }
+
+    /// Takes the configured store for a relay, whose operator may have accepted that it lost dead letters.
+    pub(crate) fn for_relay(config: &Config, accepts_gap: bool) -> Self {
+        let store = Self::new(config);
+        if let (Self::Nats(bucket), true) = (&store, accepts_gap) {
+            bucket.accept_at_load();
+        }
+        store
     }
 
     /// Checks whether it can be used.
     pub(crate) async fn check(&self) -> Option<Check> {
         match self {
             Self::Postgres(table) => Some(table.check().await),
-            Self::Nats(bucket) => Some(bucket.check().await),
+            Self::Nats(bucket) => Some(bucket.store().check().await),
             Self::None(_) => None,
         }
     }
@@ -54,7 +65,7 @@ impl RelayDeadLetters {
     pub(crate) async fn list(&self, scope: &Scope, each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         match self {
             Self::Postgres(table) => table.list(scope, each).await,
-            Self::Nats(bucket) => bucket.list(scope, each).await,
+            Self::Nats(bucket) => bucket.store().list(scope, each).await,
             Self::None(_) => Ok(()),
         }
     }
@@ -63,7 +74,7 @@ impl RelayDeadLetters {
     pub(crate) async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         match self {
             Self::Postgres(table) => table.payload(number).await,
-            Self::Nats(bucket) => bucket.payload(number).await,
+            Self::Nats(bucket) => bucket.store().payload(number).await,
             Self::None(_) => Ok(None),
         }
     }
@@ -72,7 +83,7 @@ impl RelayDeadLetters {
     async fn record_decision(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         match self {
             Self::Postgres(table) => table.decide(number, decision, entry).await,
-            Self::Nats(bucket) => bucket.decide(number, decision, entry).await,
+            Self::Nats(bucket) => bucket.store().decide(number, decision, entry).await,
             Self::None(_) => Ok(false),
         }
     }
@@ -98,7 +109,7 @@ impl RelayDeadLetters {
     pub(crate) async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
         match self {
             Self::Postgres(table) => table.edit(number, edit, entry).await,
-            Self::Nats(bucket) => bucket.edit(number, edit, entry).await,
+            Self::Nats(bucket) => bucket.store().edit(number, edit, entry).await,
             Self::None(_) => Ok(false),
         }
     }

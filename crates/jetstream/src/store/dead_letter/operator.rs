@@ -1,11 +1,16 @@
 //! The actions of an operator on dead letters, while the relay may be running.
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 
-use super::DeadLetterBucket;
+use super::record::Record;
+use super::{AT_ONCE, DeadLetterBucket};
+
+/// How many dead letters a list keeps in memory. It reads the others a second time.
+const SORTED: usize = 10_000;
 
 impl DeadLetterBucket {
     /// Reads dead letters ordered by number, without their payloads. Headers are included only if the dead letters are selected by
@@ -26,10 +31,27 @@ impl DeadLetterBucket {
             }
             return Ok(());
         }
-        let records = self.records().await?;
-        let mut found: Vec<_> = records.into_iter().filter(|(_, record)| *scope == Scope::All || record.open).collect();
-        found.sort_unstable_by_key(|(number, _)| *number);
-        found.into_iter().for_each(|(number, record)| each(record.summary(number)));
+        // The bucket has them in the order of their last changes. Sorting whole records would need much memory.
+        let is_wanted = |record: &Record| *scope == Scope::All || record.open;
+        let mut room = SORTED;
+        let pick = |number, record: Record| {
+            is_wanted(&record).then(|| {
+                room = room.saturating_sub(1);
+                (room > 0).then(|| Box::new(record.summary(number)))
+            })
+        };
+        let mut found = self.records(pick).await?.0.into_iter().peekable();
+        while found.peek().is_some() {
+            let read = found.by_ref().take(AT_ONCE).map(|(number, kept)| async move {
+                if let Some(kept) = kept {
+                    return Ok::<_, Fault>(Some(*kept));
+                }
+                let record = self.record(number).await?.filter(|(_, record)| is_wanted(record));
+                Ok(record.map(|(_, record)| record.summary(number)))
+            });
+            let read: Vec<_> = read.collect();
+            try_join_all(read).await?.into_iter().flatten().for_each(&mut each);
+        }
         Ok(())
     }
 

@@ -1,10 +1,12 @@
 //! Reads what a recovery needs to know about the rows of the tables and the events of the stream.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use waljet_event::{Position, Timestamp};
-use waljet_fault::Fault;
-use waljet_pipeline::recovery::{KeptSlot, KnownId, RowId, Rows};
+use waljet_fault::{Fault, Finding};
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
+use waljet_pipeline::recovery::{KeptSlot, KnownId, Remains, RowId, Rows};
 use waljet_pipeline::{DeadLetters, EventIds, Found, IdDigest, Selection, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{
@@ -42,6 +44,22 @@ impl Servers {
             })
             .collect()
     }
+
+    /// Reads the ids of dead letters, with their sequences in the stream. A store that does not exist has none.
+    async fn dead_letters(&self, scope: &Scope, mut each: impl FnMut(IdDigest, Option<u64>)) -> Result<(), Fault> {
+        let each = |record: DeadLetterRecord| {
+            if let Some(id) = record.letter.event.id_digest() {
+                each(id, record.sequence);
+            }
+        };
+        let store = RelayDeadLetters::new(&self.config);
+        match Box::pin(store.list(scope, each)).await {
+            Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(()),
+            // A role may lack the privileges for a table that was never used.
+            Err(_) if matches!(store.check().await.map(|check| check.finding), Some(Finding::Warning { .. })) => Ok(()),
+            listed => listed,
+        }
+    }
 }
 
 impl Rows for Servers {
@@ -60,6 +78,35 @@ impl Rows for Servers {
     async fn stream_is_whole(&self) -> Result<bool, Fault> {
         let client = waljet_jetstream::connect(&self.config.nats).await?;
         waljet_jetstream::is_whole(&client, &self.config.nats, &self.config.stream.stream).await
+    }
+
+    async fn remains(&self) -> Result<Remains, Fault> {
+        let mut published = HashMap::new();
+        self.dead_letters(&Scope::All, |id, sequence| published.extend(sequence.map(|sequence| (id, sequence))))
+            .await?;
+        let client = waljet_jetstream::connect(&self.config.nats).await?;
+        waljet_jetstream::remains(&client, &self.config.nats, self.subjects(), published).await
+    }
+
+    async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
+        for ((table, _), Table { rows, event_ids, .. }) in self.config.tables().zip(self.outbox_tables(None)) {
+            if let Some(xid) = &table.columns.xid {
+                rows.writers(xid, |id, writer| each(IdDigest::of(&event_ids.event_id(id)), writer)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_dead_letters(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
+        let (mut open, mut found) = (HashSet::new(), HashSet::new());
+        self.dead_letters(&Scope::Open, |id, _| _ = open.insert(id)).await?;
+        if open.is_empty() {
+            return Ok(open);
+        }
+        for Table { rows, event_ids, filter } in self.outbox_tables(stored) {
+            found.extend(ids_not_stored(&rows, &event_ids, filter).await?.intersection(&open));
+        }
+        Ok(found)
     }
 
     async fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> Result<bool, Fault> {

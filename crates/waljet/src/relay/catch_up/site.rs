@@ -17,6 +17,7 @@ use waljet_postgres::{
 use super::owner::Owner;
 use crate::clock::now;
 use crate::config::Config;
+use crate::relay::dead_letters::RelayDeadLetters;
 
 /// How long transactions that are older than the snapshot are waited for.
 pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
@@ -78,6 +79,17 @@ impl Site for Servers {
     async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
         let client = waljet_jetstream::connect(&self.config.nats).await?;
         waljet_jetstream::event_at(&client, &self.config.nats, &self.config.stream.stream, sequence).await
+    }
+
+    async fn dead_letters_went_back(&self) -> Result<bool, Fault> {
+        // Those in the database go back together with their events.
+        let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(&self.config) else { return Ok(false) };
+        Box::pin(bucket.went_back()).await
+    }
+
+    async fn accept_dead_letters(&self) -> Result<(), Fault> {
+        let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(&self.config) else { return Ok(()) };
+        Box::pin(bucket.accept()).await
     }
 
     async fn look(&mut self) -> Result<Found, Fault> {
