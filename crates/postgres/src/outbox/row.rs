@@ -195,6 +195,17 @@ fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
 }
 
 impl RowOptions {
+    /// Reads the id of each row, with the transaction in its column `xid`.
+    ///
+    /// # Errors
+    ///
+    /// The role may not read the table, or any fault of the connection.
+    pub async fn writers(&self, xid: &str, mut each: impl FnMut(&str, u64)) -> Result<(), Fault> {
+        let (id, xid) = (quote_ident(&self.id), quote_ident(xid));
+        let sql = format!("SELECT {id}::text AS id, {xid}::text AS xid FROM {}", self.table.quoted());
+        self.read(&sql, |row| text(row, "xid").parse().into_iter().for_each(|xid| each(text(row, "id"), xid))).await
+    }
+
     /// Returns the table, with the `WHERE` clause for rows that meet a condition and are not certainly stored.
     fn rows_not_stored(&self, condition: Option<&str>) -> String {
         format!("{}{}", self.table.quoted(), not_stored(self.stored.as_ref(), condition))

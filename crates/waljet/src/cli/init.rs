@@ -249,6 +249,7 @@ async fn create_all(
         print_done(&done)?;
     }
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(config) {
+        let bucket = bucket.store();
         print_done(&bucket.init(&config.stream).await?)?;
     }
     let last_stored = if config.polls() { Box::pin(gap::read_last_stored(config)).await? } else { None };
