@@ -17,4 +17,5 @@ pub(crate) mod queries;
 pub(crate) mod server_error;
 pub(crate) mod settings;
 mod tls;
+pub(crate) mod wal_functions;
 pub(crate) mod wire;

@@ -4,7 +4,10 @@ mod changes;
 mod delivery;
 mod history;
 mod pooler;
+mod sequence;
 mod setup;
+mod tables;
+mod without_wal;
 
 use anyhow::{Context, Result, ensure};
 use waljet_testbed::{Rig, connect, wait_for};

@@ -19,6 +19,7 @@ use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
+use crate::connect::wal_functions::{PROBE, WalFunctions};
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY, UNREACHABLE};
 use crate::sql::quote_literal;
@@ -51,6 +52,8 @@ pub(crate) struct Control {
     pub(crate) standby: bool,
     /// When the server was started. Two connections with the same text lead to one server that was not restored in between.
     pub(crate) started: String,
+    /// Whether the functions of the WAL work. Only a polling relay can do without them.
+    pub(crate) wal: WalFunctions,
     /// The settings of each transaction, if the session cannot keep them.
     local: Option<Box<Mutex<LocalSettings>>>,
     _connection: JoinSet<()>,
@@ -186,6 +189,7 @@ impl Control {
             version_text: String::new(),
             standby: false,
             started: String::new(),
+            wal: WalFunctions::Allowed,
             local: None,
             _connection: task,
         };
@@ -205,6 +209,10 @@ impl Control {
             let mut local = LocalSettings::new(self.version, optional(&row, "path"));
             (local.writes, local.policies) = (!self.standby, flag(&row, "policies"));
             self.local = Some(Box::new(Mutex::new(local)));
+            if !self.standby {
+                let probed = self.alone("try the functions of the WAL", PROBE, ANSWER_TIMEOUT).await;
+                self.wal = WalFunctions::from_probe(probed.map(drop))?;
+            }
         }
         if flag(&row, "policies") { self.check_policies().await } else { Ok(()) }
     }

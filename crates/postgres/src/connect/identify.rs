@@ -6,14 +6,14 @@ use waljet_fault::Fault;
 use super::commands;
 use super::control::{Control, parsed};
 use super::options::ConnectOptions;
+use super::server_error::ServerError;
+pub(crate) use super::wal_functions::TIMELINE;
+use super::wal_functions::{FIRST_POSITION, WalFunctions};
 use super::wire::Wire;
 
 /// The system identifier, as SQL. The function returns it with a sign.
 pub(crate) const SYSTEM_ID: &str =
     "(SELECT mod(system_identifier + 18446744073709551616, 18446744073709551616) FROM pg_control_system())";
-
-/// The timeline of a primary, as SQL.
-pub(crate) const TIMELINE: &str = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint";
 
 /// Reads the cluster and the timeline of the server.
 ///
@@ -53,10 +53,18 @@ pub(crate) async fn identify_with_end(connect: &ConnectOptions, control: &Contro
     }
     let (timeline, end) = if control.standby {
         ("(pg_control_checkpoint()).timeline_id", "pg_last_wal_replay_lsn()")
+    } else if control.wal == WalFunctions::Allowed {
+        (control.wal.timeline(), "pg_current_wal_lsn()")
     } else {
-        (TIMELINE, "pg_current_wal_lsn()")
+        (TIMELINE, control.wal.position())
     };
-    let sql = format!("SELECT {SYSTEM_ID} AS system, {timeline} AS timeline, {end} AS wal_end");
-    let row = control.row("identify the server", &sql).await?;
+    let sql = |end: &str| format!("SELECT {SYSTEM_ID} AS system, {timeline} AS timeline, {end} AS wal_end");
+    let row = match control.row("identify the server", &sql(end)).await {
+        // The relay's tables do not exist yet, or this role may not read them.
+        Err(fault) if control.wal == WalFunctions::Refused && ServerError::is_behind(&fault, "42") => {
+            control.row("identify the server", &sql(FIRST_POSITION)).await?
+        }
+        row => row?,
+    };
     Ok((History { system_id: parsed(&row, "system")?, timeline: parsed(&row, "timeline")? }, parsed(&row, "wal_end")?))
 }

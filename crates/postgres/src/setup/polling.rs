@@ -2,6 +2,7 @@
 
 pub(crate) mod conditions;
 pub(crate) mod objects;
+mod sequence;
 
 use waljet_fault::{Action, Check, Fault, Finding};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
@@ -74,6 +75,26 @@ pub async fn polling_faults(options: &SourceOptions, role: Option<&str>) -> Resu
     let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
     let fault = |check: Check| if let Finding::Fault(fault) = check.finding { Some(fault) } else { None };
     Ok(checks.into_iter().filter_map(fault).collect())
+}
+
+/// Returns the statement that takes from a new partition the rights to delete that its table does not give. They come from default
+/// privileges, or from owning it.
+pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -> String {
+    let deleters = |name: &TableName| {
+        format!(
+            "SELECT grantee FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner))) \
+             WHERE oid = {} AND privilege_type IN ('DELETE', 'TRUNCATE')",
+            name.oid()
+        )
+    };
+    let body = format!(
+        "DECLARE who oid; BEGIN FOR who IN {} EXCEPT {} LOOP \
+         EXECUTE format('REVOKE DELETE, TRUNCATE ON %s FROM %s', {}, coalesce(nullif(who, 0)::regrole::text, 'PUBLIC')); END LOOP; END",
+        deleters(partition),
+        deleters(table),
+        quote_literal(&partition.quoted())
+    );
+    format!("DO {}", quote_literal(&body))
 }
 
 /// Lets the connected role give up deleting from a table that it has just created for the relay of another role. Returns `false` for a

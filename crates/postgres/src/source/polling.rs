@@ -5,8 +5,10 @@
 mod coverage;
 mod database;
 mod lease;
+mod replaced;
 mod rounds;
 mod rows;
+mod tree;
 
 pub use database::PolledDatabase;
 pub(crate) use lease::check_not_polled;

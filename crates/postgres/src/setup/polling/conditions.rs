@@ -3,6 +3,7 @@
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 
+use super::sequence::SequenceColumn;
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::settings::see_all_rows;
 use crate::error::{POLL_DELETE, POLL_SEQUENCE, POLL_XID, PRIVILEGE, ROW_SECURITY, TABLE_KIND};
@@ -20,7 +21,14 @@ pub(crate) async fn check_all(
 ) -> Result<Vec<Check>, Fault> {
     let mut checks = Vec::new();
     for table in tables {
-        checks.extend(Conditions::read(control, table, role).await?.iter().flat_map(Conditions::checks));
+        let Some(found) = Conditions::read(control, table, role).await? else { continue };
+        checks.extend(found.checks());
+        if let Some(sequence) = found.sequence() {
+            let may_read = found.has_index() && found.reading().is_none();
+            let column = SequenceColumn::read(control, table, sequence).await?;
+            checks.extend(Box::pin(column.objection(control, may_read)).await?);
+        }
+        checks.extend(found.moves());
     }
     Ok(checks)
 }
@@ -46,6 +54,16 @@ impl<'a> Conditions<'a> {
         flag(&self.row, "indexed")
     }
 
+    /// Returns whether the connected role may alter the table.
+    pub(super) fn is_owned(&self) -> bool {
+        flag(&self.row, "owns")
+    }
+
+    /// Returns the sequence of a usable sequence column, as SQL.
+    pub(super) fn sequence(&self) -> Option<&str> {
+        flag(&self.row, "ascends").then(|| text(&self.row, "sequence"))
+    }
+
     /// Returns a table or partition without a working trigger, as SQL.
     pub(crate) fn without_trigger(&self) -> Option<String> {
         optional(&self.row, "unguarded")
@@ -60,7 +78,7 @@ impl<'a> Conditions<'a> {
     /// Returns the faults that `waljet init` cannot fix.
     pub(crate) fn before_init(&self) -> Vec<Fault> {
         let is_ready = self.has_index() && self.without_trigger().is_none() && self.uncache().is_none();
-        let denied = (!is_ready && !flag(&self.row, "owns")).then(|| {
+        let denied = (!is_ready && !self.is_owned()).then(|| {
             let what = format!("only the owner of table {} may prepare it for polling", self.table.name);
             Fault::new(PRIVILEGE, what).hint("let the owner, or a superuser, run waljet init --grant-to ROLE")
         });
@@ -94,6 +112,15 @@ impl<'a> Conditions<'a> {
             result("deleting", self.deleting(), format!("only the relay and superusers may delete from {name}")),
             index,
         ]
+    }
+
+    /// Warns if rows can move between partitions. Nobody changes a time.
+    fn moves(&self) -> Option<Check> {
+        let what = format!(
+            "partitioned by {}: a row that an UPDATE moves to another partition comes as a new one, and its event is published once more",
+            optional(&self.row, "partition_key")?
+        );
+        Some(Check::warning(format!("table {}", self.table.name), what, "never update these columns"))
     }
 
     fn reading(&self) -> Option<Fault> {
@@ -180,6 +207,9 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
            has_table_privilege({role}, c.oid, 'SELECT') AND has_schema_privilege({role}, c.relnamespace, 'USAGE') AS readable, \
            row_security_active(c.oid) AND current_setting('row_security') = 'off' AS hidden, \
            (SELECT min(name) FROM part WHERE level > 0 AND (relkind = 'f' OR relpersistence <> 'p')) AS unlogged, \
+           (SELECT pg_get_partkeydef(partrelid) FROM part JOIN pg_partitioned_table ON partrelid = part.oid \
+             WHERE (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM pg_attribute \
+               WHERE attrelid = partrelid AND attnum = ANY (partattrs::int2[])) IS NOT TRUE ORDER BY level LIMIT 1) AS partition_key, \
            x.atttypid = 'xid8'::regtype AS has_xid, \
            EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indkey[0] = x.attnum AND indisvalid AND indpred IS NULL \
              AND pg_index_column_has_property(indexrelid, 1, 'orderable')) AS indexed, \

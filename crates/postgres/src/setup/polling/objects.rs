@@ -7,9 +7,11 @@ use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
 use super::conditions::{Conditions, TRIGGER};
+use super::sequence::SequenceColumn;
 use crate::connect::control::{Control, flag};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::server_error::ServerError;
+use crate::connect::wal_functions::FIRST_POSITION;
 use crate::options::{PolledTable, TableName};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 
@@ -59,7 +61,7 @@ fn trigger(table: &str, xid: &str) -> String {
     )
 }
 
-/// Creates the index and the trigger of a table, and turns off the cache of its sequence. Returns whether anything was changed.
+/// Creates the index and the triggers of a table, and turns off the cache of its sequence. Returns whether anything was changed.
 pub(crate) async fn prepare_table(control: &Control, table: &PolledTable) -> Result<bool, Fault> {
     let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
     if let Some(fault) = found.before_init().into_iter().next() {
@@ -79,7 +81,13 @@ pub(crate) async fn prepare_table(control: &Control, table: &PolledTable) -> Res
     if !found.has_index() {
         create_index(control, &context, table).await?;
     }
-    Ok(!done.is_empty() || found.uncache().is_some() || !found.has_index())
+    let mut is_guarded = false;
+    // For another role than the owner, the table is ready without it. Its check names the missing trigger.
+    if let Some(sequence) = found.sequence().filter(|_| found.is_owned()) {
+        let column = SequenceColumn::read(control, table, sequence).await?;
+        is_guarded = Box::pin(column.guard(control, &context)).await?;
+    }
+    Ok(is_guarded || !done.is_empty() || found.uncache().is_some() || !found.has_index())
 }
 
 async fn create_index(control: &Control, context: &str, table: &PolledTable) -> Result<(), Fault> {
@@ -125,7 +133,7 @@ pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: b
     let (name, tables) = (quote_literal(name), table_array(tables));
     format!(
         "WITH beginning AS (\n    \
-         SELECT pg_current_snapshot() AS snapshot, pg_current_wal_insert_lsn() AS lsn WHERE NOT {stream_has_events}\n    \
+         SELECT pg_current_snapshot() AS snapshot, {FIRST_POSITION} AS lsn WHERE NOT {stream_has_events}\n    \
          AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {name} AND database = current_database())\n\
          ), started AS (\n    \
          INSERT INTO waljet.checkpoint (slot, system_id, timeline, publication, snapshot, confirmed_lsn, snapshot_after, tables, gap)\n    \

@@ -6,6 +6,7 @@ use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::{Lease, POLLED, Tables};
 
 use super::database::PolledDatabase;
+use super::replaced::{Succession, TableChange};
 use crate::connect::control::text;
 use crate::options::{PolledTable, TableName};
 use crate::outbox::writer::Snapshot;
@@ -44,24 +45,41 @@ impl PolledDatabase {
 
     /// Stores this relay's tables in the claimed checkpoint, or a gap if rounds may have passed rows of one of them.
     pub(super) async fn cover_tables(&self, checkpoint: &mut Checkpoint) -> Result<(), Fault> {
-        if checkpoint.gap.is_some() || checkpoint.publication.as_deref() != Some(POLLED) {
+        self.state().replaced.clear();
+        if checkpoint.visible.is_none() || checkpoint.publication.as_deref() != Some(POLLED) {
             return Ok(());
         }
         let (tables, mine) = (table_array(self.options.polled_tables()), self.is_mine());
         // A missing table may only have another name for a moment. No round is recorded meanwhile.
         let sql = format!(
-            "SELECT wanted::oid[] AS oids FROM waljet.checkpoint, (SELECT {tables} AS wanted) configured \
+            "SELECT array_to_string(wanted::oid[], ' ') AS wanted, array_to_string(tables::oid[], ' ') AS stored, snapshot, \
+             coalesce((SELECT snapshot FROM waljet.round WHERE slot = c.slot AND lsn > confirmed_lsn ORDER BY lsn DESC LIMIT 1), \
+               snapshot) AS last FROM waljet.checkpoint c, (SELECT {tables} AS wanted) configured \
              WHERE {mine} AND tables IS DISTINCT FROM wanted AND array_position(wanted, NULL) IS NULL"
         );
-        let Some(changed) = self.own_rows("compare the polled tables", &sql).await?.pop() else { return Ok(()) };
-        self.open().await?;
-        if let Some(name) = self.uncovered_with_rows(POLLED_TABLES).await? {
+        let Some(row) = self.own_rows("compare the polled tables", &sql).await?.pop() else { return Ok(()) };
+        if checkpoint.gap.is_none() {
+            self.open().await?;
+        }
+        let change = TableChange {
+            stored: text(&row, "stored").split_whitespace().collect(),
+            wanted: text(&row, "wanted").split_whitespace().collect(),
+            confirmed: text(&row, "snapshot"),
+            last: text(&row, "last"),
+        };
+        let Succession { covered, listed, replaced } = self.succession(&change).await?;
+        self.state().replaced = replaced;
+        if checkpoint.gap.is_some() {
+            return Ok(());
+        }
+        let array = |oids: &[&str]| quote_literal(&format!("{{{}}}", oids.join(",")));
+        if let Some(name) = self.uncovered_with_rows(&array(&covered)).await? {
             let gap = format!("table {name} has rows, and the last relay did not poll it [{POLL_START}]");
             return self.note_gap(checkpoint.gap.insert(gap)).await;
         }
-        let oids = quote_literal(text(&changed, "oids"));
-        let sql = format!("UPDATE waljet.checkpoint SET tables = {oids} WHERE {mine}");
-        self.own_rows("store the polled tables", &sql).await.map(drop)
+        let sql = format!("UPDATE waljet.checkpoint SET tables = {}::oid[]::regclass[] WHERE {mine}", array(&listed));
+        self.own_rows("store the polled tables", &sql).await?;
+        self.read_layouts().await
     }
 
     /// Returns a table that has rows and is not in `covered`, an SQL array. An empty one gets all its rows after the recorded rounds.

@@ -9,7 +9,10 @@ use tracing::{info, warn};
 use waljet_fault::{Fault, Finding};
 use waljet_pipeline::TableLayout;
 
+use super::replaced::ReplacedTable;
+use super::tree::Tree;
 use crate::connect::control::Control;
+use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions};
 use crate::setup::polling::{conditions, on_standby};
 use crate::source::replication::watch::{PublicationState, SourceState};
@@ -47,6 +50,8 @@ pub(super) struct State {
     /// The connection for the tables, while it is not in use.
     pub(super) control: Option<Control>,
     pub(super) tables: Vec<Arc<OpenTable>>,
+    /// The tables that are polled besides the configured ones.
+    pub(super) replaced: Vec<ReplacedTable>,
     limit: Duration,
     /// When the conditions of the tables were last checked; `None` if they were never met.
     checked_at: Option<Instant>,
@@ -61,6 +66,7 @@ pub(super) struct OpenTable {
     pub(super) numbers: Vec<String>,
     /// A text that changes with the columns.
     pub(super) fingerprint: String,
+    pub(super) tree: Tree,
 }
 
 /// The connection for the tables during one request. After a failed or cancelled request, a new one is made.
@@ -81,7 +87,13 @@ impl PolledDatabase {
             token: quote_literal(&token),
             options,
             of_lease: tokio::sync::Mutex::default(),
-            state: Mutex::new(State { control: None, tables: Vec::new(), limit: FIRST_LIMIT, checked_at: None }),
+            state: Mutex::new(State {
+                control: None,
+                tables: Vec::new(),
+                replaced: Vec::new(),
+                limit: FIRST_LIMIT,
+                checked_at: None,
+            }),
             shown: watch::Sender::default(),
         }
     }
@@ -104,6 +116,16 @@ impl PolledDatabase {
         control.set(PLANNER).await?;
         self.shown.send_modify(|shown| shown.server_version = Some(control.version_text.clone()));
         Ok(control)
+    }
+
+    /// Returns whether the connection of the lease may call the functions of the WAL.
+    pub(super) async fn wal_functions(&self) -> Result<WalFunctions, Fault> {
+        let mut kept = self.of_lease.lock().await;
+        let control = match kept.take().filter(|control| !control.is_closed()) {
+            Some(control) => control,
+            None => self.connect().await?,
+        };
+        Ok(kept.insert(control).wal)
     }
 
     /// Runs statements on the connection of the lease, as one transaction.
@@ -165,7 +187,7 @@ impl PolledDatabase {
             return Ok(());
         }
         let request = self.request().await?;
-        let checks = conditions::check_all(&request.control, self.options.polled_tables(), None).await;
+        let checks = Box::pin(conditions::check_all(&request.control, self.options.polled_tables(), None)).await;
         let fault = self.finish(request, checks)?.into_iter().find_map(|check| match check.finding {
             Finding::Fault(fault) => Some(fault),
             Finding::Good(_) | Finding::Warning { .. } => None,

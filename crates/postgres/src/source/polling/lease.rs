@@ -12,6 +12,7 @@ use waljet_pipeline::poll::{Claim, LEASE, Lease, POLLED, Round, never_started};
 use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
 use super::database::PolledDatabase;
+use super::replaced::warn_of_left;
 use crate::connect::control::{Control, flag, parsed, text};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
@@ -42,11 +43,11 @@ fn is_owned() -> String {
 /// Returns the statement that stores a gap if the checkpoint comes from a dump of a cluster with the same system identifier, as clusters
 /// from one disk image have. Its snapshot would hide new rows. It is known by being written (`xmin`) before its own snapshot or position,
 /// which the next update would conceal.
-fn note_if_copied(name: &str) -> String {
+fn note_if_copied(name: &str, position: &str) -> String {
     format!(
         "UPDATE waljet.checkpoint SET snapshot = NULL, confirmed_lsn = '0/0', \
            gap = 'the checkpoint was restored from a cluster with later transaction ids [{DATABASE_CHANGED}]' \
-         WHERE slot = {name} AND publication = '{POLLED}' AND system_id = {SYSTEM_ID} AND (confirmed_lsn > pg_current_wal_insert_lsn() \
+         WHERE slot = {name} AND publication = '{POLLED}' AND system_id = {SYSTEM_ID} AND (confirmed_lsn > {position} \
            OR (SELECT since < 0 OR age(xmin)::bigint - age(next::xid) > since FROM pg_snapshot_xmax(pg_current_snapshot()) next, \
              LATERAL (SELECT next::text::bigint - pg_snapshot_xmin(snapshot::pg_snapshot)::text::bigint AS since) used))"
     )
@@ -125,6 +126,8 @@ impl Lease for PolledDatabase {
 
     async fn claim(&self) -> Result<Claim, Fault> {
         let (name, token, mine) = (&self.name, &self.token, self.is_mine());
+        let wal = self.wal_functions().await?;
+        let (position, timeline) = (wal.position(), wal.timeline());
         // A relay that reads a slot of this name, or catches up for it, uses the same row, and takes no lease.
         let sql = format!(
             "{copied}; UPDATE waljet.checkpoint SET owner = {token}, owner_pid = pg_backend_pid(), renewed_at = clock_timestamp(), \
@@ -133,12 +136,12 @@ impl Lease for PolledDatabase {
                WHERE slot_name = {name} AND active AND database = current_database()) \
                AND pg_try_advisory_xact_lock_shared({catch_up}) RETURNING slot; \
              SELECT {lock} FROM waljet.checkpoint WHERE {mine}; \
-             SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {TIMELINE} AS timeline_now, pg_current_snapshot() AS snapshot_now, \
-               pg_current_wal_insert_lsn() AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
+             SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {timeline} AS timeline_now, pg_current_snapshot() AS snapshot_now, \
+               {position} AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
                WHERE other.slot <> c.slot AND (other.stream = c.stream) IS NOT FALSE) AS shares FROM waljet.checkpoint c WHERE slot = {name}; \
              SELECT {ROUND} FROM waljet.round WHERE slot = {name} \
                AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
-            copied = note_if_copied(name),
+            copied = note_if_copied(name, position),
             owned = is_owned(),
             catch_up = catch_up_key(&self.options.slot),
             lock = self.lock_rounds(),
@@ -207,6 +210,9 @@ impl Lease for PolledDatabase {
         // Without a gap, a catch-up has read all tables, or the operator does without their rows.
         let tables =
             if checkpoint.gap.is_none() { table_array(self.options.polled_tables()) } else { "tables".to_owned() };
+        if checkpoint.gap.is_none() {
+            self.state().replaced.iter().for_each(|old| warn_of_left(&old.table.name.to_string()));
+        }
         let mut sql = format!(
             "UPDATE waljet.checkpoint SET system_id = {system_id}, timeline = {timeline}, confirmed_lsn = '{lsn}', snapshot = {}, \
              snapshot_after = {}, publication = {}, gap = {}, tables = {tables}, updated_at = now(), {} WHERE {mine} RETURNING slot; \

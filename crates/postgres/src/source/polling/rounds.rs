@@ -6,13 +6,14 @@ use tokio::time::timeout;
 use waljet_event::History;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
-use waljet_pipeline::poll::{POLLED, Page, Range, Record, Round, Section, Tables, Wanted};
+use waljet_pipeline::poll::{Lease, POLLED, Page, Range, Record, Round, Section, Tables, Wanted};
 
 use super::database::{OpenTable, PolledDatabase};
 use super::lease::{ROUND, round};
 use super::rows::snapshot;
+use super::tree::Tree;
 use crate::connect::control::{flag, parsed, text};
-use crate::connect::identify::TIMELINE;
+use crate::connect::wal_functions::WalFunctions;
 use crate::error::{self, CONNECTION_LOST};
 use crate::sql::quote_literal;
 
@@ -36,21 +37,40 @@ impl PolledDatabase {
         self.state().tables.iter().find(|table| table.layout.table == oid).cloned()
     }
 
-    async fn read_layouts(&self) -> Result<(), Fault> {
+    /// Reads the columns and partitions of all tables. The rows of a replaced table come before those of its successor.
+    pub(super) async fn read_layouts(&self) -> Result<(), Fault> {
+        let replaced = self.state().replaced.clone();
+        let mut all: Vec<_> = replaced.iter().map(|old| (&old.table, &old.outbox)).collect();
+        all.extend(self.options.polled_tables().iter().map(|table| (table, &table.name)));
         let mut tables = Vec::new();
-        for table in self.options.polled_tables() {
+        for (table, outbox) in all {
             let request = self.request().await?;
-            let before = self.state().tables.get(tables.len()).cloned();
-            let open = OpenTable::read(&request.control, table, before.as_deref()).await;
-            tables.push(Arc::new(self.finish(request, open)?));
+            let before = self.state().tables.iter().find(|open| open.table.name == table.name).cloned();
+            let open = Box::pin(OpenTable::read(&request.control, table, before.as_deref())).await;
+            let mut open = self.finish(request, open)?;
+            open.layout.outbox = Some(outbox.to_string());
+            tables.push(Arc::new(open));
         }
         self.state().tables = tables;
         Ok(())
     }
 
+    fn trees(&self) -> Vec<Tree> {
+        self.state().tables.iter().map(|table| table.tree.clone()).collect()
+    }
+
+    /// Stops polling replaced tables whose rows are all confirmed, so that they can be dropped.
+    async fn leave_replaced(&self) -> Result<(), Fault> {
+        if self.state().replaced.is_empty() {
+            return Ok(());
+        }
+        let Some(mut checkpoint) = self.load().await? else { return Ok(()) };
+        self.cover_tables(&mut checkpoint).await
+    }
+
     /// Returns the statements of a round. The second one sees exactly what its snapshot shows. It takes its own transaction id and the
     /// end of the WAL after that snapshot, so its commit is after everything that the snapshot knows.
-    fn record_sql(&self, history: History, after: &Round, when: Record) -> String {
+    fn record_sql(&self, history: History, after: &Round, when: Record, wal: WalFunctions) -> String {
         let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
         for table in &self.state().tables {
             let (oid, name) = (table.layout.table, table.table.name.quoted());
@@ -58,21 +78,24 @@ impl PolledDatabase {
             oids.push(oid.to_string());
             counts.push_str(&format!(", (SELECT '{oid}:' || nullif(count(*), 0) FROM {name} WHERE {new})"));
             same_tables.push_str(&format!(" AND {}::regclass::oid = '{oid}'", quote_literal(&name)));
+            same_tables.push_str(&format!(" AND {}", table.tree.is_unchanged()));
         }
-        same_tables.push_str(&format!(" AND tables = '{{{}}}'", oids.join(",")));
+        same_tables.push_str(&format!(" AND tables::oid[] @> '{{{}}}'", oids.join(",")));
         format!(
             "SELECT {lock}; \
              WITH found AS MATERIALIZED (SELECT concat_ws(' '{counts}) AS counts FROM waljet.checkpoint \
-               WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {TIMELINE} = {timeline}{same_tables} \
+               WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline}{same_tables} \
                AND '{last}' = greatest(confirmed_lsn, (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \
              recorded AS (INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
-               SELECT {name}, pg_current_wal_insert_lsn() - 1, clock_timestamp(), pg_current_snapshot(), counts FROM found \
+               SELECT {name}, {position} - 1, clock_timestamp(), pg_current_snapshot(), counts FROM found \
                WHERE counts <> '' OR {always} RETURNING {ROUND}) \
              SELECT recorded.*, lsn > '{last}' AS is_later FROM found LEFT JOIN recorded ON true",
             lock = self.lock_rounds(),
             mine = self.is_mine(),
             name = self.name,
             timeline = history.timeline,
+            timeline_now = wal.timeline(),
+            position = wal.position(),
             last = after.end,
             always = when == Record::Always,
         )
@@ -96,18 +119,29 @@ impl Tables for PolledDatabase {
 
     async fn record(&self, history: History, after: &Round, when: Record) -> Result<Option<Round>, Fault> {
         self.check_conditions().await?;
-        match self.table_rows("look for new rows", &self.record_sql(history, after, when)).await?.get(1) {
-            Some(row) if text(row, "lsn").is_empty() => Ok(None),
-            Some(row) if flag(row, "is_later") => round(row).map(Some),
-            // The next connection finds out which of these it is.
-            _ => Err(Fault::new(
-                CONNECTION_LOST,
-                format!(
-                    "could not continue after the round at {}: the owner, the server or a table has changed",
-                    after.end
-                ),
-            )),
+        Box::pin(self.leave_replaced()).await?;
+        loop {
+            let request = self.request().await?;
+            let sql = self.record_sql(history, after, when, request.control.wal);
+            let rows = request.control.rows_within("look for new rows", &sql, request.limit).await;
+            match self.finish(request, rows)?.get(1) {
+                Some(row) if text(row, "lsn").is_empty() => return Ok(None),
+                Some(row) if flag(row, "is_later") => return round(row).map(Some),
+                Some(_) => break,
+                None => {}
+            }
+            let known = self.trees();
+            Box::pin(self.read_layouts()).await?;
+            if known == self.trees() {
+                break;
+            }
         }
+        // The next connection finds out which of these it is.
+        let what = format!(
+            "could not continue after the round at {}: the owner, the server or a table has changed",
+            after.end
+        );
+        Err(Fault::new(CONNECTION_LOST, what))
     }
 
     async fn sections(&self, range: Range<'_>, width: u64) -> Result<Vec<Section>, Fault> {

@@ -8,6 +8,7 @@ use waljet_pipeline::poll::{Range, Section, Wanted};
 use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
 
 use super::database::OpenTable;
+use super::tree::Tree;
 use crate::connect::control::{Control, parsed, text};
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::PolledTable;
@@ -82,7 +83,8 @@ impl OpenTable {
             columns,
             unclear: Vec::new(),
         };
-        Ok(Self { table: table.clone(), layout, numbers, fingerprint: parsed(first, "fingerprint")? })
+        let (fingerprint, tree) = (parsed(first, "fingerprint")?, Tree::read(control, name, oid).await?);
+        Ok(Self { table: table.clone(), layout, numbers, fingerprint, tree })
     }
 
     /// Returns the condition for the rows of transactions that ended between two snapshots, which are SQL. The index is not searched for

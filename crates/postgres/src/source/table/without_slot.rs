@@ -29,8 +29,8 @@ impl TableSource {
         let locks: String =
             tables.iter().map(|rows| format!("LOCK {} IN ACCESS SHARE MODE;", rows.table.quoted())).collect();
         control.begin_locked("lock the tables", REPEATABLE_READ, &locks).await?;
-        let sql = "SELECT pg_current_snapshot() AS snapshot, pg_current_wal_insert_lsn() AS at";
-        let row = control.row("read the snapshot", sql).await?;
+        let sql = format!("SELECT pg_current_snapshot() AS snapshot, {} AS at", control.wal.position());
+        let row = control.row("read the snapshot", &sql).await?;
         let at: Lsn = parsed(&row, "at")?;
         // This commit makes the snapshot durable. If the server has crashed in between, the next statement fails.
         lease.renew().await?;

@@ -1,0 +1,134 @@
+//! Tables that the checkpoint lists and the configuration does not name any more.
+//!
+//! If a migration has renamed a table and given its name to a new one, the old table is polled, before the new one, until its last rows are
+//! stored. Meanwhile the checkpoint lists the configured tables, a 0, and for each configured table the one that it replaced, or 0.
+
+use tracing::warn;
+use waljet_fault::Fault;
+use waljet_pipeline::error::POLL_START;
+
+use super::database::PolledDatabase;
+use super::rows::snapshot;
+use crate::connect::control::{flag, text};
+use crate::options::{PolledTable, TableName};
+use crate::outbox::writer::Snapshot;
+use crate::sql::{quote_ident, quote_literal};
+
+/// The OID of no table.
+const NONE: &str = "0";
+
+/// A table that was replaced, and has rows that are not confirmed.
+#[derive(Clone, Debug)]
+pub(super) struct ReplacedTable {
+    /// The table under its present name, with the columns of the configured one.
+    pub(super) table: PolledTable,
+    /// The name that it had.
+    pub(super) outbox: TableName,
+}
+
+/// The tables of the checkpoint and of the configuration.
+pub(super) struct TableChange<'a> {
+    /// The OIDs in the checkpoint.
+    pub(super) stored: Vec<&'a str>,
+    /// The OIDs of the configured tables.
+    pub(super) wanted: Vec<&'a str>,
+    /// The snapshot of the checkpoint.
+    pub(super) confirmed: &'a str,
+    /// The snapshot of the last round.
+    pub(super) last: &'a str,
+}
+
+/// How polling continues after a [`TableChange`].
+pub(super) struct Succession<'a> {
+    /// The OIDs of the tables of which no round has passed a row.
+    pub(super) covered: Vec<&'a str>,
+    /// The OIDs for the checkpoint.
+    pub(super) listed: Vec<&'a str>,
+    pub(super) replaced: Vec<ReplacedTable>,
+}
+
+/// Says that the last rows of a table may stay unpublished.
+pub(super) fn warn_of_left(table: &str) {
+    let hint = "if it still exists, waljet verify with outbox.table set to it finds missing events, and waljet replay publishes them";
+    warn!(code = %POLL_START, table, hint, "a table is not polled any more, and its last rows may not be published");
+}
+
+impl PolledDatabase {
+    /// Finds out what has become of the tables that are not configured any more.
+    pub(super) async fn succession<'a>(&self, change: &TableChange<'a>) -> Result<Succession<'a>, Fault> {
+        let TableChange { stored, wanted, confirmed, last } = change;
+        let is_known = stored.starts_with(wanted) && stored.get(wanted.len()) == Some(&NONE);
+        let old = stored.iter().skip(if is_known { wanted.len() + 1 } else { 0 });
+        let (mut covered, mut before, mut replaced) = (stored.clone(), Vec::new(), Vec::new());
+        for (place, &oid) in old.enumerate() {
+            before.push(NONE);
+            if oid == NONE || wanted.contains(&oid) {
+                continue;
+            }
+            let successor = self.options.polled_tables().get(place).zip(wanted.get(place));
+            let successor = successor.filter(|(_, new)| is_known || !stored.contains(new));
+            let (name, is_readable, is_changed) = self.find(oid, successor.map(|(table, _)| table), confirmed).await?;
+            let (Some(name), Some((new, &new_oid)), true) = (&name, successor, is_readable && (is_known || is_changed))
+            else {
+                warn_of_left(&name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()));
+                continue;
+            };
+            let (xid, id) = (quote_ident(&new.xid), quote_ident(&new.columns.id));
+            let (from_old, from_new) = (name.quoted(), new.name.quoted());
+            // If the migration has copied rows, only a catch-up can tell which of them are stored.
+            let sql = format!(
+                "SELECT EXISTS (SELECT FROM {from_old} WHERE {xid} >= pg_snapshot_xmin({confirmed}) \
+                   AND NOT pg_visible_in_snapshot({xid}, {confirmed})) AS waits, \
+                 NOT {is_known} AND (EXISTS (SELECT FROM {from_new} WHERE pg_visible_in_snapshot({xid}, {last})) \
+                   OR EXISTS (SELECT {id}::text FROM {from_new} INTERSECT SELECT {id}::text FROM {from_old} \
+                     WHERE EXISTS (SELECT FROM {from_new}))) AS copied",
+                confirmed = snapshot(confirmed),
+                last = snapshot(last),
+            );
+            let rows = self.table_rows(&format!("look for the last rows of {name}"), &sql).await?;
+            if !rows.iter().any(|row| flag(row, "copied")) {
+                covered.push(new_oid);
+            }
+            if rows.iter().any(|row| flag(row, "waits")) {
+                before.pop();
+                before.push(oid);
+                let table = PolledTable { name: name.clone(), ..new.clone() };
+                replaced.push(ReplacedTable { table, outbox: new.name.clone() });
+            }
+        }
+        let mut listed = wanted.clone();
+        if !replaced.is_empty() {
+            listed.push(NONE);
+            listed.extend(before);
+        }
+        Ok(Succession { covered, listed, replaced })
+    }
+
+    /// Returns the name of a table, whether it can be read like its successor, and whether it was altered after a snapshot.
+    async fn find(
+        &self,
+        oid: &str,
+        successor: Option<&PolledTable>,
+        since: &str,
+    ) -> Result<(Option<TableName>, bool, bool), Fault> {
+        let needed = successor.iter().flat_map(|table| [&table.xid, &table.sequence, &table.columns.id]);
+        let needed: Vec<String> = needed.map(|column| quote_literal(column)).collect();
+        let sql = format!(
+            "SELECT (SELECT nspname FROM pg_namespace WHERE oid = relnamespace) AS schema, relname, {} AS changed, \
+             has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') \
+             AND ARRAY[{}]::name[] <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid) AS readable \
+             FROM pg_class c WHERE oid = {}",
+            Snapshot::new(since).written_since(),
+            needed.join(", "),
+            quote_literal(oid)
+        );
+        let rows = self.table_rows("look for a table that was polled", &sql).await?;
+        Ok(rows.first().map_or((None, false, false), |row| {
+            (
+                Some(TableName::new(text(row, "schema"), text(row, "relname"))),
+                flag(row, "readable"),
+                flag(row, "changed"),
+            )
+        }))
+    }
+}

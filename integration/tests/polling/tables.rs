@@ -1,0 +1,77 @@
+//! Partitions that are added, and tables that are replaced, while they are polled.
+
+use anyhow::{Result, ensure};
+use waljet_integration::{messages, stored};
+use waljet_testbed::connect;
+
+use super::{all_stored, count, done, events, polled, wait_for_count};
+use crate::wrong_things::{LIMIT, found_warning, good, run_ends, sql_on};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_event_of_a_partition_that_its_transaction_attaches_is_published() -> Result<()> {
+    let mut rig = polled().await?;
+    let table = "CREATE TABLE outbox (id uuid NOT NULL DEFAULT gen_random_uuid(), aggregate_type text, aggregate_id text,
+            event_type text, payload jsonb, seq bigserial, xid xid8 NOT NULL DEFAULT pg_current_xact_id()) PARTITION BY LIST (aggregate_id);
+        CREATE TABLE rest PARTITION OF outbox DEFAULT";
+    sql_on(&rig, table).await?;
+    rig.up().await?;
+    found_warning(&rig, "partitioned by LIST (aggregate_id)", "never update these columns").await?;
+    let migration = connect(&rig.postgres.url()).await?;
+    for (key, all) in [("a", 2), ("b", 4)] {
+        let attach = format!(
+            "BEGIN; CREATE TABLE {key} (LIKE outbox INCLUDING DEFAULTS); ALTER TABLE outbox ATTACH PARTITION {key} FOR VALUES IN ('{key}')"
+        );
+        migration.batch_execute(&format!("{attach}; {}", events(key, 1, 1))).await?;
+        // The round is planned without the new partition, and waits for the default one.
+        sql_on(&rig, "SELECT pg_current_xact_id()").await?;
+        wait_for_count(&rig, "pg_locks WHERE NOT granted AND relation = 'rest'::regclass", 1).await?;
+        migration.batch_execute(&format!("{}; COMMIT", events(key, 2, 2))).await?;
+        stored(&rig, all).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_rows_of_a_replaced_table_are_published_before_those_of_the_new_one() -> Result<()> {
+    let replace =
+        |old: &str| format!("ALTER TABLE outbox RENAME TO {old}; CREATE TABLE outbox (LIKE {old} INCLUDING ALL)");
+    let mut rig = polled().await?;
+    rig.up().await?;
+    sql_on(&rig, &format!("{}; {}", events("1", 1, 3), replace("first"))).await?;
+    done(&rig, &["init"]).await?;
+    stored(&rig, 3).await?;
+    wait_for_count(&rig, "waljet.checkpoint WHERE cardinality(tables) = 1", 1).await?;
+    sql_on(&rig, &format!("DROP TABLE first; {}", events("1", 4, 4))).await?;
+    stored(&rig, 4).await?;
+    rig.settle(LIMIT).await?;
+
+    rig.relay()?.terminate(LIMIT)?;
+    sql_on(&rig, &format!("{}; {}; {}", events("1", 5, 6), replace("second"), events("1", 7, 8))).await?;
+    rig.up().await?;
+    stored(&rig, 8).await?;
+    let payloads: Vec<_> = messages(&rig).await?.into_iter().map(|message| message.payload).collect();
+    assert_eq!(payloads, (1..=8).map(|version| format!("{{\"version\": {version}}}")).collect::<Vec<_>>());
+    rig.settle(LIMIT).await?;
+
+    // Copies of stored rows look like new ones.
+    rig.relay()?.terminate(LIMIT)?;
+    let copy = "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type) SELECT id, 'order', '1', 'changed' FROM third";
+    sql_on(&rig, &format!("{}; {copy}", replace("third"))).await?;
+    rig.init().await?;
+    run_ends(&mut rig, 4, "gap-pending").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_of_the_relay_get_no_default_privilege_to_delete() -> Result<()> {
+    let mut rig = polled().await?;
+    rig.set("retention.mode", "partitions")?;
+    rig.set("retention.interval", "200ms")?;
+    done(&rig, &["init", "--partitioned"]).await?;
+    sql_on(&rig, "CREATE ROLE shop; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO shop, PUBLIC").await?;
+    rig.start_relay()?;
+    wait_for_count(&rig, "pg_partition_tree('outbox') WHERE isleaf", 4).await?;
+    ensure!(count(&rig, "pg_partition_tree('outbox') WHERE has_table_privilege('shop', relid, 'SELECT')").await? == 3);
+    good(&rig).await?;
+    sql_on(&rig, &events("1", 1, 2)).await?;
+    all_stored(&rig).await
+}
