@@ -22,6 +22,7 @@ use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::TableName;
 use crate::outbox::writer::Snapshot;
+use crate::setup::polling::restrict_partition_sql;
 use crate::sql::{quote_ident, quote_literal, suffixed};
 
 /// The pages of one batch: half a megabyte, or one to two thousand rows.
@@ -339,6 +340,10 @@ impl Cleaner {
                 quote_literal(text(&row, "start")),
                 quote_literal(text(&row, "stop"))
             );
+            let sql = match clean_up.polled {
+                Some(_) => format!("{sql}; {}", restrict_partition_sql(table, &name)),
+                None => sql,
+            };
             match self.control.rows(&format!("create partition {name}"), &sql).await {
                 Ok(_) => created.push(name.to_string()),
                 // The default partition already contains rows of this period.

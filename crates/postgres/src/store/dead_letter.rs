@@ -230,7 +230,8 @@ impl DeadLetterTable {
             let what = "the standbys in synchronized_standby_slots have not received the dead letter";
             Fault::new(DEAD_LETTERS_UNAVAILABLE, what).hint("start the standbys, or remove them from the setting")
         };
-        if session.control.version >= 170_000 {
+        // A polling relay has no slot, and its server may refuse the functions of the WAL.
+        if session.control.version >= 170_000 && !self.connect.pooled {
             timeout(STEP_LIMIT, self.poll_standbys(&session.control)).await.map_err(|_| late())??;
         }
         *self.session.lock().await = Some(session);
