@@ -58,8 +58,8 @@ pub struct Expiry {
     pub max_age: Option<Duration>,
     /// Events that were committed up to this time, because of the stream's size.
     pub up_to: Option<Timestamp>,
-    /// Any message, because only the last ones of each subject are kept.
-    pub per_subject: bool,
+    /// The messages of a subject before this number of newer ones.
+    pub per_subject: Option<u64>,
 }
 
 /// Reads a stream from front to back.
@@ -163,7 +163,7 @@ impl BulkReader {
             }
         }
         let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
-        let per_subject = replaces && (lost_front || state.num_deleted > 0);
+        let per_subject = u64::try_from(config.max_msgs_per_subject).ok().filter(|_| replaces);
         Ok(Expiry { max_age: limit(config.max_age).map(Duration::from_nanos), up_to, per_subject })
     }
 
