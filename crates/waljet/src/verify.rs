@@ -22,3 +22,4 @@ pub(crate) mod report;
 pub(crate) mod run;
 pub(crate) mod schemas;
 mod sort;
+mod subjects;

@@ -1,5 +1,6 @@
 //! `waljet verify` finds each kind of difference, and reports nothing else.
 
+mod compared;
 mod differences;
 mod inputs;
 mod measured;

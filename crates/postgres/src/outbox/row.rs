@@ -208,11 +208,13 @@ impl RowOptions {
         )
     }
 
-    /// Returns the time of the insert in microseconds since 1970, as SQL. An infinite time counts as none.
+    /// Returns the time of the insert in microseconds since 1970, as SQL. A time that is infinite, or too late for that, counts as none.
     fn created_micros(&self) -> String {
         match self.created_at.as_deref().map(quote_ident) {
             Some(column) => {
-                format!("CASE WHEN isfinite({column}) THEN (extract(epoch FROM {column}) * 1000000)::bigint END")
+                format!(
+                    "CASE WHEN isfinite({column}) AND {column} < '200000-01-01' THEN (extract(epoch FROM {column}) * 1000000)::bigint END"
+                )
             }
             None => "NULL::bigint".to_owned(),
         }

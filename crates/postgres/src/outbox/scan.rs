@@ -13,10 +13,9 @@ use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Value, Xid};
 use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, Moves, SourceChange, Step, TableLayout};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::{Control, text};
 use crate::error::{self, COLUMN_MISSING, PRIVILEGE, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
-use crate::outbox::retention::leaves;
 use crate::setup::publication;
 use crate::sql::quote_ident;
 
@@ -76,7 +75,7 @@ pub struct ScannedRow {
     pub selected: bool,
 }
 
-/// Reads one table.
+/// Reads one table, with its partitions and the tables that inherit from it.
 #[derive(Debug)]
 pub struct TableScan {
     control: Control,
@@ -126,17 +125,16 @@ impl TableScan {
         let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
 
         let size = format!(
-            "SELECT max(pg_relation_size(c.oid)) / current_setting('block_size')::bigint AS pages, bool_or(c.oid = {}) AS plain FROM {}",
-            table.oid(),
-            leaves(table)
+            "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
+             SELECT max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
+            table.oid()
         );
         let size = control.row(&format!("read the size of {table}"), &size).await?;
         control.set(SETTINGS).await?;
         columns.retain(|column| is_mapped(names, &column.name));
         let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
-        let only = if flag(&size, "plain") { "ONLY " } else { "" };
         let select = format!(
-            "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {only}{} WHERE {read}",
+            "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {} WHERE {read}",
             table.quoted()
         );
         Ok(Self {

@@ -9,6 +9,7 @@
 //! But for one ordering key, the sequence has the same order if its transactions wait for each other. See `docs/decisions/0009`.
 
 mod rewrite;
+mod times;
 mod without_slot;
 
 use std::collections::VecDeque;

@@ -89,7 +89,7 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
         let written = row.as_ref().and_then(|row| row.created_at).filter(|at| *at <= now()).map(earlier);
         let mut stored = find(&config, &id, args.since.or(written)).await?;
         let settled = row.as_ref().and_then(|row| row.stored);
-        if stored.is_none() && settled != Some(false) && written.is_some() && args.since.is_none() {
+        if stored.is_none() && written.is_some() && args.since.is_none() {
             // The application may have set the row's time to any value, so search the whole stream.
             stored = find(&config, &id, None).await?;
         }

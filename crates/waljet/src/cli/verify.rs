@@ -61,7 +61,7 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     match data(&if args.json { json_text(&report.json()) } else { report.text() }) {
         Err(failure) if failure.exit != Exit::Done => Err(failure),
         // A closed pipe must not hide a difference.
-        _ => Ok(if report.differences() == 0 { Exit::Done } else { Exit::CheckFault }),
+        _ => Ok(if report.is_ok() { Exit::Done } else { Exit::CheckFault }),
     }
 }
 

@@ -10,12 +10,15 @@ use super::digest::{self, HeaderDigest, header_lines};
 use super::entry::{Content, Entry, Kind, WalPosition};
 use super::schemas::Schemas;
 use super::sort::Sorter;
+use super::subjects::Subjects;
 
 /// Collects the entries of all sides.
 pub(super) struct Collector {
     /// The entries, by the digest of their id.
     pub(super) entries: Sorter<Entry>,
     pub(super) schemas: Option<Schemas>,
+    /// The messages by subject, if the stream has a limit for each subject.
+    pub(super) subjects: Option<Subjects>,
     /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own way.
     pub(super) other_relay: bool,
     /// Whether payloads are inside CloudEvents.
@@ -30,6 +33,7 @@ struct Described<'a> {
     id: Option<&'a str>,
     copy_of: Option<&'a str>,
     position: Option<Position>,
+    commit_time: Option<&'a str>,
     retried: bool,
     aggregate_type: Option<&'a str>,
     event_type: Option<&'a str>,
@@ -78,6 +82,7 @@ impl Collector {
         Entry {
             id: String::from(&*message.id),
             key: digest::of(message.key),
+            subject: self.subjects.as_ref().map_or(0, |_| digest::of(message.subject.as_str().as_bytes())),
             content: Some(content),
             violation,
             ..Entry::default()
@@ -97,12 +102,18 @@ impl Collector {
                 "id" | "ce-id" | "ce_id" if self.other_relay => event.id = event.id.or(Some(value)),
                 headers::REPLAY_ID => event.copy_of = Some(value),
                 headers::POSITION => event.position = value.parse().ok(),
+                headers::COMMIT_TIME => event.commit_time = Some(value),
                 headers::DEAD_LETTER => event.retried = value == "retry",
                 headers::AGGREGATE_TYPE => event.aggregate_type = Some(value),
                 headers::EVENT_TYPE => event.event_type = Some(value),
                 headers::SCHEMA_VERSION => event.version = Some(value),
                 _ => {}
             }
+        }
+        if let (Some(subjects), Some(subject)) = (&mut self.subjects, message.subject) {
+            // The database's clock may be ahead of the broker's.
+            let time = message.stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
+            subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
         }
         let (kind, id) = match (event.copy_of, event.id) {
             (Some(id), _) => (Kind::Copy, id),
@@ -117,10 +128,11 @@ impl Collector {
             let types = (headers::decoded(event.aggregate_type?), headers::decoded(event.event_type?));
             schemas.violation((&types.0, &types.1), event.version, data)
         });
-        let position = event.position.map(|Position { history, commit_lsn, ordinal }| WalPosition {
-            history: digest::of(history) as u32,
-            commit_lsn: commit_lsn.0,
-            ordinal,
+        let position = event.position.map(|position| WalPosition {
+            history: digest::of(position.history) as u32,
+            commit_lsn: position.commit_lsn.0,
+            ordinal: position.ordinal,
+            from_table: position.is_from_table(),
         });
         self.push(&Entry {
             id: headers::decoded(id).into_owned(),

@@ -9,6 +9,7 @@ use super::entry::{Entry, Kind};
 use super::order::Order;
 use super::report::{Difference, Report, time_text};
 use super::sort::Sorter;
+use super::subjects::Subjects;
 use crate::progress::Progress;
 
 /// The most entries of one kind that are kept for one id. A publisher may give the same id to millions of messages.
@@ -27,13 +28,27 @@ pub(super) struct Limits {
     pub(super) rows_up_to: Option<i64>,
     /// The clean-up may have removed the rows of messages that were stored before this time.
     pub(super) cleaned: Option<i64>,
+    /// How far the times in the rows may be ahead of UTC.
+    pub(super) zone_margin: i64,
 }
 
 /// Compares all entries, and writes the result to the report.
-pub(super) fn compare(entries: Sorter<Entry>, limits: &Limits, report: &mut Report) -> Result<(), Fault> {
+pub(super) fn compare(
+    entries: Sorter<Entry>,
+    subjects: Option<Subjects>,
+    limits: &Limits,
+    report: &mut Report,
+) -> Result<(), Fault> {
     let (mut progress, mut done, all) = (Progress::new("comparing rows and messages"), 0_u64, entries.count());
-    let mut comparison =
-        Comparison { limits, report, order: Order::new(), rows: Vec::new(), messages: Vec::new(), others: Vec::new() };
+    let mut comparison = Comparison {
+        limits,
+        report,
+        subjects,
+        order: Order::new(),
+        rows: Vec::new(),
+        messages: Vec::new(),
+        others: Vec::new(),
+    };
     let mut current = None;
     entries.drain(|key, entry| {
         if current.replace(key) != Some(key) {
@@ -48,6 +63,9 @@ pub(super) fn compare(entries: Sorter<Entry>, limits: &Limits, report: &mut Repo
     })?;
     comparison.finish_id()?;
     drop(progress);
+    if let Some(subjects) = comparison.subjects {
+        subjects.check(limits.zone_margin, comparison.report)?;
+    }
     comparison.order.check(comparison.report)
 }
 
@@ -55,6 +73,7 @@ pub(super) fn compare(entries: Sorter<Entry>, limits: &Limits, report: &mut Repo
 struct Comparison<'a> {
     limits: &'a Limits,
     report: &'a mut Report,
+    subjects: Option<Subjects>,
     order: Order,
     rows: Vec<Entry>,
     messages: Vec<Entry>,
@@ -89,7 +108,7 @@ impl Comparison<'_> {
             self.report.count_row(row.time.map(Timestamp));
             let index = self.messages.iter().position(|message| payload(message) == payload(&row)).unwrap_or(0);
             if self.messages.is_empty() {
-                self.without_message(&row);
+                self.without_message(&row)?;
             } else {
                 let message = self.messages.remove(index);
                 self.report.rows.stored += 1;
@@ -134,7 +153,7 @@ impl Comparison<'_> {
         self.report.add(Difference::Duplicated, &first.id, second.sequence, detail);
     }
 
-    fn without_message(&mut self, row: &Entry) {
+    fn without_message(&mut self, row: &Entry) -> Result<(), Fault> {
         if let Some(copy) = self.other(Kind::Copy).cloned() {
             self.report.rows.replayed += 1;
             self.check_content(row, &copy);
@@ -152,12 +171,12 @@ impl Comparison<'_> {
             }
         } else if self.limits.expired.is_some_and(|limit| row.time.is_none_or(|written| written <= limit)) {
             self.report.rows.expired += 1;
+        } else if let Some(subjects) = &mut self.subjects {
+            subjects.row(row)?;
         } else {
-            self.report.add(Difference::Missing, &row.id, None, || match row.time {
-                Some(written) => format!("its row was written at {}", time_text(Timestamp(written))),
-                None => "has a row, but no message".to_owned(),
-            });
+            self.report.add_missing(row);
         }
+        Ok(())
     }
 
     fn without_row(&mut self) {
@@ -186,7 +205,8 @@ mod tests {
     use super::*;
     use crate::verify::entry::Content;
 
-    const LIMITS: Limits = Limits { span: 0..100, expired: None, overdue: 0, rows_up_to: None, cleaned: None };
+    const LIMITS: Limits =
+        Limits { span: 0..100, expired: None, overdue: 0, rows_up_to: None, cleaned: None, zone_margin: 0 };
 
     /// Compares entries of one id, each with its kind and payload, at the time 50.
     fn found(limits: &Limits, entries: &[(Kind, u64)]) -> Vec<Difference> {
@@ -196,7 +216,7 @@ mod tests {
             let entry = Entry { kind: (*kind).into(), sequence: Some(7), time: Some(50), content, ..Entry::default() };
             sorter.push(1, &entry).unwrap();
         }
-        compare(sorter, limits, &mut report).unwrap();
+        compare(sorter, None, limits, &mut report).unwrap();
         Difference::ALL.into_iter().filter(|kind| report.count(*kind) > 0).collect()
     }
 

@@ -29,6 +29,9 @@ pub(super) struct Entry {
     /// How the payload violates its schema: empty if it is valid, `None` if it has no schema.
     #[prost(string, optional)]
     pub(super) violation: Option<String>,
+    /// The digest of a row's subject, if the stream has a limit for each subject.
+    #[prost(fixed64)]
+    pub(super) subject: u64,
 }
 
 /// Where an entry comes from.
@@ -101,4 +104,7 @@ pub(super) struct WalPosition {
     pub(super) commit_lsn: u64,
     #[prost(uint64)]
     pub(super) ordinal: u64,
+    /// Whether a catch-up published the event. Then the position is that of the catch-up, and not of the commit.
+    #[prost(bool)]
+    pub(super) from_table: bool,
 }

@@ -47,6 +47,8 @@ impl Order {
 fn is_earlier(event: &Entry, other: &Entry) -> bool {
     let inserted_first = event.table == other.table && event.sequence.is_some() && event.sequence < other.sequence;
     match (event.position, other.position) {
+        // A catch-up restores events of any age. Only the rows show whether a later one was stored before.
+        (Some(one), _) if one.from_table && inserted_first => true,
         // Positions of different clusters or timelines cannot be compared.
         (Some(one), Some(other)) if one.history != other.history => false,
         // The commits decide. A transaction that inserted first may have committed later.
@@ -65,13 +67,20 @@ mod tests {
     fn commits_decide_the_order_and_the_sequence_column_only_without_them() {
         let event = |sequence, commit: Option<(u32, u64)>| Entry {
             sequence: Some(sequence),
-            position: commit.map(|(history, commit_lsn)| WalPosition { history, commit_lsn, ordinal: 0 }),
+            position: commit.map(|(history, commit_lsn)| WalPosition {
+                history,
+                commit_lsn,
+                ordinal: 0,
+                from_table: commit_lsn == 71,
+            }),
             ..Entry::default()
         };
         let stored = event(5, Some((1, 50)));
         assert!(is_earlier(&event(6, Some((1, 40))), &stored) && !is_earlier(&event(4, Some((1, 60))), &stored));
         assert!(is_earlier(&event(4, Some((1, 50))), &stored) && !is_earlier(&event(4, Some((2, 40))), &stored));
         assert!(is_earlier(&event(4, None), &stored) && !is_earlier(&event(6, None), &stored));
+        assert!(is_earlier(&event(4, Some((1, 71))), &stored) && !is_earlier(&event(6, Some((1, 71))), &stored));
+        assert!(is_earlier(&event(4, Some((2, 71))), &stored));
         assert!(!is_earlier(&Entry { table: 1, ..event(4, None) }, &stored));
     }
 }

@@ -4,6 +4,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_event::{Timestamp, headers};
 
+use super::entry::Entry;
 use crate::render::{plain_text, table};
 
 /// A kind of difference.
@@ -50,6 +51,8 @@ pub(crate) struct Report {
     pub(super) schemas: Option<SchemaCounts>,
     /// What the comparison could not check.
     pub(super) notes: Vec<String>,
+    /// Why the comparison does not show that all is well, although it may have found no difference.
+    pub(super) doubts: Vec<String>,
     /// The number of differences of each kind, and some of them.
     #[serde(skip)]
     found: [(u64, Vec<Finding>); Difference::ALL.len()],
@@ -93,8 +96,13 @@ struct Finding {
 }
 
 impl Report {
+    /// Returns whether everything could be compared, and nothing differs.
+    pub(crate) fn is_ok(&self) -> bool {
+        self.differences() == 0 && self.doubts.is_empty()
+    }
+
     /// Returns the number of differences.
-    pub(crate) fn differences(&self) -> u64 {
+    fn differences(&self) -> u64 {
         self.found.iter().map(|(count, _)| count).sum()
     }
 
@@ -119,10 +127,18 @@ impl Report {
         }
     }
 
+    /// Adds a row that has no message, and no reason for that.
+    pub(super) fn add_missing(&mut self, row: &Entry) {
+        self.add(Difference::Missing, &row.id, None, || match row.time {
+            Some(written) => format!("its row was written at {}", time_text(Timestamp(written))),
+            None => "has a row, but no message".to_owned(),
+        });
+    }
+
     /// Returns the report for programs.
     pub(crate) fn json(&self) -> Value {
         let mut report = json!(self);
-        report["ok"] = json!(self.differences() == 0);
+        report["ok"] = json!(self.is_ok());
         report["differences"] = json!(self.listed());
         for kind in Difference::ALL {
             report[kind.name()] = json!(self.count(kind));
@@ -186,7 +202,9 @@ impl Report {
         ];
         lines.extend(self.notes.iter().map(|note| ("note", note.clone())));
         let found = counts(Difference::ALL.map(|kind| (self.count(kind), kind.name())));
-        lines.push(("result", if found.is_empty() { "no differences".to_owned() } else { found }));
+        lines.extend(self.doubts.iter().map(|doubt| ("doubt", doubt.clone())));
+        let otherwise = if self.doubts.is_empty() { "no differences" } else { "not everything could be compared" };
+        lines.push(("result", if found.is_empty() { otherwise.to_owned() } else { found }));
         lines
     }
 

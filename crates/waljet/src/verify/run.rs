@@ -11,7 +11,8 @@ use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{BulkReader, StreamMessage};
 use waljet_pipeline::CloudEventMode;
-use waljet_postgres::{RowTime, ScanOptions, TableScan, end_of_wal, server_time};
+use waljet_postgres::error::POLL_SEQUENCE;
+use waljet_postgres::{RowTime, ScanOptions, TableScan, end_of_wal, polling_faults, server_time};
 
 use super::collect::Collector;
 use super::compare::{Limits, compare};
@@ -20,6 +21,7 @@ use super::pending;
 use super::report::{Report, SchemaCounts, time_text};
 use super::schemas::Schemas;
 use super::sort::Sorter;
+use super::subjects::Subjects;
 use crate::config::Config;
 use crate::error::{VERIFY, halt};
 use crate::progress::Progress;
@@ -65,24 +67,32 @@ pub(crate) async fn verify(
     report.other_relay = !matches!(against, Against::Own);
     let structured =
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
-    let collector =
-        Collector { entries: Sorter::new(), schemas, other_relay: report.other_relay, structured, without_id: 0 };
+    let collector = Collector {
+        entries: Sorter::new(),
+        schemas,
+        subjects: None,
+        other_relay: report.other_relay,
+        structured,
+        without_id: 0,
+    };
     let limits = Limits {
         span: options.since.map_or(i64::MIN, |since| since.0)..options.until.map_or(i64::MAX, |until| until.0),
         expired: None,
         overdue: before(began, options.max_lag).0,
         rows_up_to: None,
         cleaned: None,
+        zone_margin: 0,
     };
-    let mut run = Run { config, options, collector, limits, report, zone_margin: Duration::ZERO };
+    let mut run = Run { config, options, collector, limits, report, zone_margin: Duration::ZERO, has_subjects: true };
     match against {
         Against::Own => Box::pin(run.own_stream()).await?,
         Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
         Against::File(dump) => Box::pin(run.file(dump)).await?,
     }
-    let Run { collector, limits, mut report, .. } = run;
+    let Run { collector, limits, mut report, zone_margin, .. } = run;
+    let limits = Limits { zone_margin: micros(zone_margin), ..limits };
     report.messages_without_id = collector.without_id;
-    compare(collector.entries, &limits, &mut report)?;
+    compare(collector.entries, collector.subjects, &limits, &mut report)?;
     if report.other_relay && report.rows.dropped > 0 {
         report.notes.push(
             "rows that a rule drops are not compared: to check them, use a configuration without route.rules".into(),
@@ -111,12 +121,15 @@ struct Run<'a> {
     report: Report,
     /// How far the times in the rows may be ahead of UTC.
     zone_margin: Duration,
+    /// Whether the messages have the subjects to which they were published.
+    has_subjects: bool,
 }
 
 impl Run<'_> {
     async fn own_stream(&mut self) -> Result<(), Fault> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
+        self.collector.subjects = reader.expiry().await?.per_subject.map(Subjects::new);
         if let Some(start) = self.read_tables().await? {
             reader.skip_to(start).await?;
         }
@@ -126,6 +139,12 @@ impl Run<'_> {
         match end {
             Some(end) => Box::pin(pending::in_slot(config, end, self.options.wait, &mut self.collector)).await?,
             None => Box::pin(pending::in_tables(config, self.options.wait, &mut self.collector)).await?,
+        }
+        if config.polls() {
+            // The relay and this comparison take the order from the same column.
+            let faults = Box::pin(polling_faults(&config.source, None)).await?;
+            let doubt = |fault: &Fault| format!("the order is not known: {}; see waljet check", fault.message);
+            self.report.doubts.extend(faults.iter().filter(|fault| fault.code == POLL_SEQUENCE).map(doubt));
         }
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
         self.read_stream(&mut reader).await?;
@@ -215,6 +234,7 @@ impl Run<'_> {
         let (mut progress, mut count) = (Progress::new("reading the stream"), 0_u64);
         let mut take = |message: &StreamMessage<'_>| {
             count += 1;
+            self.has_subjects &= message.subject.is_some();
             if count.is_multiple_of(256) {
                 progress.show(message.sequence + 1 - first, last + 1 - first);
             }
@@ -241,12 +261,15 @@ impl Run<'_> {
         let expiry = reader.expiry().await?;
         // A row is at least as old as its message, so the database's clock is sufficient.
         let now = server_time(&self.config.source.connect).await?;
-        if expiry.per_subject {
-            self.limits.expired = Some(i64::MAX);
-            self.report.notes.push(
-                "the stream keeps only the last messages of each subject, so missing events count as expired".into(),
-            );
-        } else if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
+        if let Some(most) = expiry.per_subject {
+            let then = if self.collector.subjects.is_some() && self.has_subjects {
+                "older events of a subject that has so many count as expired"
+            } else {
+                "the subjects of the rows in it are not known, so events that this limit removed count as missing"
+            };
+            self.report.notes.push(format!("the stream keeps only the last {most} messages of each subject: {then}"));
+        }
+        if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
             let limit = Timestamp(limit.0.saturating_add(micros(self.zone_margin)));
             self.limits.expired = Some(limit.0);
             if self.options.since <= Some(limit) {

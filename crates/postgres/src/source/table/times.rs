@@ -1,0 +1,28 @@
+//! The times in the rows of a replay. Producers may write any time, also one in the future.
+
+use waljet_fault::Fault;
+
+use super::{COUNT_TIMEOUT, ReplayTable, TableSource};
+use crate::sql::{quote_ident, quote_literal};
+
+impl TableSource {
+    /// Returns whether all rows of a replay that has not begun have a time before this one.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn is_before(&self, tables: &[ReplayTable], time: &str) -> Result<bool, Fault> {
+        for (part, table) in self.remaining.iter().zip(tables) {
+            let Some(column) = table.created_at.as_deref().map(quote_ident) else { return Ok(false) };
+            let sql = format!(
+                "SELECT FROM (SELECT {column} AS written {}) selected WHERE (written < {}) IS NOT TRUE LIMIT 1",
+                part.from,
+                quote_literal(time)
+            );
+            if !self.control.rows_within("look for rows with a later time", &sql, COUNT_TIMEOUT).await?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
