@@ -163,15 +163,18 @@ pub(crate) async fn prepare(
             Err(fault) => return Err(fault),
         }
     }
-    // What is committed from now on is not included, also if this run is continued later; ids need no such limit.
-    if asked.until.is_none()
-        && asked.ids.is_empty()
-        && config.outbox.tables.iter().all(|table| table.columns.created_at.is_some())
-    {
-        asked.until = Some(server_time(&config.source.connect).await?);
-    }
     asked.from = From::Table;
     let (source, events) = from_table(&config, &asked).await?;
+    // What is committed from now on is not included, also if this run is continued later; ids need no such limit. There is none either
+    // if it would leave out a row, such as one with a time in the future.
+    if asked.until.is_none() && asked.ids.is_empty() {
+        let now = server_time(&config.source.connect).await?;
+        if let Some(time) = headers::commit_time(now)
+            && source.is_before(&replay_tables(&config, false)?, &time).await?
+        {
+            asked.until = Some(now);
+        }
+    }
     let removed = removed::count(relay, &asked, events).await;
     let survey = Survey { events, ..Survey::default() };
     let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
