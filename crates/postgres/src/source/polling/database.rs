@@ -9,11 +9,10 @@ use tracing::{info, warn};
 use waljet_fault::{Fault, Finding};
 use waljet_pipeline::TableLayout;
 
-use super::replaced::ReplacedTable;
 use super::tree::Tree;
 use crate::connect::control::Control;
 use crate::connect::wal_functions::WalFunctions;
-use crate::options::{PolledTable, SourceOptions};
+use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::polling::{conditions, on_standby};
 use crate::source::replication::watch::{PublicationState, SourceState};
 use crate::sql::quote_literal;
@@ -67,6 +66,15 @@ pub(super) struct OpenTable {
     /// A text that changes with the columns.
     pub(super) fingerprint: String,
     pub(super) tree: Tree,
+}
+
+/// A table that was replaced, and has rows that are not confirmed.
+#[derive(Clone, Debug)]
+pub(super) struct ReplacedTable {
+    /// The table under its present name, with the columns of the configured one.
+    pub(super) table: PolledTable,
+    /// The name that it had.
+    pub(super) outbox: TableName,
 }
 
 /// The connection for the tables during one request. After a failed or cancelled request, a new one is made.

@@ -7,7 +7,7 @@ use tracing::warn;
 use waljet_fault::Fault;
 use waljet_pipeline::error::POLL_START;
 
-use super::database::PolledDatabase;
+use super::database::{PolledDatabase, ReplacedTable};
 use super::rows::snapshot;
 use crate::connect::control::{flag, text};
 use crate::options::{PolledTable, TableName};
@@ -16,15 +16,6 @@ use crate::sql::{quote_ident, quote_literal};
 
 /// The OID of no table.
 const NONE: &str = "0";
-
-/// A table that was replaced, and has rows that are not confirmed.
-#[derive(Clone, Debug)]
-pub(super) struct ReplacedTable {
-    /// The table under its present name, with the columns of the configured one.
-    pub(super) table: PolledTable,
-    /// The name that it had.
-    pub(super) outbox: TableName,
-}
 
 /// The tables of the checkpoint and of the configuration.
 pub(super) struct TableChange<'a> {
