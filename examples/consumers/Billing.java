@@ -26,7 +26,7 @@ public class Billing {
     static void consume(io.nats.client.Connection nats, String durable, String subject) {
         var address = "jdbc:postgresql://" + ENV.get("PGHOST") + ":" + ENV.getOrDefault("PGPORT", "5432") + "/" + ENV.get("PGDATABASE");
         try (var db = DriverManager.getConnection(address, ENV.get("PGUSER"), ENV.get("PGPASSWORD"));
-             var firstTime = db.prepareStatement("SELECT waljet.first_time('billing', ?)")) {
+             var firstTime = db.prepareStatement("SELECT waljet.first_time_exact('billing', ?)")) {
             db.setAutoCommit(false);
             // With several events under way, one that is delivered again would be overtaken by later ones.
             var config = ConsumerConfiguration.builder().durable(durable).filterSubject(subject).ackWait(Duration.ofSeconds(5)).maxAckPending(1);
@@ -34,7 +34,8 @@ public class Billing {
             while (true) {
                 var message = events.next(Duration.ofMinutes(1));
                 if (message == null) continue;
-                var id = message.getHeaders().getFirst("Nats-Msg-Id");
+                var id = java.util.Objects.requireNonNullElse(message.getHeaders().getFirst("Waljet-Replay-Id"),
+                        message.getHeaders().getFirst("Nats-Msg-Id"));
                 firstTime.setString(1, id);
                 var answer = firstTime.executeQuery();
                 answer.next();

@@ -35,13 +35,14 @@ public class Payment {
              var db = DriverManager.getConnection(address, env.get("PGUSER"), env.get("PGPASSWORD"));
              var known = db.prepareStatement("SELECT FROM payment WHERE event_id = ?");
              // One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-             var store = db.prepareStatement("INSERT INTO payment (event_id, answer) SELECT ?, ? WHERE waljet.first_time('payment', ?)")) {
+             var store = db.prepareStatement("INSERT INTO payment (event_id, answer) SELECT ?, ? WHERE waljet.first_time_exact('payment', ?)")) {
             var events = nats.getStreamContext(env.getOrDefault("NATS_STREAM", "OUTBOX")).createOrUpdateConsumer(config.build());
             while (true) {
                 var message = events.next(Duration.ofMinutes(1));
                 if (message == null) continue;
                 // A copy that waljet replay made is the same payment.
-                var id = message.getHeaders().getFirst("Nats-Msg-Id").split(":replay:")[0];
+                var id = java.util.Objects.requireNonNullElse(message.getHeaders().getFirst("Waljet-Replay-Id"),
+                        message.getHeaders().getFirst("Nats-Msg-Id"));
                 known.setString(1, id);
                 if (!known.executeQuery().next()) {
                     // While no transaction is open: the provider may take long.

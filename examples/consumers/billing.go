@@ -23,10 +23,10 @@ func consume(ctx context.Context, js jetstream.JetStream, durable, subject strin
 	db := must(pgx.Connect(ctx, "")) // to PGHOST
 	for events := must(consumer.Messages(jetstream.PullMaxMessages(1))); ; {
 		message := must(events.Next())
-		id := message.Headers().Get("Nats-Msg-Id")
+		id := cmp.Or(message.Headers().Get("Waljet-Replay-Id"), message.Headers().Get("Nats-Msg-Id"))
 		tx := must(db.Begin(ctx))
 		var first bool
-		must(0, tx.QueryRow(ctx, "SELECT waljet.first_time('billing', $1)", id).Scan(&first))
+		must(0, tx.QueryRow(ctx, "SELECT waljet.first_time_exact('billing', $1)", id).Scan(&first))
 		if first {
 			// The effect. An error has to end tx: if the effect alone is rolled back, to a savepoint (tx.Begin), the event counts as
 			// processed and is lost.

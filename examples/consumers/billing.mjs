@@ -29,9 +29,9 @@ async function consume(connection, durable, subject) {
   for (;;) {
     const message = await events.next({ expires: 60_000 });
     if (!message) continue;
-    const eventId = message.headers.get("Nats-Msg-Id");
+    const eventId = message.headers.get("Waljet-Replay-Id") || message.headers.get("Nats-Msg-Id");
     await db.query("BEGIN");
-    const { rows } = await db.query("SELECT waljet.first_time('billing', $1) AS first", [eventId]);
+    const { rows } = await db.query("SELECT waljet.first_time_exact('billing', $1) AS first", [eventId]);
     // An error has to end this transaction. If the effect alone is rolled back, to a savepoint, the event
     // counts as processed and is lost.
     if (rows[0].first) await bill(db, eventId, message.headers.get("Aggregate-Id"));

@@ -31,9 +31,9 @@ async def consume(js: JetStreamContext, durable: str, subject: str) -> None:
             except nats.errors.TimeoutError:
                 continue
             headers = message.headers or {}
-            event_id = headers["Nats-Msg-Id"]
+            event_id = headers.get("Waljet-Replay-Id") or headers["Nats-Msg-Id"]
             async with db.transaction():
-                cursor = await db.execute("SELECT waljet.first_time('billing', %s)", [event_id])
+                cursor = await db.execute("SELECT waljet.first_time_exact('billing', %s)", [event_id])
                 if (await cursor.fetchall())[0][0]:
                     # Let errors leave this transaction. If the effect alone is rolled back, as by a
                     # savepoint (a second db.transaction() in here), the event counts as processed and is lost.

@@ -29,9 +29,9 @@ async fn consume(js: &Context, durable: String, filter_subject: String) -> Resul
     let mut messages = events.stream().max_messages_per_batch(1).messages().await?;
     while let Some(message) = messages.next().await.transpose()? {
         let header = |name| Some(message.headers.as_ref()?.get(name)?.as_str());
-        let event_id = header("Nats-Msg-Id").ok_or("a message without an id")?;
+        let event_id = header("Waljet-Replay-Id").or(header("Nats-Msg-Id")).ok_or("a message without an id")?;
         let tx = db.transaction().await?;
-        if tx.query_one("SELECT waljet.first_time('billing', $1)", &[&event_id]).await?.get(0) {
+        if tx.query_one("SELECT waljet.first_time_exact('billing', $1)", &[&event_id]).await?.get(0) {
             // An error has to end `tx`. If the effect alone is rolled back, to a savepoint (`tx.transaction()`), the event counts as
             // processed and is lost.
             bill(&tx, event_id, header("Aggregate-Id").ok_or("an event of nothing")?).await?;

@@ -48,12 +48,12 @@ func main() {
 	for events := must(consumer.Messages(jetstream.PullMaxMessages(1))); ; {
 		message := must(events.Next())
 		// A copy that waljet replay made is the same payment.
-		id, _, _ := strings.Cut(message.Headers().Get("Nats-Msg-Id"), ":replay:")
+		id := cmp.Or(message.Headers().Get("Waljet-Replay-Id"), message.Headers().Get("Nats-Msg-Id"))
 		if must(db.Exec(ctx, "SELECT FROM payment WHERE event_id = $1", id)).RowsAffected() == 0 {
 			// While no transaction is open: the provider may take long.
 			answer := charge(id, message.Headers().Get("Aggregate-Id"), time.Since(must(message.Metadata()).Timestamp))
 			// One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-			must(db.Exec(ctx, "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time('payment', $1)", id, answer))
+			must(db.Exec(ctx, "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time_exact('payment', $1)", id, answer))
 		}
 		must(0, message.Ack()) // only after the commit
 	}

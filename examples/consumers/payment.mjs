@@ -32,14 +32,14 @@ for (;;) {
   const message = await events.next({ expires: 60_000 });
   if (!message) continue;
   // A copy that waljet replay made is the same payment.
-  const eventId = message.headers.get("Nats-Msg-Id").split(":replay:")[0];
+  const eventId = message.headers.get("Waljet-Replay-Id") || message.headers.get("Nats-Msg-Id");
   const known = await db.query("SELECT FROM payment WHERE event_id = $1", [eventId]);
   if (known.rowCount === 0) {
     // While no transaction is open: the provider may take long.
     const age = Date.now() - message.time.getTime();
     const answer = await charge(eventId, message.headers.get("Aggregate-Id"), age);
     // One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-    const store = "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time('payment', $1)";
+    const store = "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time_exact('payment', $1)";
     await db.query(store, [eventId, answer]);
   }
   message.ack(); // only after the commit

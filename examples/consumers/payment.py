@@ -39,14 +39,14 @@ async def consume(connection: Client, db: psycopg.AsyncConnection) -> None:
             continue
         headers = message.headers or {}
         # A copy that waljet replay made is the same payment.
-        event_id = headers["Nats-Msg-Id"].split(":replay:")[0]
+        event_id = headers.get("Waljet-Replay-Id") or headers["Nats-Msg-Id"]
         known = await db.execute("SELECT FROM payment WHERE event_id = %s", [event_id])
         if known.rowcount == 0:
             age = datetime.now(message.metadata.timestamp.tzinfo) - message.metadata.timestamp
             # While no transaction is open: the provider may take long.
             answer = await asyncio.to_thread(charge, event_id, headers["Aggregate-Id"], age)
             # One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-            store = "INSERT INTO payment (event_id, answer) SELECT %(id)s, %(answer)s WHERE waljet.first_time('payment', %(id)s)"
+            store = "INSERT INTO payment (event_id, answer) SELECT %(id)s, %(answer)s WHERE waljet.first_time_exact('payment', %(id)s)"
             await db.execute(store, {"id": event_id, "answer": answer})
         await message.ack()  # only after the commit
 

@@ -42,14 +42,14 @@ async fn main() -> Result<()> {
     while let Some(message) = messages.next().await.transpose()? {
         let header = |name| Some(message.headers.as_ref()?.get(name)?.as_str());
         // A copy that waljet replay made is the same payment.
-        let event_id =
-            header("Nats-Msg-Id").and_then(|id| id.split(":replay:").next()).ok_or("a message without an id")?;
+        let event_id = header("Waljet-Replay-Id").or(header("Nats-Msg-Id")).ok_or("a message without an id")?;
         if db.query_opt("SELECT FROM payment WHERE event_id = $1", &[&event_id]).await?.is_none() {
             // While no transaction is open: the provider may take long.
             let age = SystemTime::now().duration_since(message.info()?.published.into()).unwrap_or_default();
             let answer = charge(event_id, header("Aggregate-Id").unwrap_or_default().to_owned(), age).await?;
             // One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-            let store = "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time('payment', $1)";
+            let store =
+                "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time_exact('payment', $1)";
             db.execute(store, &[&event_id, &answer]).await?;
         }
         message.ack().await?; // only after the commit

@@ -1,5 +1,7 @@
 //! `waljet init` for roles that are not superusers: what it grants, and what it says if the caller lacks a privilege.
 
+mod schema;
+
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{broker, newest, oldest};
 use waljet_testbed::{Rig, STREAM, connect};

@@ -11,5 +11,5 @@ pub(crate) use self::waiting::WAKE;
 /// What the crate creates in the database, as SQL.
 ///
 /// It does so by itself at the first start. If its role may not create a schema, run this with another role, and then the grants that stand
-/// at the beginning.
-pub const SCHEMA: &str = include_str!("database/schema.sql");
+/// in its comments.
+pub const SCHEMA: &str = waljet_schema::CONSUMERS.sql;

@@ -66,6 +66,8 @@ pub(crate) enum Reply {
     Loaded(Arc<str>, Loaded<Event>),
     Due(Vec<Arc<str>>),
     Done,
+    /// The tables need a newer program.
+    Refused(Box<Fault>),
     NotOwner,
 }
 
@@ -84,11 +86,12 @@ impl Keeper {
 
     /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
     pub(crate) async fn prepare(&self) -> Result<(), Fault> {
-        self.perform_once(&Job::Prepare).await.map(drop).map_err(|cause| {
+        let reply = self.perform_once(&Job::Prepare).await.map_err(|cause| {
             let hint =
                 "check its URL; a role that may not create schema waljet needs the grants in waljet_consumer::SCHEMA";
             Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause)
-        })
+        })?;
+        if let Reply::Refused(fault) = reply { Err(*fault) } else { Ok(()) }
     }
 
     /// Does a job, and tries again for as long as the database is unavailable.
@@ -159,7 +162,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
     }
     let done = |()| Reply::Done;
     match job {
-        Job::Prepare => prepare(tx).await.map(done),
+        Job::Prepare => Ok(prepare(tx).await?.map_or(Reply::Done, |fault| Reply::Refused(Box::new(fault)))),
         Job::Look(name) => look(tx, name).await.map(Reply::Looked),
         Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
         Job::TakeOver { consumer, owner, subjects } => {

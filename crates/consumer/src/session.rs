@@ -221,7 +221,7 @@ impl Session {
             Reply::Loaded(key, loaded) => self.flow.loaded(&key, loaded),
             Reply::Due(keys) => keys.iter().for_each(|key| self.flow.due(key)),
             Reply::NotOwner => return false,
-            Reply::Looked(_) | Reply::Taken(_) | Reply::Opened(_) | Reply::Done => {}
+            Reply::Looked(_) | Reply::Taken(_) | Reply::Opened(_) | Reply::Done | Reply::Refused(_) => {}
         }
         true
     }

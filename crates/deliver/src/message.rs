@@ -182,6 +182,7 @@ mod tests {
         let id = |event| Message::new(&event, (1, Time(0)), &memory).id.clone();
         assert_eq!(id(event("a.1 %2E\u{eb}", &[])), "a%2E1%20%252E%C3%AB");
         assert_eq!(id(event("orders:7:replay:x", &[("Waljet-Replay", "x")])), "orders:7");
+        assert_eq!(id(event("7:replay:1:replay:x", &[("Waljet-Replay", "x")])), "7:replay:1");
         assert_eq!(memory.used(), 0);
     }
 }

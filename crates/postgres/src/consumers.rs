@@ -10,25 +10,25 @@ use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::error::timed_out;
+use crate::setup::install::usable;
 
-/// The first half of the advisory lock that each transaction of an owner shares. The second half is the consumer's id.
-const LOCK: i32 = 1_463_897_418;
 /// How long to wait for an answer. Longer than the server's own limit.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The SQLSTATEs of a missing privilege, and of a lock that was not granted in time.
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
-/// A process is the owner while its connection exists and its lease of 10 s has not ended.
+/// A process is the owner while its connection exists and its lease ($1, in seconds) has not ended.
 const CONSUMERS: &str = "
     SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, e.waiting, e.dead,
-        CASE WHEN p.seen_at >= now() - interval '10 s' AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)
+        CASE WHEN p.seen_at >= now() - $1::float8 * interval '1 s' AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)
             THEN c.owner END AS owner
     FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id,
         LATERAL (SELECT count(*) FILTER (WHERE NOT dead) AS waiting, count(*) FILTER (WHERE dead) AS dead
@@ -61,7 +61,7 @@ pub struct ConsumerRow {
 
 /// A session in the database of consumers. Closed when dropped.
 #[derive(Debug)]
-pub struct ConsumerTables(Mutex<Control>);
+pub struct ConsumerTables(Mutex<Control>, Option<Duration>);
 
 impl ConsumerTables {
     /// Connects.
@@ -70,7 +70,13 @@ impl ConsumerTables {
     ///
     /// Any fault of the connection.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
-        Ok(Self(Mutex::new(Box::pin(Control::connect(options)).await?)))
+        Ok(Self(Mutex::new(Box::pin(Control::connect(options)).await?), None))
+    }
+
+    /// Sets how long the events stay that this session discards.
+    #[must_use]
+    pub fn keeping(self, keep: Duration) -> Self {
+        Self(self.0, Some(keep))
     }
 
     /// Reads all consumers. There are none if the tables do not exist.
@@ -80,11 +86,10 @@ impl ConsumerTables {
     /// Any fault of the connection or the query.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
-        let exists = "SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = 'consumer_position'";
-        if self.query(context, exists, &[], |_| Ok(())).await?.is_empty() {
+        if usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version == 0 {
             return Ok(Vec::new());
         }
-        self.query(context, CONSUMERS, &[], consumer).await
+        self.query(context, CONSUMERS, &[&CONSUMER_LEASE.as_secs_f64()], consumer).await
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.

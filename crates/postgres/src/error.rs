@@ -9,6 +9,7 @@ pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
 };
 use waljet_pipeline::{Confirmed, Identity};
+pub use waljet_schema::SCHEMA_NEWER;
 
 /// The connection options are not valid.
 pub const CONNECT_OPTIONS: Code = Code::halt("postgres-options");
@@ -145,6 +146,10 @@ pub const CODES: &[(Code, &str)] = &[
     (
         ROW_SECURITY,
         "Row-level security is enabled for a table that the relay reads, and a policy may hide rows from its role. The relay would miss these rows. The hint contains the statement that lets the role see all rows.",
+    ),
+    (
+        SCHEMA_NEWER,
+        "A newer waljet has upgraded a part of schema `waljet` to a version that this program cannot use. Use the program that the message names, or a later one.",
     ),
     (DATABASE_MISSING, "The database does not exist. Check its name in the URL."),
     (VERSION, "The server is older than PostgreSQL 14, the first version that waljet supports. Upgrade the server."),

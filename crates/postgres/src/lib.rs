@@ -45,8 +45,9 @@ pub use setup::grant::{
     producer_grants, relay_grants, target_grants,
 };
 pub use setup::held_back::WalHolder;
+pub use setup::install::{Done, Outcome, ownership_warning};
 pub use setup::polling::{give_up_deleting, polling_faults};
-pub use setup::provision::{Done, Outcome, ProvisionOptions, ProvisionTable, Statement, init, plan};
+pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};
 pub use setup::publication::{are_same_tables, columns};
 pub use setup::slot::{Advanced, Failover, SlotLifetime, SlotState};
 pub use setup::{provision, publication, slot};

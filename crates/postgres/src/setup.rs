@@ -6,6 +6,8 @@ pub(crate) mod deliver;
 pub(crate) mod grant;
 pub(crate) mod held_back;
 mod init_lock;
+pub(crate) mod install;
+mod part;
 pub(crate) mod polling;
 pub mod provision;
 pub mod publication;

@@ -20,9 +20,9 @@ async fn there_and_back(rig: &Rig) -> Result<()> {
     names.sort();
     ensure!(names.len() >= 5, "{names:?}");
     let client = connect(&rig.postgres.url()).await?;
-    // The second is an alternative to the first.
-    for without in [names[1].clone(), names[0].clone()] {
-        let chosen: Vec<&String> = names.iter().filter(|name| **name != without).collect();
+    for outbox in ["0001_outbox", "alternatives/0001_outbox_partitioned"] {
+        names[0] = outbox.to_owned();
+        let chosen: Vec<&String> = names.iter().collect();
         for _ in 0..2 {
             for name in &chosen {
                 client

@@ -4,12 +4,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::SCHEMA;
+use waljet_fault::Fault;
+use waljet_schema::{CONSUMERS, LOCK, State};
+
 use crate::rules::{LEASE, Opened, Position, Ticket};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
-
-/// The number of the locks, WALJ in ASCII. The second half is the consumer's id.
-const LOCK: i32 = 1_463_897_418;
 
 /// How long a new owner waits for open transactions of the last one, before it ends the old ones.
 const PATIENCE: &str = "SET LOCAL lock_timeout = '1s'";
@@ -71,18 +70,30 @@ pub(crate) async fn begin(
     })
 }
 
-/// Whether the function is there. Read from the tables, since `to_regprocedure` may remember that it was not.
-const EXISTS: &str = "SELECT 1 FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
-    WHERE n.nspname = 'waljet' AND p.proname = 'begin_event'";
-
-/// Creates what is missing in the database.
-pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<(), SqlError> {
+/// Creates or upgrades the tables. Returns why this program must not use them.
+pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, SqlError> {
     // Two processes may start at once.
     tx.rows(&format!("SELECT pg_advisory_xact_lock({LOCK}, 0)"), &[]).await?;
-    if tx.rows(EXISTS, &[]).await?.is_empty() {
-        tx.rows(SCHEMA, &[]).await?;
+    let found: String = first(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
+    let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
+    if state.version == 0 {
+        tx.rows(&state.upgrade().ok_or_else(SqlError::unexpected)?, &[]).await?;
+    } else if state.is_older() && !upgrade(tx, &state).await? {
+        let hint = "as their owner: waljet init --consumer";
+        tracing::info!(hint, "the consumer's tables have an older version, which still works");
     }
-    Ok(())
+    Ok(state.refusal())
+}
+
+/// Tries an upgrade. A missing privilege or a busy table must not keep the consumer from starting.
+async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlError> {
+    let Some(script) = state.upgrade() else { return Ok(false) };
+    tx.rows("SAVEPOINT older; SET LOCAL lock_timeout = '300ms'", &[]).await?;
+    let is_done = tx.rows(&script, &[]).await.is_ok();
+    if !is_done {
+        tx.rows("ROLLBACK TO older", &[]).await?;
+    }
+    Ok(is_done)
 }
 
 /// Looks for a consumer.
@@ -177,14 +188,21 @@ impl Owned {
         Ok(Opened { done_to: position, done, held })
     }
 
-    /// Reports that the owner is alive, and advances its position.
+    /// Reports that the owner is alive, advances its position, and deletes discarded events whose time is over.
     pub(crate) async fn settle(self, tx: &mut dyn Connection, from: Position, to: Position) -> Result<(), SqlError> {
         let (consumer, from, Position { sequence, stored_at }) = (self.consumer, from.sequence, to);
         // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
         let statements = format!(
             "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, seen_at = clock_timestamp(),
                 backend = pg_backend_pid() WHERE consumer = {consumer};
-            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} AND sequence <= {sequence}"
+            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} AND sequence <= {sequence};
+            DO $$ BEGIN
+                IF has_table_privilege('waljet.consumer_discarded', 'DELETE')
+                    AND has_column_privilege('waljet.consumer_discarded', 'due', 'SELECT')
+                THEN
+                    DELETE FROM waljet.consumer_discarded WHERE consumer = {consumer} AND due < now();
+                END IF;
+            END $$"
         );
         tx.rows(&statements, &[]).await.map(drop)
     }

@@ -3,7 +3,7 @@
 use super::Time;
 
 /// Another process takes over when the database has not heard of the owner for this long.
-pub(crate) const LEASE: Time = Time::from_secs(10);
+pub(crate) const LEASE: Time = waljet_schema::CONSUMER_LEASE;
 
 /// When the owner last told the database that it is alive.
 ///

@@ -1,6 +1,6 @@
 //! A connection that is opened again after a fault, and JSON in both directions.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
@@ -36,7 +36,7 @@ impl Database {
         let mut kept = kept.lock().await;
         let session = match kept.take() {
             Some(session) => session,
-            None => SqlSession::connect(options).await?,
+            None => Box::pin(connect(options)).await?,
         };
         let rows = session.first_column(context, sql).await.map_err(|fault| explained(fault, options.user()))?;
         *kept = Some(session);
@@ -56,6 +56,17 @@ impl Database {
     pub(super) async fn run(&self, context: &str, sql: &str) -> Result<bool, Fault> {
         Ok(!self.rows::<IgnoredAny>(context, sql).await?.is_empty())
     }
+}
+
+/// Connects, unless the tables need a newer program.
+async fn connect(options: &ConnectOptions) -> Result<SqlSession, Fault> {
+    static LOGGED: Once = Once::new();
+    let session = SqlSession::connect(options).await?;
+    if session.has_older_webhooks().await? {
+        let hint = "as their owner: waljet init --deliver";
+        LOGGED.call_once(|| tracing::info!(hint, "the tables of webhooks have an older version, which still works"));
+    }
+    Ok(session)
 }
 
 fn explained(fault: Fault, role: &str) -> Fault {

@@ -102,10 +102,7 @@ impl Targets {
 
     /// Lets the events of a target wait.
     pub async fn pause(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        self.0
-            .run("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}"))
-            .await
-            .map(drop)
+        self.change("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}")).await
     }
 
     /// Ends a pause, and the wait for the next probe.
@@ -118,13 +115,8 @@ impl Targets {
 
     /// Gives a target the next version of its secret.
     pub async fn rotate(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        self.0
-            .run(
-                "change the secret",
-                &format!("UPDATE waljet.target SET secret_version = secret_version + 1 WHERE id = {id}"),
-            )
-            .await
-            .map(drop)
+        let sql = format!("UPDATE waljet.target SET secret_version = secret_version + 1 WHERE id = {id}");
+        self.change("change the secret", &sql).await
     }
 
     /// Lets a target get its events after a sequence again.
@@ -135,6 +127,15 @@ impl Targets {
 
     /// Removes a target with its waiting events and dead letters.
     pub async fn remove(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        self.0.run("remove the target", &format!("DELETE FROM waljet.target WHERE id = {id}")).await.map(drop)
+        self.change("remove the target", &format!("DELETE FROM waljet.target WHERE id = {id}")).await
+    }
+
+    /// Changes one row. For a service's role, the trigger skips a target of the configuration.
+    async fn change(&self, context: &str, sql: &str) -> Result<(), Fault> {
+        if self.0.run(context, &format!("{sql} RETURNING 1")).await? {
+            return Ok(());
+        }
+        let what = format!("could not {context}: it was removed, or only the operator may change it");
+        Err(Fault::new(TARGET, what).hint("for a target of the configuration, connect with the role of the deliverer"))
     }
 }

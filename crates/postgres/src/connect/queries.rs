@@ -4,6 +4,7 @@ use waljet_fault::Fault;
 
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::setup::install::usable;
 
 /// A session. Closed when dropped.
 #[derive(Debug)]
@@ -28,6 +29,15 @@ impl SqlSession {
         let control = Control::connect(options).await?;
         control.forbid_writes().await?;
         Ok(Self(control))
+    }
+
+    /// Fails if the tables of webhooks need a newer program. Returns whether they have an older version.
+    ///
+    /// # Errors
+    ///
+    /// That, or any fault of the connection.
+    pub async fn has_older_webhooks(&self) -> Result<bool, Fault> {
+        Ok(usable(&self.0, waljet_schema::WEBHOOKS).await?.is_older())
     }
 
     /// Runs a query and returns the first column of each row, without NULL. `context` is a verb and its object.

@@ -1,5 +1,7 @@
 //! The dead letters of a consumer, and the events that wait in its database.
 
+use std::time::Duration;
+
 use tokio_postgres::Row;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -116,7 +118,33 @@ impl ConsumerTables {
         let context = format!("{} dead letter {number}", decision.name());
         let changed =
             self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &line(entry)], |_| Ok(())).await?;
+        if let Some(keep) = self.1.filter(|_| decision == Decision::Discard && !changed.is_empty()) {
+            self.forget_discarded(keep).await?;
+        }
         Ok(!changed.is_empty())
+    }
+
+    /// Deletes the events that were discarded more than `keep` ago, and tells the consumers when to delete the others.
+    /// Does nothing for a role that may only watch.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection or the statements.
+    pub async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {
+        let end = format!("changed_at + interval '{} s'", keep.as_secs());
+        let sql = format!(
+            "DO $$ BEGIN
+                IF NOT pg_is_in_recovery() AND (
+                    SELECT bool_and(has_table_privilege(c.oid, privilege))
+                    FROM pg_class c, unnest(ARRAY['SELECT', 'UPDATE', 'DELETE']) privilege
+                    WHERE c.relname = 'consumer_discarded' AND c.relnamespace = to_regnamespace('waljet'))
+                THEN
+                    DELETE FROM waljet.consumer_discarded WHERE {end} < now();
+                    UPDATE waljet.consumer_discarded SET due = {end} WHERE due IS DISTINCT FROM {end};
+                END IF;
+            END $$"
+        );
+        self.0.lock().await.rows("delete old discarded events", &sql).await.map(drop)
     }
 
     /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was read.

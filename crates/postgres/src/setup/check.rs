@@ -11,7 +11,7 @@ use crate::connect::control::{Control, SharedControl};
 use crate::connect::wire::Wire;
 use crate::error::{POOLER, PRIVILEGE, SLOTS_EXHAUSTED, WAL_LEVEL};
 use crate::options::SourceOptions;
-use crate::setup::polling;
+use crate::setup::{install, polling};
 
 pub(crate) mod before_init;
 mod besides;
@@ -67,6 +67,7 @@ async fn check_source(options: &SourceOptions, shared: &SharedControl) -> Vec<Ch
         }
     };
     checks.push(Check::good("connection", options.connect.describe()));
+    run("schema", install::check(&control).await, &mut checks);
     if options.polled.is_some() {
         check_polling(&control, options, &mut checks).await;
         return checks;

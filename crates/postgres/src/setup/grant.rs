@@ -117,6 +117,8 @@ pub fn consumer_grants() -> Vec<Grant> {
     all.add(Object::Schema(OWN_SCHEMA.to_owned()), &["USAGE"]);
     all.add(Object::Function("first_time", "text, text, text"), &["EXECUTE"]);
     all.add(Object::Function("first_time", "text, uuid, text"), &["EXECUTE"]);
+    all.add(Object::Function("first_time_exact", "text, text"), &["EXECUTE"]);
+    all.add(Object::Function("first_time_exact", "text, uuid"), &["EXECUTE"]);
     all.add(Object::Function("forget", "text, interval, integer"), &["EXECUTE"]);
     all.0
 }
@@ -215,7 +217,9 @@ impl Grant {
 
     /// Returns the part of it that a role lacks. `role` is SQL.
     async fn lacking(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
-        self.without(control, |privilege| format!("coalesce({}, false)", self.has(role, privilege))).await
+        // An older version of the schema lacks some functions. The migration that adds one passes the privileges on.
+        let if_missing = matches!(self.object, Object::Function(..));
+        self.without(control, |privilege| format!("coalesce({}, {if_missing})", self.has(role, privilege))).await
     }
 
     /// Returns the part of it that a role lacks and the connected role may not grant. `role` is SQL. The connected role will own the

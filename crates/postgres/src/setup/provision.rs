@@ -4,22 +4,24 @@ use std::time::Duration;
 
 use waljet_event::Position;
 use waljet_fault::Fault;
+use waljet_schema::{PARTS, RELAY};
 
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
 use crate::setup::init_lock::wait_for_others;
+use crate::setup::install::{Done, Outcome};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
-use crate::setup::{publication, slot};
+use crate::setup::{install, publication, slot};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
 
 const OUTBOX: &str = include_str!("../../../../migrations/0001_outbox.up.sql");
-const OUTBOX_PARTITIONED: &str = include_str!("../../../../migrations/0002_outbox_partitioned.up.sql");
+const OUTBOX_PARTITIONED: &str = include_str!("../../../../migrations/alternatives/0001_outbox_partitioned.up.sql");
 
 const CHECKPOINT: &str = include_str!("../../../../migrations/0003_checkpoint.up.sql");
 /// Adds the column that a table of format 1 lacks.
@@ -29,9 +31,6 @@ const DEAD_LETTER: &str = include_str!("../../../../migrations/0004_dead_letter.
 
 /// The table name in the migrations. The names of their other relations start with it.
 const MIGRATION_TABLE: &str = "public.outbox";
-
-/// The first statement of the migrations for the relay's own tables. It needs a privilege even if the schema exists.
-const OWN_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 
 /// The part of the migration that defines the prefix of messages.
 const MIGRATION_PREFIX: &str = "RETURN 'outbox'::text;";
@@ -145,32 +144,14 @@ enum Kind {
     Emit,
     Checkpoint,
     DeadLetters,
+    /// The migrations after version 1.
+    Upgrades,
     Publication,
     Slot,
     Rounds,
     /// Index and trigger of the polled table with this index.
     Polled(usize),
     FirstCheckpoint,
-}
-
-/// The result of one step.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Done {
-    /// The object.
-    pub what: String,
-    /// What was done.
-    pub outcome: Outcome,
-}
-
-/// What a step has done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The object was missing and was created.
-    Created,
-    /// The object existed and was not changed.
-    Existed,
-    /// An older form of the object was replaced.
-    Replaced,
 }
 
 /// Returns all steps as SQL, for people and for other tools. [`init`] runs only those that are needed.
@@ -197,8 +178,13 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     if let Some(prefix) = &options.message_prefix {
         plan.push(statement(Kind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix)));
     }
-    if let Some(tables) = &options.polled {
+    if options.polled.is_some() {
         plan.push(statement(Kind::Rounds, format!("table {ROUND_TABLE}"), objects::MIGRATION.to_owned()));
+    }
+    if options.checkpoint || options.dead_letters || options.message_prefix.is_some() {
+        plan.push(statement(Kind::Upgrades, "version of the relay's tables".to_owned(), RELAY.sql.to_owned()));
+    }
+    if let Some(tables) = &options.polled {
         for (index, table) in tables.iter().enumerate() {
             let what = format!("index, trigger and sequence without cache of table {}", table.name);
             plan.push(statement(Kind::Polled(index), what, objects::table_sql(table)));
@@ -242,14 +228,21 @@ pub async fn init(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Re
     if !control.rows("check the default tablespace", tablespace).await?.is_empty() {
         control.set(&[("default_tablespace", "")]).await?;
     }
+    install::usable(&control, RELAY).await?;
     let created_if = |created| if created { Outcome::Created } else { Outcome::Existed };
+    let mut upgraded = false;
     for mut step in plan(options) {
+        // After the relay's own objects and before the slot, also if the relay has no such objects.
+        if matches!(step.kind, Kind::Upgrades | Kind::Publication) && !std::mem::replace(&mut upgraded, true) {
+            Box::pin(install::upgrade(&control, &PARTS)).await?.iter().for_each(&mut each);
+        }
         let outcome = match step.kind {
             Kind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
             Kind::Table(index) => create_table(&control, options, &options.tables[index].name, &step).await?,
             Kind::Emit => create_emit(&control, options, &mut step).await?,
             Kind::Checkpoint => create_checkpoint(&control, &mut step).await?,
             Kind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
+            Kind::Upgrades => continue,
             Kind::Publication => create_publication(&control, options, &step).await?,
             Kind::Slot => create_slot(&control, options).await?,
             Kind::Rounds if objects::is_migrated(&control).await? => Outcome::Existed,
@@ -271,19 +264,17 @@ pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table
 
 /// Runs the statements of a step in one transaction.
 async fn create(control: &Control, step: &Statement) -> Result<(), Fault> {
-    create_sql(control, &step.what, &step.sql).await.map_err(|fault| {
+    let created = if matches!(step.kind, Kind::Emit | Kind::Checkpoint | Kind::DeadLetters | Kind::Rounds) {
+        install::create_for_relay(control, &step.what, &step.sql).await
+    } else {
+        control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
+    };
+    created.map_err(|fault| {
         if fault.code != PRIVILEGE {
             return fault;
         }
         fault.hint("let a role with this privilege run the output of waljet init --print, then run waljet init again")
     })
-}
-
-/// Runs the statements that create `what`, which are one transaction. Creating a schema needs a privilege even if it is there.
-pub(super) async fn create_sql(control: &Control, what: &str, sql: &str) -> Result<(), Fault> {
-    let has_schema = sql.contains(OWN_SCHEMA) && has_schema(control, "waljet").await?;
-    let sql = if has_schema { sql.replace(OWN_SCHEMA, "") } else { sql.to_owned() };
-    control.rows(&format!("create {what}"), &sql).await.map(drop)
 }
 
 async fn has_schema(control: &Control, schema: &str) -> Result<bool, Fault> {
@@ -366,14 +357,18 @@ async fn disable_row_security(control: &Control) -> Result<(), Fault> {
 
 /// Creates the functions that write logical messages, or replaces older ones. Existing functions must use the configured prefix.
 async fn create_emit(control: &Control, options: &ProvisionOptions, step: &mut Statement) -> Result<Outcome, Fault> {
-    let bodies = "SELECT p.proname AS name, p.prosrc AS body FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
+    let bodies = "SELECT p.proname AS name, p.prosrc AS body, pg_get_function_sqlbody(p.oid) AS expression \
+                  FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
                   WHERE n.nspname = 'waljet' AND p.proname IN ('message_prefix', 'check_event', 'emit', 'emit_bytes')";
     let existing = control.rows("look for waljet.emit", bodies).await?;
-    if !existing.iter().any(|function| text(function, "name") == "message_prefix") {
+    let Some(prefix) = existing.iter().find(|function| text(function, "name") == "message_prefix") else {
         return create(control, step).await.map(|()| Outcome::Created);
-    }
-    let found = control.row("read the prefix of messages", "SELECT waljet.message_prefix() AS prefix").await?;
-    let (found, wanted) = (text(&found, "prefix"), options.message_prefix.as_deref().unwrap_or_default());
+    };
+    // The function is not called: its owner would decide what this role runs.
+    let definition = [text(prefix, "expression"), text(prefix, "body")].concat();
+    let literal = definition.split_once('\'').and_then(|(_, rest)| rest.rsplit_once('\''));
+    let found = literal.map(|(inner, _)| inner.replace("''", "'")).unwrap_or_default();
+    let wanted = options.message_prefix.as_deref().unwrap_or_default();
     if found != wanted {
         let what =
             format!("waljet.emit writes messages with the prefix {found:?}, but outbox.message_prefix is {wanted:?}");
@@ -506,12 +501,13 @@ mod tests {
                 "table waljet.checkpoint",
                 "table waljet.dead_letter",
                 "functions waljet.emit and waljet.emit_bytes",
+                "version of the relay's tables",
                 "publication p",
                 "slot s"
             ]
         );
         let sql: Vec<String> = plan(&options).into_iter().map(|step| step.sql).collect();
         assert!(sql[4].contains("RETURN 'it''s'::text;") && !sql[4].contains(MIGRATION_PREFIX));
-        assert!(sql[5].contains("FOR TABLE \"public\".\"outbox\", \"public\".\"theirs\" WITH"), "{}", sql[5]);
+        assert!(sql[6].contains("FOR TABLE \"public\".\"outbox\", \"public\".\"theirs\" WITH"), "{}", sql[6]);
     }
 }

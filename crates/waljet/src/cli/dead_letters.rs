@@ -150,7 +150,8 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                 Store::Target(targets.clone(), targets.named(name).await?.0)
             }
             (Some(name), None) => {
-                find(&databases, name).await.map(|(tables, consumer)| Store::Consumer(tables, consumer))?
+                let (tables, consumer) = find(&databases, name).await?;
+                Store::Consumer(tables.keeping(config.dead_letters.keep), consumer)
             }
             (None, None) => Store::Relay(RelayDeadLetters::new(&config)),
         };

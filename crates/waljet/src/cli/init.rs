@@ -260,10 +260,7 @@ async fn create_all(
         let is_new = |name: &&TableName| done.outcome == Outcome::Created && done.what == format!("table {name}");
         new_tables.extend(config.tables().map(|(_, name)| name).filter(is_new));
         if written.is_ok() {
-            written = match done.outcome {
-                Outcome::Replaced => data(&format!("replaced  {}\n", done.what)),
-                outcome => print_step(outcome == Outcome::Created, &done.what),
-            };
+            written = print_outcome(done);
         }
     };
     // A new bucket has no checkpoint, and the user of `init` need not be allowed to read it.
@@ -320,6 +317,14 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
             Exit::Failed
         }
     })
+}
+
+/// Writes one line about one step in the database.
+fn print_outcome(done: &Done) -> Result<(), Failure> {
+    match done.outcome {
+        Outcome::Replaced => data(&format!("replaced  {}\n", done.what)),
+        outcome => print_step(outcome == Outcome::Created, &done.what),
+    }
 }
 
 /// Writes one line about one step.

@@ -51,7 +51,7 @@ const GOES_ON: Rule = Rule {
 const FIRST_TIME: Rule = Rule {
     name: "first-time-only",
     what: "took effect more than once: JetStream delivers a message again whenever it does not know of an acknowledgement",
-    fix: "call waljet.first_time with the header Nats-Msg-Id in the transaction of the effect, and have the effect only if it returns true",
+    fix: "call waljet.first_time_exact with the header Waljet-Replay-Id, or else Nats-Msg-Id, in the transaction of the effect, and have the effect only if it returns true",
 };
 const IN_ORDER: Rule = Rule {
     name: "one-after-the-other",

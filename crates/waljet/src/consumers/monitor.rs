@@ -13,12 +13,16 @@ use tokio::task::JoinSet;
 use waljet_fault::Fault;
 use waljet_jetstream::NatsOptions;
 use waljet_postgres::ConnectOptions;
+use waljet_postgres::consumers::ConsumerTables;
 
 use super::{Reader, Report, database_name};
 use crate::config::Config;
 
 /// The pause between two readings of a database.
 const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause between two removals of discarded events.
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Name, help text, and the value if it is known.
 type Gauge = (&'static str, &'static str, fn(&Report) -> Option<f64>);
@@ -49,6 +53,7 @@ impl ConsumerMonitor {
         let (readings, mut tasks) = (Arc::default(), JoinSet::new());
         for database in &config.consumer_databases {
             tasks.spawn(watch(database.clone(), config.nats.clone(), Arc::clone(&readings)));
+            tasks.spawn(forget_discarded(database.clone(), config.dead_letters.keep));
         }
         Self { readings, _tasks: Arc::new(tasks) }
     }
@@ -101,6 +106,18 @@ async fn watch(database: ConnectOptions, nats: NatsOptions, readings: Arc<Mutex<
         logged = fault.as_ref().map(|fault| fault.code);
         lock(&readings).insert(name.clone(), (reports, fault));
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Deletes old discarded events, also of consumers that do not run.
+async fn forget_discarded(database: ConnectOptions, keep: Duration) {
+    loop {
+        let forgotten = async { ConsumerTables::connect(&database).await?.forget_discarded(keep).await };
+        // The readings report a database that is unavailable.
+        if let Err(fault) = forgotten.await {
+            tracing::debug!(error = fault.summary(), "discarded events of consumers were not deleted");
+        }
+        tokio::time::sleep(FORGET_INTERVAL).await;
     }
 }
 

@@ -1,12 +1,12 @@
 //! `waljet init --consumer`: what a service needs in its own database, so that each event takes effect once.
 
 use clap::Args;
-use waljet_postgres::{CONSUMER_SQL, Grantee, Outcome, RoleKind, consumer_grants, init_consumer};
+use waljet_postgres::{CONSUMER_SQL, Grantee, RoleKind, consumer_grants, init_consumer, ownership_warning};
 
 use super::roles::{grant_missing, statements};
 use crate::cli::{Global, runtime};
 use crate::config::typed_database;
-use crate::render::{Exit, Failure, data};
+use crate::render::{Exit, Failure, data, note};
 
 /// The options for the database of a consumer.
 #[derive(Clone, Debug, Default, Args)]
@@ -36,10 +36,14 @@ impl Consumer {
             None => global.load_quietly()?.source.connect,
         };
         let runtime = runtime()?;
-        let done = runtime.block_on(init_consumer(&connect, role))?;
-        super::print_step(done.outcome == Outcome::Created, &done.what)?;
+        for done in runtime.block_on(Box::pin(init_consumer(&connect, grantee.as_slice())))? {
+            super::print_outcome(&done)?;
+        }
         if let Some(grantee) = &grantee {
             runtime.block_on(grant_missing(&connect, grantee))?;
+            if let Some(warning) = runtime.block_on(ownership_warning(&connect, grantee.role))? {
+                note(&warning);
+            }
         }
         Ok(Exit::Done)
     }

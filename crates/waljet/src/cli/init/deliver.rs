@@ -1,11 +1,13 @@
 //! `waljet init --deliver`: the tables of webhooks. `waljet init` creates them, too, if the configuration has webhooks.
 
 use waljet_deliver::Targets;
-use waljet_postgres::{DELIVER_SQL, Grantee, Outcome, RoleKind, deliverer_grants, init_deliver, target_grants};
+use waljet_postgres::{
+    DELIVER_SQL, Grantee, RoleKind, deliverer_grants, init_deliver, ownership_warning, target_grants,
+};
 
 use super::roles::{Roles, grant_missing, statements};
 use crate::config::Config;
-use crate::render::Failure;
+use crate::render::{Failure, note};
 
 fn grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     let wanted = [(&roles.grant_to, deliverer_grants()), (&roles.producer, target_grants())];
@@ -26,9 +28,14 @@ pub(super) fn sql(config: &Config, roles: &Roles) -> String {
 pub(super) async fn create(config: &Config, roles: &Roles) -> Result<(), Failure> {
     let (connect, grantees) = (&config.source.connect, grantees(roles));
     let done = init_deliver(connect, &grantees).await?;
-    super::print_step(done.outcome == Outcome::Created, &done.what)?;
+    super::print_outcome(&done)?;
     for grantee in &grantees {
         grant_missing(connect, grantee).await?;
+    }
+    if let Some(role) = &roles.producer
+        && let Some(warning) = ownership_warning(connect, role).await?
+    {
+        note(&warning);
     }
     Ok(Targets::new(connect).register(&config.deliver.options).await?)
 }

@@ -1,5 +1,5 @@
 -- The outbox table, partitioned by time. Old events are removed by dropping a partition, which is much cheaper than deleting
--- rows. This is an alternative to 0001 and is not applied by default.
+-- rows. Apply it in place of 0001_outbox.up.sql.
 --
 -- The publication needs publish_via_partition_root = true, so that rows are sent with the name of this table. A unique key must
 -- include the partition key. So the database does not detect an id that is used twice at different times; the relay does.

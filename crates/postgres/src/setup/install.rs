@@ -1,0 +1,174 @@
+//! Installs and upgrades the parts of schema `waljet`, also while older programs use them.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use waljet_fault::{Check, Fault};
+use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
+
+use crate::connect::control::{Control, READ_COMMITTED, text};
+use crate::connect::options::ConnectOptions;
+use crate::connect::server_error::ServerError;
+use crate::error::{PRIVILEGE, protocol};
+use crate::sql::{quote_ident, quote_literal};
+
+/// While a migration waits for a lock, all later statements on that table wait behind it. So it gives up soon, and
+/// before the server looks for a deadlock, which could end a transaction of the service.
+const SHORT_WAIT: &str = "SET LOCAL lock_timeout = '300ms';";
+/// The pause before the next try, and how long to try.
+const PAUSE: Duration = Duration::from_millis(700);
+const PATIENCE: Duration = Duration::from_secs(20);
+/// The SQLSTATEs of a lock that was not granted in time, and of a deadlock.
+const LOCKED: [&str; 2] = ["55P03", "40P01"];
+
+/// The result of one step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Done {
+    /// The object.
+    pub what: String,
+    /// What was done.
+    pub outcome: Outcome,
+}
+
+/// What a step has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The object was missing and was created.
+    Created,
+    /// The object existed and was not changed.
+    Existed,
+    /// An older form of the object was replaced.
+    Replaced,
+}
+
+/// Reads what the database has of a part.
+pub(crate) async fn state(control: &Control, part: Part) -> Result<State, Fault> {
+    let sql = format!("SELECT ({}) AS state", part.query());
+    let row = control.row("read the version of schema waljet", &sql).await?;
+    State::read(part, text(&row, "state")).ok_or_else(|| protocol("it sent no version of schema waljet"))
+}
+
+/// Like [`state`], and fails if the part needs a newer program.
+pub(crate) async fn usable(control: &Control, part: Part) -> Result<State, Fault> {
+    let state = state(control, part).await?;
+    state.refusal().map_or(Ok(state), Err)
+}
+
+/// Upgrades those of the parts that are installed in an older version.
+pub(super) async fn upgrade(control: &Control, parts: &[Part]) -> Result<Vec<Done>, Fault> {
+    let mut done = Vec::new();
+    for part in parts {
+        if state(control, *part).await?.is_older() {
+            done.push(install(control, *part, &format!("part {} of schema waljet", part.name)).await?);
+        }
+    }
+    Ok(done)
+}
+
+/// Brings a part to its latest version. An older version that this role may not upgrade stays: it still works.
+pub(super) async fn install(control: &Control, part: Part, what: &str) -> Result<Done, Fault> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        control.begin(&format!("create {what}"), READ_COMMITTED).await?;
+        let done = migrate(control, part, what).await;
+        // After an error, this rolls back.
+        let ended = control.commit(&format!("create {what}")).await;
+        match done {
+            Err(fault) if LOCKED.iter().any(|state| ServerError::is_behind(&fault, state)) => {
+                if Instant::now() >= deadline {
+                    return Err(fault.hint(format!(
+                        "an open transaction uses part {} of schema waljet, which was not changed; repeat the command \
+                         when it has ended",
+                        part.name
+                    )));
+                }
+                sleep(PAUSE).await;
+            }
+            done => return done.and_then(|done| ended.map(|()| done)),
+        }
+    }
+}
+
+/// Applies the missing migrations in the open transaction.
+async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Fault> {
+    // A consumer changes the schema, too, when it starts.
+    let lock = format!("{SHORT_WAIT} SELECT pg_advisory_xact_lock({LOCK}, 0)");
+    control.rows("wait for other changes of schema waljet", &lock).await?;
+    let state = usable(control, part).await?;
+    if state.version >= part.latest() {
+        return Ok(Done { what: what.to_owned(), outcome: Outcome::Existed });
+    }
+    let (owner, is_new) = (state.owner().unwrap_or_default(), state.version == 0);
+    let applied = match state.upgrade() {
+        Some(script) => control.rows(&format!("{} {what}", if is_new { "create" } else { "upgrade" }), &script).await,
+        None => Err(not_the_owner(what, owner)),
+    };
+    let (what, outcome) = match applied {
+        Ok(_) if is_new => (what.to_owned(), Outcome::Created),
+        Ok(_) => (format!("{what}: version {} by version {}", state.version, part.latest()), Outcome::Replaced),
+        Err(fault) if fault.code == PRIVILEGE && !is_new => {
+            let remedy = format!("let the owner, role {owner}, run waljet init; it needs CREATE on schema waljet");
+            (format!("{what}, in an older form: {remedy}"), Outcome::Existed)
+        }
+        Err(fault) => return Err(fault),
+    };
+    Ok(Done { what, outcome })
+}
+
+fn not_the_owner(what: &str, owner: &str) -> Fault {
+    let message = format!("could not create {what} as role {owner}, the owner of schema waljet");
+    Fault::new(PRIVILEGE, message).hint(format!("repeat the command as role {owner}, or as a member of it"))
+}
+
+/// Creates or replaces objects of the relay's version 1, and brings them to the version of the others.
+pub(super) async fn create_for_relay(control: &Control, what: &str, sql: &str) -> Result<(), Fault> {
+    let state = usable(control, RELAY).await?;
+    // An older program must not replace a newer version by its own.
+    let later = if state.version == 0 || state.version == RELAY.latest() { RELAY.since(1) } else { String::new() };
+    let script = state.script(&format!("{sql}\n{later}"));
+    let script = script.ok_or_else(|| not_the_owner(what, state.owner().unwrap_or_default()))?;
+    control.rows(&format!("create {what}"), &script).await.map(drop)
+}
+
+/// Returns a check for each part that is older than this program, or needs a newer one. Only its own stops a relay.
+pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
+    let mut checks = Vec::new();
+    let queries: Vec<String> = PARTS.iter().map(|part| format!("({}) AS {}", part.query(), part.name)).collect();
+    let row = control.row("read the versions of schema waljet", &format!("SELECT {}", queries.join(", "))).await?;
+    for state in PARTS.iter().filter_map(|part| State::read(*part, text(&row, part.name))) {
+        let (name, version, latest) = (state.part.name, state.version, state.part.latest());
+        match state.refusal() {
+            Some(fault) if name == RELAY.name => checks.push(Check::fault("schema", fault)),
+            Some(fault) => checks.push(Check::warning("schema", fault.message, fault.hint.unwrap_or_default())),
+            None if state.is_older() => {
+                let what =
+                    format!("part {name} of schema waljet has version {version}, and works without what {latest} adds");
+                let hint = format!("as role {}: waljet init", state.owner().unwrap_or_default());
+                checks.push(Check::warning("schema", what, hint));
+            }
+            None => {}
+        }
+    }
+    Ok(checks)
+}
+
+/// Returns a warning if `role` can act as the owner of schema `waljet`, although another role has connected.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub async fn ownership_warning(connect: &ConnectOptions, role: &str) -> Result<Option<String>, Fault> {
+    let sql = format!(
+        "SELECT FROM pg_namespace n, pg_roles r WHERE n.nspname = 'waljet' AND r.rolname = {} \
+         AND r.rolname <> current_user AND NOT r.rolsuper AND pg_has_role(r.oid, n.nspowner, 'MEMBER')",
+        quote_literal(role)
+    );
+    let owns = !Control::connect(connect).await?.rows("read the owner of schema waljet", &sql).await?.is_empty();
+    Ok(owns.then(|| {
+        format!(
+            "warning: role {} is the owner of schema waljet, or a member of it: it can change every object there, and \
+             run code as any role that uses them",
+            quote_ident(role)
+        )
+    }))
+}

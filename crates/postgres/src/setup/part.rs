@@ -1,0 +1,28 @@
+//! What `waljet init` does for a part that it installs by itself: the inbox, or the webhooks.
+
+use waljet_fault::Fault;
+use waljet_schema::Part;
+
+use crate::connect::control::Control;
+use crate::connect::options::ConnectOptions;
+use crate::setup::check::before_init::Grantee;
+use crate::setup::grant::{attributes, may_grant};
+use crate::setup::init_lock::wait_for_others;
+use crate::setup::install::{Done, install};
+use crate::setup::slot::DEFAULT_CREATE_WAIT;
+
+/// Installs or upgrades a part, whose objects are `what`. First checks that the roles can then get their privileges.
+pub(super) async fn init_part(
+    connect: &ConnectOptions,
+    part: Part,
+    what: &str,
+    grantees: &[Grantee<'_>],
+) -> Result<Done, Fault> {
+    let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
+    let control = Control::connect(connect).await?;
+    for Grantee { role, kind, grants } in grantees {
+        attributes(&control, role, *kind).await?;
+        may_grant(&control, connect, role, grants).await?;
+    }
+    install(&control, part, what).await
+}

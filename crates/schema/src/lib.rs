@@ -1,0 +1,22 @@
+//! The migrations of schema `waljet`, and the rules for its versions.
+//!
+//! This crate must not see a driver: the program and the crate for consumers install the same files through different
+//! ones. Each [`Part`] of the schema has its own migrations. Its [`query`](Part::query) returns the [`State`] of a
+//! database, which tells whether this program can use it, and gives the statements that install or upgrade it.
+
+#![forbid(unsafe_code)]
+
+mod part;
+mod state;
+
+use std::time::Duration;
+
+pub use part::{CONSUMERS, INBOX, PARTS, Part, RELAY, WEBHOOKS};
+pub use state::{SCHEMA_NEWER, State};
+
+/// The first half of the advisory locks of consumers, WALJ in ASCII. The second half is a consumer's id, or 0 while the
+/// schema is changed.
+pub const LOCK: i32 = 1_463_897_418;
+
+/// Another process may take over a consumer whose owner was not heard of for this long.
+pub const CONSUMER_LEASE: Duration = Duration::from_secs(10);

@@ -1,0 +1,107 @@
+//! The parts of the schema, each with its migrations. A new migration is one more line at the end of a list.
+
+/// Makes a part from the files in `migrations/`.
+macro_rules! part {
+    ($name:literal, $marks:literal, $first:literal, [$($file:literal,)+]) => {
+        Part {
+            name: $name,
+            sql: concat!($(include_str!(concat!("../migrations/", $file, ".up.sql")), "\n",)+),
+            marks: $marks,
+            first: $first,
+            migrations: &[$(include_str!(concat!("../migrations/", $file, ".up.sql")),)+],
+        }
+    };
+}
+
+/// The checkpoint, the dead letters, the rounds of polling and `waljet.emit`.
+///
+/// Version 1 is whichever of them the configuration needs, so `waljet init` creates them one by one. After each it
+/// repeats the migrations of this list. So these must be repeatable, and must work if a table is missing.
+pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix", 2, [
+    "0011_relay_version",
+]};
+
+/// The table and the functions with which an event takes effect once.
+pub const INBOX: Part = part! { "inbox", "first_time", 1, [
+    "0007_consumer",
+    "0012_inbox_exact",
+]};
+
+/// The tables of the crate `waljet-consumer`.
+pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
+    "0010_consumer_tables",
+    "0013_consumer_discarded",
+]};
+
+/// The targets, and the tables of the deliverer.
+pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
+    "0008_deliver",
+    "0014_target_guard",
+]};
+
+/// All parts.
+pub const PARTS: [Part; 4] = [RELAY, INBOX, CONSUMERS, WEBHOOKS];
+
+/// Objects of schema `waljet` that are installed together, and have one version.
+#[derive(Clone, Copy, Debug)]
+pub struct Part {
+    /// Its name. From version 2 on, the function `waljet.NAME_version` states its version.
+    pub name: &'static str,
+    /// All its migrations.
+    pub sql: &'static str,
+    /// The names of tables or functions that every version has, with commas between them.
+    pub(crate) marks: &'static str,
+    /// The version that the first of `migrations` leads to.
+    first: usize,
+    migrations: &'static [&'static str],
+}
+
+impl Part {
+    /// Returns the version that this program installs.
+    #[must_use]
+    pub fn latest(&self) -> usize {
+        self.first + self.migrations.len() - 1
+    }
+
+    /// Returns the migrations after a version.
+    #[must_use]
+    pub fn since(&self, version: usize) -> String {
+        self.migrations.get(version.saturating_add(1).saturating_sub(self.first)..).unwrap_or_default().join("\n")
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_migration_states_the_version_that_it_leads_to() {
+        for part in PARTS {
+            for (sql, version) in part.migrations.iter().zip(part.first..).filter(|(_, version)| *version > 1) {
+                let (_, function) = sql.split_once(&format!("FUNCTION waljet.{}_version(", part.name)).unwrap();
+                assert!(function.contains(&format!("AS $$ SELECT {version}, '")), "{} {version}", part.name);
+                assert!(part.since(version - 1).starts_with(sql) && !part.since(version).contains(sql));
+            }
+            // A database with another encoding rejects characters that it does not have, even in comments.
+            assert!(part.sql.is_ascii() && part.since(part.latest()).is_empty(), "{}", part.name);
+        }
+    }
+
+    #[test]
+    fn each_file_belongs_to_one_part() {
+        for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations")).unwrap() {
+            let (path, name) = file.map(|file| (file.path(), file.file_name().into_string().unwrap())).unwrap();
+            // The earlier files include the outbox table and version 1 of the relay.
+            if name.ends_with(".up.sql") && name.as_str() > "0010" {
+                let sql = std::fs::read_to_string(path).unwrap();
+                assert_eq!(PARTS.iter().filter(|part| part.migrations.contains(&&*sql)).count(), 1, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_function_of_consumers_takes_the_lock_that_the_programs_take() {
+        assert!(CONSUMERS.sql.contains(&format!("pg_advisory_xact_lock_shared({}, $1)", crate::LOCK)));
+    }
+}

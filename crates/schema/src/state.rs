@@ -1,0 +1,165 @@
+//! What a database has of a part, and what follows from that.
+
+use waljet_fault::{Code, Fault};
+
+use crate::Part;
+
+/// The schema was upgraded to a version that needs a newer program.
+pub const SCHEMA_NEWER: Code = Code::halt("schema-newer");
+
+/// The version of this program.
+const PROGRAM: &str = env!("CARGO_PKG_VERSION");
+
+/// The first statement of a part. It needs a privilege even if the schema exists.
+const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
+
+/// What a database has of a part.
+#[derive(Clone, Debug)]
+pub struct State {
+    /// The part.
+    pub part: Part,
+    /// Its version; 0 if it is not installed.
+    pub version: usize,
+    /// The oldest program that can use this version.
+    oldest_program: String,
+    /// The owner of the part, or of the schema if the part is not installed. `None` without the schema.
+    owner: Option<Owner>,
+}
+
+#[derive(Clone, Debug)]
+struct Owner {
+    /// As an identifier of SQL.
+    name: String,
+    /// Whether the connected role can act as the owner.
+    is_available: bool,
+    is_superuser: bool,
+}
+
+impl Part {
+    /// Returns the query for [`State::read`]: one row with one text.
+    ///
+    /// It reads only the catalogue. So it needs no privilege, and runs no code of the schema's owner.
+    #[must_use]
+    pub fn query(&self) -> String {
+        let Self { name, marks, .. } = self;
+        format!(
+            "WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{{{marks}}}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{{1,9}}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = '{name}_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper::text || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))"
+        )
+    }
+}
+
+impl State {
+    /// Reads the result of [`Part::query`].
+    #[must_use]
+    pub fn read(part: Part, text: &str) -> Option<Self> {
+        let mut words = text.splitn(5, ' ');
+        let (version, oldest_program) = (words.next()?.parse().ok()?, words.next()?.to_owned());
+        let owner = match words.next() {
+            Some(available) => Some(Owner {
+                is_available: available.parse().ok()?,
+                is_superuser: words.next()?.parse().ok()?,
+                name: words.next()?.to_owned(),
+            }),
+            None => None,
+        };
+        Some(Self { part, version, oldest_program, owner })
+    }
+
+    /// Returns why this program must not use the part. A newer version is no reason, unless it names a newer program.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Fault> {
+        let Self { part, version, oldest_program, .. } = self;
+        (numbers(oldest_program) > numbers(PROGRAM)).then(|| {
+            let what = format!(
+                "part {} of schema waljet has version {version}, which needs waljet {oldest_program} or later; this is \
+                 {PROGRAM}",
+                part.name
+            );
+            Fault::new(SCHEMA_NEWER, what).hint(format!("use waljet {oldest_program} or later with this database"))
+        })
+    }
+
+    /// Returns whether the part is installed, and this program has migrations for it.
+    #[must_use]
+    pub fn is_older(&self) -> bool {
+        (1..self.part.latest()).contains(&self.version)
+    }
+
+    /// Returns the owner of the part, or of the schema if the part is not installed.
+    #[must_use]
+    pub fn owner(&self) -> Option<&str> {
+        self.owner.as_ref().map(|owner| &*owner.name)
+    }
+
+    /// Returns `sql` with the statements that let it run as the [owner](Self::owner). They must be one transaction.
+    ///
+    /// A role that cannot act as the owner creates objects as itself. `None` if these include a function that runs with
+    /// its privileges: the owner of the schema could replace a table, and so make that function run any code.
+    #[must_use]
+    pub fn script(&self, sql: &str) -> Option<String> {
+        let path = "SET LOCAL search_path = pg_catalog, pg_temp;";
+        let Some(owner) = &self.owner else { return Some(format!("{path}\n{sql}")) };
+        let sql = sql.replace(CREATE_SCHEMA, "");
+        if owner.is_available {
+            return Some(format!("{path} SET LOCAL ROLE {};\n{sql}", owner.name));
+        }
+        (owner.is_superuser || !sql.contains("SECURITY DEFINER")).then(|| format!("{path}\n{sql}"))
+    }
+
+    /// Returns the script that leads to the latest version. `None` if only the owner may run it.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<String> {
+        let may = self.version == 0 || self.owner.as_ref().is_some_and(|owner| owner.is_available);
+        self.script(&self.part.since(self.version)).filter(|_| may)
+    }
+}
+
+/// Returns the three numbers of a program's version, without a suffix such as `-rc.1`.
+fn numbers(version: &str) -> [u64; 3] {
+    let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse().unwrap_or_default());
+    std::array::from_fn(|_| numbers.next().unwrap_or_default())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+    use crate::INBOX;
+
+    fn state(text: &str) -> State {
+        State::read(INBOX, text).unwrap()
+    }
+
+    #[test]
+    fn only_a_program_older_than_the_named_one_refuses() {
+        assert!(state("99 0.1.0 true true postgres").refusal().is_none());
+        assert_eq!(state("99 100.0.0 true true postgres").refusal().unwrap().code, SCHEMA_NEWER);
+        assert!(numbers("0.10.0") > numbers("0.9.1") && numbers("1.0.0-rc.1") == numbers("1.0"));
+    }
+
+    #[test]
+    fn objects_are_created_as_the_owner_or_lend_it_no_privileges() {
+        assert!(state("0 0").upgrade().unwrap().contains(CREATE_SCHEMA));
+        let script = state("0 0 true false \"my app\"").upgrade().unwrap();
+        assert!(script.contains("SET LOCAL ROLE \"my app\";") && !script.contains(CREATE_SCHEMA));
+        assert!(state("0 0 false false app").upgrade().is_none());
+        assert!(state("0 0 false true postgres").upgrade().is_some());
+        assert!(state("1 0 false true postgres").upgrade().is_none());
+    }
+}

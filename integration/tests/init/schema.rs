@@ -1,0 +1,144 @@
+//! The versions of schema `waljet`, and what its SQL lets each role do.
+
+use anyhow::{Result, ensure};
+use waljet_integration::{newest, oldest};
+use waljet_testbed::{Rig, wait_for};
+
+use super::{as_role, is_true};
+use crate::wrong_things::{LIMIT, fails, run_cli, sql_on};
+
+/// Inbox, webhooks and consumers as format 2 has them. A released migration is never changed.
+const FORMAT_2: &str = concat!(
+    include_str!("../../../migrations/0007_consumer.up.sql"),
+    include_str!("../../../migrations/0008_deliver.up.sql"),
+    include_str!("../../../migrations/0010_consumer_tables.up.sql"),
+);
+
+async fn run(rig: &Rig, command: &str) -> Result<String> {
+    let printed = run_cli(rig, &command.split(' ').collect::<Vec<_>>()).await?;
+    ensure!(printed.code == 0, "{command}: {}{}", printed.out, printed.err);
+    Ok(printed.out + &printed.err)
+}
+
+async fn holds(rig: &Rig, role: &str, condition: &str) -> Result<()> {
+    as_role(rig, role, &format!("DO $$ BEGIN ASSERT {condition}; END $$"))
+        .await
+        .map_err(|e| e.context(condition.to_owned()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn format_2_is_upgraded_and_only_a_version_for_a_newer_program_is_refused() -> Result<()> {
+    let rig = oldest().await?;
+    rig.init().await?;
+    let before = "DROP FUNCTION IF EXISTS waljet.relay_version; CREATE ROLE billing;
+        GRANT USAGE ON SCHEMA waljet TO billing; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA waljet TO billing;
+        SELECT waljet.first_time('billing', 'm')";
+    sql_on(&rig, &format!("{FORMAT_2}{before}")).await?;
+    ensure!(run(&rig, "check").await?.contains("part inbox of schema waljet has version 1"));
+    let output = run(&rig, "init").await?;
+    ensure!(output.matches("replaced  part").count() == 4, "{output}");
+    ensure!(!run(&rig, "init").await?.contains("replaced"));
+    let exact = |id| format!("waljet.first_time_exact('billing', '{id}')");
+    holds(&rig, "billing", &format!("NOT {} AND {1} AND NOT {1}", exact("m"), exact("m:replay:1"))).await?;
+
+    let newer = |program| {
+        format!(
+            "CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
+             LANGUAGE sql AS $$ SELECT 99, '{program}' $$"
+        )
+    };
+    sql_on(&rig, &newer("0.1.0")).await?;
+    run(&rig, "init").await?;
+    ensure!(is_true(&rig, "SELECT version = 99 FROM waljet.relay_version()").await?);
+    sql_on(&rig, &newer("99.0.0")).await?;
+    fails(&rig, &["init"], 1, "schema-newer").await?.hints(&["99.0.0"]);
+    ensure!(run_cli(&rig, &["check"]).await?.out.contains("schema-newer"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_in_the_schema_of_a_service_belongs_to_a_superuser() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.allow_webhooks()?;
+    sql_on(&rig, "CREATE ROLE shop; REVOKE EXECUTE ON FUNCTION pg_current_wal_insert_lsn FROM PUBLIC").await?;
+    for existing in ["", FORMAT_2] {
+        let schema = "DROP SCHEMA IF EXISTS waljet CASCADE; CREATE SCHEMA waljet AUTHORIZATION shop;";
+        sql_on(&rig, &format!("{schema}{existing}")).await?;
+        ensure!(run(&rig, "init --consumer --grant-to shop").await?.contains("is the owner of schema waljet"));
+        run(&rig, "init --deliver").await?;
+        let lent = "SELECT FROM pg_proc WHERE pronamespace = 'waljet'::regnamespace AND prosecdef \
+                    AND proowner <> 'shop'::regrole";
+        holds(&rig, "shop", &format!("NOT EXISTS ({lent}) AND waljet.first_time('a', 'b')")).await?;
+        // The trigger's owner may not read the position in the WAL.
+        as_role(&rig, "shop", "INSERT INTO waljet.target (name, url) VALUES ('a', 'http://127.0.0.1/')").await?;
+        run(&rig, "targets show a").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_sees_and_changes_only_its_own_targets() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.allow_webhooks()?;
+    sql_on(&rig, "CREATE ROLE shop; CREATE ROLE viewer").await?;
+    run(&rig, "init --deliver --producer shop").await?;
+    let operator = "INSERT INTO waljet.target (name, configured, secret_version) VALUES ('own', true, 2);
+        GRANT TRUNCATE ON waljet.target TO shop;
+        GRANT USAGE ON SCHEMA waljet TO viewer; GRANT SELECT ON waljet.target_status TO viewer";
+    sql_on(&rig, operator).await?;
+    let service = "UPDATE waljet.target SET secret_version = 1; DELETE FROM waljet.target;
+        INSERT INTO waljet.target (name, url, tenant_id, id, start_after, previous_version)
+        SELECT t, 'http://127.0.0.1/', t, 77, 77, 77 FROM unnest('{a,b}'::text[]) t";
+    as_role(&rig, "shop", service).await?;
+    holds(&rig, "shop", "(SELECT secret_version = 2 FROM waljet.target WHERE configured)").await?;
+    holds(&rig, "shop", "NOT EXISTS (SELECT FROM waljet.target WHERE 77 IN (id, start_after, previous_version))")
+        .await?;
+    for refused in ["TRUNCATE waljet.target", "UPDATE waljet.target SET configured = true, url = NULL"] {
+        ensure!(as_role(&rig, "shop", refused).await.is_err(), "{refused}");
+    }
+    holds(&rig, "viewer", "(SELECT count(*) = 3 FROM waljet.target_status)").await?;
+    let policy = "INSERT INTO waljet.target_recent SELECT id, 0, 'e', 't', now(), 1, 200 FROM waljet.target;
+        ALTER TABLE waljet.target ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON waljet.target USING (tenant_id = 'a')";
+    sql_on(&rig, policy).await?;
+    for view in ["target_status", "target_delivery"] {
+        holds(&rig, "shop", &format!("ARRAY(SELECT tenant_id FROM waljet.{view}) = '{{a}}'")).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_logical_subscriber_gets_the_targets_as_they_are() -> Result<()> {
+    let (mut old, mut new) = (oldest().await?, newest().await?);
+    for rig in [&mut old, &mut new] {
+        rig.allow_webhooks()?;
+        run(rig, "init --deliver").await?;
+    }
+    sql_on(&old, "CREATE PUBLICATION upgrade FOR ALL TABLES").await?;
+    let url = old.postgres.url();
+    sql_on(
+        &new,
+        &format!("CREATE SUBSCRIPTION upgrade CONNECTION '{url}' PUBLICATION upgrade WITH (copy_data = false)"),
+    )
+    .await?;
+    let changes = "INSERT INTO waljet.target (name, url) VALUES ('a', 'http://127.0.0.1/');
+        UPDATE waljet.target SET secret_version = 2";
+    sql_on(&old, changes).await?;
+    let arrived = "SELECT count(*) = 2 FROM waljet.target_change, waljet.target WHERE previous_version = 1";
+    wait_for("the changes", LIMIT, async || is_true(&new, arrived).await).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn discarded_events_of_a_consumer_stay_for_as_long_as_other_dead_letters() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("dead_letter.keep", "1h")?;
+    let rows = "INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ('billing', 'OUTBOX', 0);
+        INSERT INTO waljet.consumer_position VALUES (1, 0, 0, now());
+        INSERT INTO waljet.consumer_event (consumer, key, event_id, head, payload, dead)
+        SELECT 1, n, n, '', '', true FROM generate_series(1, 2) n";
+    sql_on(&rig, &format!("{}; {rows}", waljet_consumer::SCHEMA)).await?;
+    run(&rig, "dead-letters discard 1 --consumer billing --reason old").await?;
+    sql_on(&rig, "UPDATE waljet.consumer_discarded SET changed_at = now() - interval '2 h'").await?;
+    run(&rig, "dead-letters discard 2 --consumer billing --reason new").await?;
+    let left = "ARRAY(SELECT (due - changed_at)::text FROM waljet.consumer_discarded) = '{01:00:00}'";
+    holds(&rig, "postgres", left).await
+}

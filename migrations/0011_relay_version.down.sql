@@ -1,0 +1,1 @@
+DROP FUNCTION waljet.relay_version();

@@ -1,0 +1,2 @@
+DROP FUNCTION waljet.consumers_version();
+DROP INDEX waljet.consumer_discarded_due;
