@@ -44,8 +44,9 @@ impl MasterKey {
             ));
         };
         let fault = |what: &str| {
+            let path = waljet_fault::shell_word(&file.to_string_lossy());
             Fault::new(SETTINGS, format!("deliver.master_key_file: file {file:?} {what}"))
-                .hint(format!("if no target has its secret yet, create a key: openssl rand -hex 32 > {file:?}"))
+                .hint(format!("if no target has its secret yet, create a key: openssl rand -hex 32 > {path}"))
         };
         let key =
             waljet_tls::read_text(file).map(|text| text.trim().as_bytes().to_vec()).or_else(|_| std::fs::read(file));

@@ -1,6 +1,6 @@
 //! All faults of the sink, and the table of the broker's error codes with their consequences.
 
-use waljet_fault::{Code, Fault};
+use waljet_fault::{Code, Fault, shell_word};
 pub use waljet_pipeline::error::STREAM_WENT_BACK;
 
 /// The server could not be reached.
@@ -317,6 +317,7 @@ const TOO_LARGE_FOR_FILE: &str = "write a smaller event: JetStream stores no mes
 
 /// Returns how to fix a fault of `code` that concerns `stream`, as a command or a setting.
 pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
+    let stream = shell_word(stream);
     Some(match code {
         STREAM_MISSING => "waljet init".to_owned(),
         STREAM_FULL => format!("raise the limit that nats stream info {stream} shows, or nats stream purge {stream} --keep=N"),
@@ -340,9 +341,9 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
 pub(crate) fn broker_fault(err_code: u64, description: &str, what: &str, stream: &str) -> Fault {
     let failure = STORE_FAILURES.iter().find(|(words, ..)| err_code == STORE_FAILED && description.contains(words));
     let (code, hint) = match (err_code, failure) {
-        (_, Some((_, code, hint))) => (*code, Some(hint.replace("{}", stream))),
+        (_, Some((_, code, hint))) => (*code, Some(hint.replace("{}", &shell_word(stream)))),
         (STORE_FAILED, None) => {
-            (BROKER, Some(format!("see the log of the stream's leader: nats stream info {stream}")))
+            (BROKER, Some(format!("see the log of the stream's leader: nats stream info {}", shell_word(stream))))
         }
         (ACCOUNT_FULL, None) => {
             (RESOURCES, Some("raise the account's limits, which nats account info shows, or free space".to_owned()))

@@ -26,7 +26,7 @@ async fn each_stream(mut rig: Rig) -> Result<()> {
     let message = "stream \"OUTBOX\" stores orders.>, expected outbox.>";
     run_ends(&mut rig, 3, "stream-subjects").await?.says(&[message]);
     let reported = found(&rig, "stream-subjects").await?.says(&[message]);
-    reported.hints(&["nats stream edit OUTBOX --subjects=\"outbox.>\""]);
+    reported.hints(&["nats stream edit OUTBOX --subjects='outbox.>'"]);
     broker(&rig).await?.update_stream(stream_config(space)).await?;
     good(&rig).await?;
 

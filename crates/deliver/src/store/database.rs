@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::Mutex;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, shell_option};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
@@ -64,7 +64,8 @@ fn explained(fault: Fault, role: &str) -> Fault {
             .hint("waljet init --deliver");
     }
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
-        return fault.hint(format!("as the owner of the tables: waljet init --deliver --grant-to {role}"));
+        let grant = shell_option("--grant-to", role);
+        return fault.hint(format!("as the owner of the tables: waljet init --deliver {grant}"));
     }
     // During a failover, the address may lead to a standby for a while.
     if fault.code == waljet_postgres::error::STANDBY { Fault { action: Action::Retry, ..fault } } else { fault }

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, shell_word};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
@@ -76,7 +76,7 @@ async fn explain(api: &Api, stream: &str, about: &str, silence: Silence) -> Faul
     }
     if config.no_ack {
         return fault(error::STREAM_NO_ACK, format!("stream {stream:?} sends no acknowledgements (no_ack)"))
-            .hint(format!("nats stream edit {stream} --ack"));
+            .hint(format!("nats stream edit {} --ack", shell_word(stream)));
     }
     if !config.subjects.iter().any(|filter| subject::covers(filter, about)) {
         let subjects = config.subjects.join(", ");

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use waljet_event::{Position, Subject};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::{Ack, IdDigest};
 
 use crate::connect::api::StreamInfo;
@@ -58,14 +58,14 @@ pub(crate) fn unsupported(server: &str, info: &StreamInfo, stream: &str) -> Opti
     }
     if !info.config.allow_batched {
         let why = format!("stream {stream:?} does not allow batches (allow_batched)");
-        let hint = format!("nats stream edit {stream} --interactive, and set allow_batched: true");
+        let hint = format!("nats stream edit {} --interactive, and set allow_batched: true", shell_word(stream));
         return Some((why, hint));
     }
     let config = &info.config;
     if config.discard_new_per_subject && config.discard == "new" && config.max_msgs_per_subject > 0 {
         // Later messages of the batch on other subjects would be stored nevertheless.
         let why = format!("stream {stream:?} refuses messages by their subjects (discard_new_per_subject)");
-        return Some((why, format!("nats stream edit {stream} --max-msgs-per-subject=-1")));
+        return Some((why, format!("nats stream edit {} --max-msgs-per-subject=-1", shell_word(stream))));
     }
     None
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use waljet_event::Position;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::{Ack, PublisherMode, StoredEvent};
 
 use crate::connect::link::{Delivery, Link, Outgoing};
@@ -207,7 +207,7 @@ impl Generation {
                     error::ACK_STREAM,
                     format!("publish {event}: stream {other:?} acknowledged it, expected {stream:?}"),
                 );
-                let hint = format!("remove the subject from the other stream: nats stream edit {other}");
+                let hint = format!("remove the subject from the other stream: nats stream edit {}", shell_word(&other));
                 Ending::known(token, fault.hint(hint))
             }
             Answer::Error { err_code, description } => {

@@ -7,7 +7,7 @@ use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use waljet_event::{Lsn, Position, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::IdDigest;
 
 use crate::connect::answer::ApiError;
@@ -311,7 +311,9 @@ pub async fn place_consumer(
         }
         let what = format!("consumer {name:?} was deleted and could not be created again");
         return Err(Fault::new(CONSUMER_LOST, what).cause(fault).hint(format!(
-            "save this as consumer.json, then nats consumer add {stream} {name} --config consumer.json: {config}"
+            "save this as consumer.json, then nats consumer add {} {} --config consumer.json: {config}",
+            shell_word(stream),
+            shell_word(name)
         )));
     }
 }

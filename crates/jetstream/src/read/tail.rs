@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use async_nats::Client;
 use waljet_event::Position;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, shell_word};
 use waljet_pipeline::{StoredEvent, StreamMark};
 
 use crate::connect::answer::ApiError;
@@ -120,7 +120,7 @@ pub async fn stream_of(client: &Client, nats: &NatsOptions, filter: &str) -> Res
         [] => {
             let what = format!("no stream stores subjects of {filter:?}");
             Err(Fault::acting(crate::error::STREAM_MISSING, Action::Halt, what)
-                .hint(format!("nats stream add REPLAY --subjects {filter:?}")))
+                .hint(format!("nats stream add REPLAY --subjects {}", shell_word(filter))))
         }
         several => {
             let what = format!("several streams store subjects of {filter:?}: {}", several.join(", "));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use waljet_fault::{Action, Check, Fault};
+use waljet_fault::{Action, Check, Fault, shell_word};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
@@ -94,7 +94,7 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         let fault = Fault::new(error::STREAM_CAPTURES_REPLIES, what);
         checks.push(Check::fault(
             "stream subjects",
-            fault.hint(format!("nats stream edit {stream} --subjects={space:?}")),
+            fault.hint(format!("nats stream edit {} --subjects={}", shell_word(stream), shell_word(space))),
         ));
     } else if filters.iter().any(|filter| subject::covers(filter, space)) {
         checks.push(Check::good("stream subjects", format!("{taken} covers {space}")));
@@ -103,7 +103,7 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         let fault = Fault::acting(error::STREAM_SUBJECTS, Action::Halt, what);
         checks.push(Check::fault(
             "stream subjects",
-            fault.hint(format!("nats stream edit {stream} --subjects={space:?}")),
+            fault.hint(format!("nats stream edit {} --subjects={}", shell_word(stream), shell_word(space))),
         ));
     }
     checks
@@ -139,7 +139,9 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
                 name,
                 format!("atomic, one transaction at a time: stream {stream:?} also stores {}", others.join(", ")),
                 format!(
-                    "give the outbox a stream of its own, or narrow this one: nats stream edit {stream} --subjects={space:?}"
+                    "give the outbox a stream of its own, or narrow this one: nats stream edit {} --subjects={}",
+                    shell_word(stream),
+                    shell_word(space)
                 ),
             ),
             Some((why, hint)) => {
@@ -158,8 +160,10 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
                 others.join(", ")
             ),
             format!(
-                "{hint}; or give the outbox a stream of its own, or narrow this one: nats stream edit {stream} \
-                 --subjects={space:?}"
+                "{hint}; or give the outbox a stream of its own, or narrow this one: nats stream edit {} \
+                 --subjects={}",
+                shell_word(stream),
+                shell_word(space)
             ),
         ),
     }
@@ -173,14 +177,14 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         Fault::acting(code, Action::Halt, format!("stream {stream:?} {what}")).hint(hint)
     };
     if config.sealed {
-        let hint = format!("create another stream and set nats.stream; nats stream info {stream}");
+        let hint = format!("create another stream and set nats.stream; nats stream info {}", shell_word(stream));
         checks.push(Check::fault(
             "stream sealed",
             halt(error::STREAM_SEALED, "is sealed and never accepts messages again", hint),
         ));
     }
     if config.no_ack {
-        let hint = format!("nats stream edit {stream} --ack");
+        let hint = format!("nats stream edit {} --ack", shell_word(stream));
         checks.push(Check::fault(
             "stream acknowledgements",
             halt(error::STREAM_NO_ACK, "sends no acknowledgements (no_ack)", hint),
@@ -231,14 +235,14 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "duplicate window",
             format!("the broker remembers message ids for {window:?}, which is shorter than a restart may take"),
-            format!("nats stream edit {stream} --dupe-window=2m"),
+            format!("nats stream edit {} --dupe-window=2m", shell_word(stream)),
         );
     }
     if config.max_age > 0 && nanos(config.max_age) < options.duplicate_window {
         warn(
             "stream age",
             format!("messages are kept for {:?} only, and their ids with them", nanos(config.max_age)),
-            format!("nats stream edit {stream} --max-age=TIME"),
+            format!("nats stream edit {} --max-age=TIME", shell_word(stream)),
         );
     }
     let limited = config.max_bytes > 0 || config.max_msgs > 0;
@@ -246,7 +250,10 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "stream discard",
             "at its limit, the stream removes its oldest events, even if nobody has read them".into(),
-            format!("nats stream edit {stream} --discard=new, which makes new events wait in the database"),
+            format!(
+                "nats stream edit {} --discard=new, which makes new events wait in the database",
+                shell_word(stream)
+            ),
         );
     }
     if config.max_msgs_per_subject > 0 {
@@ -258,7 +265,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             } else {
                 format!("only the last {most} events of each subject are kept")
             },
-            format!("nats stream edit {stream} --max-msgs-per-subject=-1"),
+            format!("nats stream edit {} --max-msgs-per-subject=-1", shell_word(stream)),
         );
     }
     if config.subject_transform.is_some() {
@@ -279,7 +286,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "stream rollup",
             "the stream allows rollup headers, which remove messages; waljet refuses them in rows, but other publishers may send them".into(),
-            format!("nats stream edit {stream} --no-allow-rollup"),
+            format!("nats stream edit {} --no-allow-rollup", shell_word(stream)),
         );
     }
     let replicas = config.num_replicas.max(1);

@@ -88,7 +88,7 @@ impl Login {
             Some(path) => {
                 let path = path.display();
                 Fault::new(AUTHENTICATION, format!("{what}: {path} was ignored, because other users may read it"))
-                    .hint(format!("chmod 600 {path}"))
+                    .hint(format!("chmod 600 {}", waljet_fault::shell_operand(&path.to_string())))
             }
         }
     }

@@ -38,7 +38,10 @@ pub async fn init_deliver(connect: &ConnectOptions, grantees: &[Grantee<'_>]) ->
         if fault.code != PRIVILEGE {
             return fault;
         }
-        fault.hint(format!("as the owner of the database: waljet init --deliver --grant-to {}", connect.user()))
+        fault.hint(format!(
+            "as the owner of the database: waljet init --deliver {}",
+            waljet_fault::shell_option("--grant-to", connect.user())
+        ))
     })?;
     Ok(done(Outcome::Created))
 }

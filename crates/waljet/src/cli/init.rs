@@ -27,7 +27,7 @@ use crate::relay::drive::Ended;
 use crate::relay::new_slot::BeforeNewSlot;
 use crate::relay::process_state::ProcessState;
 use crate::relay::{catch_up, gap};
-use crate::render::{Exit, Failure, data, note, shell_word};
+use crate::render::{Exit, Failure, data, note, verbatim};
 use crate::signal;
 
 /// Create what is missing.
@@ -68,10 +68,10 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let options = options(&config, args);
     if args.print {
         if !args.deliver {
-            data(&printed(&config, &options, &args.roles)?)?;
+            verbatim(&printed(&config, &options, &args.roles)?)?;
         }
         if args.deliver || config.deliver.is_used() {
-            data(&deliver::sql(&config, &args.roles))?;
+            verbatim(&deliver::sql(&config, &args.roles))?;
         }
         return Ok(Exit::Done);
     }
@@ -99,7 +99,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
 
 /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the relay's role.
 fn superuser_flags(global: &Global, args: &Init, caller: &str) -> String {
-    let with_value = |flag: &str, value: &str| format!("{flag} {}", shell_word(value));
+    let with_value = |flag: &str, value: &str| waljet_fault::shell_option(flag, value);
     let flags = [
         global.config.as_ref().map(|file| with_value("--config", &file.to_string_lossy())),
         args.partitioned.then(|| "--partitioned".to_owned()),

@@ -1,6 +1,6 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
 
-use waljet_fault::{Check, Fault, Finding};
+use waljet_fault::{Check, Fault, Finding, shell_word};
 
 use super::{server, slot as room};
 use crate::connect::control::{Control, flag, text};
@@ -238,12 +238,18 @@ fn ask_superuser(options: &ProvisionOptions, flags: &str) -> String {
 /// Returns the variable that lets a command connect as a superuser.
 fn as_superuser(connect: &ConnectOptions) -> String {
     let (addresses, database) = (connect.addresses(), connect.dbname());
-    match addresses.split_once("/.s.PGSQL.") {
+    let url = match addresses.split_once("/.s.PGSQL.") {
         Some((folder, port)) => {
-            format!(
-                "WALJET_POSTGRES__URL='host={folder} port={port} user=postgres password=PASSWORD dbname={database}'"
-            )
+            let escaped = |text: &str| text.replace('\\', "\\\\").replace('\'', "\\'").replace(' ', "\\ ");
+            format!("host={} port={port} user=postgres password=PASSWORD dbname={}", escaped(folder), escaped(database))
         }
-        None => format!("WALJET_POSTGRES__URL='postgres://postgres:PASSWORD@{addresses}/{database}'"),
-    }
+        None => {
+            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+            let encoded = |byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+            format!("postgres://postgres:PASSWORD@{addresses}/{}", database.bytes().map(encoded).collect::<String>())
+        }
+    };
+    // With quotes in any case, since a password is to be filled in.
+    let word = shell_word(&url);
+    if word == url { format!("WALJET_POSTGRES__URL='{url}'") } else { format!("WALJET_POSTGRES__URL={word}") }
 }

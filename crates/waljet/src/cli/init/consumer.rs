@@ -27,7 +27,7 @@ impl Consumer {
             data(CONSUMER_SQL)?;
             if let Some(grantee) = &grantee {
                 // None of these grants names the database.
-                data(&format!("\n{}", statements(grantee, "")))?;
+                crate::render::verbatim(&format!("\n{}", statements(grantee, "")))?;
             }
             return Ok(Exit::Done);
         }
