@@ -97,10 +97,12 @@ fn has_other_characters(value: &str) -> bool {
 
 /// Returns whether a value contains a text that decoders regard as an encoded word: `=?charset?Q?text?=`, or B instead of Q.
 fn has_word(value: &str) -> bool {
-    value.match_indices("=?").any(|(at, begin)| {
+    let after_first_beginning = value.match_indices("=?").find_map(|(at, begin)| {
         let mut parts = value[at + begin.len()..].splitn(3, '?').skip(1);
-        matches!(parts.next(), Some("q" | "Q" | "b" | "B")) && parts.next().is_some_and(|text| text.contains(END))
-    })
+        if matches!(parts.next(), Some("q" | "Q" | "b" | "B")) { parts.next() } else { None }
+    });
+    // If the first word has no end, no later one has. Searching again for each would take quadratic time.
+    after_first_beginning.is_some_and(|text| text.contains(END))
 }
 
 fn push_hex(word: &mut String, byte: u8) {

@@ -3,6 +3,7 @@
 //! A header of a row must not be able to set one that brokers, clients or waljet obey, nor contain a line break.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::{Serialize, Serializer};
@@ -14,6 +15,9 @@ const RESERVED_PREFIXES: [&str; 2] = ["nats-", "waljet-"];
 
 /// Further names that rows must not use: NATS reads them as a status line, or as a key-value operation.
 const RESERVED_NAMES: [&str; 3] = ["status", "description", "kv-operation"];
+
+/// Up to this many members, comparing each name with all earlier ones is faster than a hash table.
+const FEW: usize = 32;
 
 /// Why the headers of a row cannot be sent. Contains no header value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,22 +60,51 @@ pub(crate) fn read_row_headers<'a>(json: &'a [u8], simple: &mut bool) -> Result<
         return Ok(Vec::new());
     }
     let members = members(json).ok_or(HeaderError::NotAnObject)?;
+    if members.len() > FEW {
+        return many_headers(members, simple);
+    }
     let mut headers: Vec<RowHeader<'_>> = Vec::with_capacity(members.len());
     for (name, value) in members {
-        check_name(&name)?;
-        let Some(value) = member_text(&name, value.get())? else { continue };
-        if !is_plain(&value) {
-            *simple = false;
-            if !is_value(&value) {
-                return Err(HeaderError::ControlCharacter(shown(&name)));
-            }
-        }
+        let Some(value) = header_value(&name, value, simple)? else { continue };
         match headers.iter_mut().find(|(known, _)| *known == name) {
             Some((_, old)) => *old = value,
             None => headers.push((name, value)),
         }
     }
     Ok(headers)
+}
+
+/// Does the same in a time that is proportional to the number of members.
+#[cold]
+fn many_headers<'a>(
+    members: Vec<(Cow<'a, str>, &'a RawValue)>,
+    simple: &mut bool,
+) -> Result<Vec<RowHeader<'a>>, HeaderError> {
+    let mut headers: Vec<RowHeader<'a>> = Vec::with_capacity(members.len());
+    let mut places = HashMap::with_capacity(members.len());
+    for (name, value) in members {
+        let Some(value) = header_value(&name, value, simple)? else { continue };
+        let place = *places.entry(name.clone()).or_insert(headers.len());
+        match headers.get_mut(place) {
+            Some((_, old)) => *old = value,
+            None => headers.push((name, value)),
+        }
+    }
+    Ok(headers)
+}
+
+/// Checks a member and returns its value; `None` for null.
+#[inline(always)]
+fn header_value<'a>(name: &str, raw: &'a RawValue, simple: &mut bool) -> Result<Option<Cow<'a, str>>, HeaderError> {
+    check_name(name)?;
+    let Some(value) = member_text(name, raw.get())? else { return Ok(None) };
+    if !is_plain(&value) {
+        *simple = false;
+        if !is_value(&value) {
+            return Err(HeaderError::ControlCharacter(shown(name)));
+        }
+    }
+    Ok(Some(value))
 }
 
 /// Reads the members of a JSON object without decoding their values.
@@ -220,6 +253,14 @@ mod tests {
     #[test]
     fn of_two_members_of_one_name_the_last_counts() {
         assert_eq!(parse(r#"{"a":"1","b":"2","a":"3"}"#), Ok(pairs(&[("a", "3"), ("b", "2")])));
+    }
+
+    #[test]
+    fn many_members_follow_the_same_rules_as_few() {
+        let filler: String = (0..FEW).map(|n| format!(r#","null{n}":null"#)).collect();
+        for members in [r#""a":"1","b":2,"\u0061":"3","b":null"#, r#""a":"\n""#, r#""Nats-A":1"#, r#""a":[]"#] {
+            assert_eq!(parse(&format!("{{{members}{filler}}}")), parse(&format!("{{{members}}}")), "{members}");
+        }
     }
 
     #[test]
