@@ -1,5 +1,8 @@
 //! Connections that cannot pile up: a few at once, each for a few seconds and a few bytes.
+//!
+//! If all places are taken, the oldest connections make room. Otherwise silent ones would delay a liveness probe.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -11,14 +14,20 @@ use axum::extract::connect_info::Connected;
 use axum::serve::{IncomingStream, Listener};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Sleep;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, Sleep, timeout};
 
-/// Connections at once: probes, a scraper or two and some people. More wait in the kernel's backlog.
+/// Connections at once: probes, a scraper or two and some people.
 const MAX_CONNECTIONS: usize = 64;
 
 /// How long a connection lives: each is for one request, whose answer is made at once.
 pub(super) const LIFETIME: Duration = Duration::from_secs(10);
+
+/// How long a connection lives if another one needs its place, and the headers of its request have not arrived.
+const CROWDED_SILENCE: Duration = Duration::from_millis(50);
+
+/// The same, if they have arrived.
+const CROWDED_LIFETIME: Duration = Duration::from_secs(2);
 
 /// The largest request with its headers. Each connection is for one.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -31,12 +40,31 @@ pub(super) struct LimitedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
     lifetime: Duration,
+    /// Tells a connection that its place is needed; the oldest one is first.
+    open: VecDeque<oneshot::Sender<()>>,
 }
 
 impl LimitedListener {
     /// Limits what `listener` accepts to connections that live for `lifetime`.
     pub(super) fn new(listener: TcpListener, lifetime: Duration) -> Self {
-        Self { listener, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), lifetime }
+        Self { listener, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), lifetime, open: VecDeque::new() }
+    }
+
+    /// Takes a place. While none is free, it asks one connection after the other for its place.
+    async fn place(&mut self) -> OwnedSemaphorePermit {
+        loop {
+            self.open.retain(|connection| !connection.is_closed());
+            if self.permits.available_permits() == 0
+                && let Some(oldest) = self.open.pop_front()
+            {
+                // If it has just ended, its place is free, too.
+                let _ = oldest.send(());
+            }
+            // Nobody closes the semaphore.
+            if let Ok(Ok(permit)) = timeout(CROWDED_SILENCE, Arc::clone(&self.permits).acquire_owned()).await {
+                return permit;
+            }
+        }
     }
 }
 
@@ -46,13 +74,22 @@ impl Listener for LimitedListener {
 
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
         loop {
-            let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else {
-                // Nobody closes the semaphore.
-                std::future::pending::<()>().await;
-                continue;
-            };
             match self.listener.accept().await {
-                Ok((stream, address)) => return (LimitedStream::new(stream, permit, self.lifetime), address),
+                Ok((stream, address)) => {
+                    let permit = self.place().await;
+                    let (ask, needed) = oneshot::channel();
+                    self.open.push_back(ask);
+                    let stream = LimitedStream {
+                        stream,
+                        left: MAX_REQUEST,
+                        line_ends: 0,
+                        accepted: Instant::now(),
+                        end: Box::pin(tokio::time::sleep(self.lifetime)),
+                        needed: Some(needed),
+                        _permit: permit,
+                    };
+                    return (stream, address);
+                }
                 Err(error) => {
                     tracing::debug!(%error, "a connection to the admin endpoint was not accepted");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -81,18 +118,45 @@ pub(super) struct LimitedStream {
     stream: TcpStream,
     /// How many more bytes are taken.
     left: usize,
+    /// The line breaks in a row that were last received. It stays at 2, which is the end of the headers.
+    line_ends: u8,
+    accepted: Instant,
     end: Pin<Box<Sleep>>,
+    /// Says when another connection needs the place; `None` from then on.
+    needed: Option<oneshot::Receiver<()>>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl LimitedStream {
-    fn new(stream: TcpStream, permit: OwnedSemaphorePermit, lifetime: Duration) -> Self {
-        Self { stream, left: MAX_REQUEST, end: Box::pin(tokio::time::sleep(lifetime)), _permit: permit }
+    fn has_headers(&self) -> bool {
+        self.line_ends == 2
+    }
+
+    fn find_end_of_headers(&mut self, received: &[u8]) {
+        for byte in received {
+            match byte {
+                _ if self.has_headers() => return,
+                b'\n' => self.line_ends += 1,
+                b'\r' => {}
+                _ => self.line_ends = 0,
+            }
+        }
+    }
+
+    fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
+        self.needed.take_if(|needed| Pin::new(needed).poll(cx).is_ready());
+        if self.needed.is_none() {
+            let end = self.accepted + if self.has_headers() { CROWDED_LIFETIME } else { CROWDED_SILENCE };
+            if self.end.deadline() != end {
+                self.end.as_mut().reset(end);
+            }
+        }
+        self.end.as_mut().poll(cx).is_ready()
     }
 
     /// Passes on what the socket says, or the end of the time.
     fn within_time<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_pending() && self.end.as_mut().poll(cx).is_ready() {
+        if polled.is_pending() && self.is_over(cx) {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::TimedOut)));
         }
         polled
@@ -111,6 +175,7 @@ impl AsyncRead for LimitedStream {
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too large")));
             }
         }
+        self.find_end_of_headers(&buf.filled()[before..]);
         self.within_time(cx, polled)
     }
 }
@@ -150,6 +215,28 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         drop(stream);
         assert_eq!(listener.permits.available_permits(), MAX_CONNECTIONS);
+    }
+
+    #[tokio::test]
+    async fn a_silent_connection_makes_room_and_an_older_one_that_has_asked_is_answered() {
+        // Without making room, the last accept would wait for an hour.
+        let hour = Duration::from_secs(3600);
+        let mut listener = LimitedListener::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), hour);
+        let address = listener.local_addr().unwrap();
+        let request = b"GET / HTTP/1.1\r\n\r\n";
+        let mut clients = vec![TcpStream::connect(address).await.unwrap()];
+        clients[0].write_all(request).await.unwrap();
+        let (mut asked, _) = listener.accept().await;
+        asked.read_exact(&mut vec![0; request.len()]).await.unwrap();
+        for _ in 0..MAX_CONNECTIONS {
+            clients.push(TcpStream::connect(address).await.unwrap());
+            let (mut stream, _) = timeout(hour / 60, listener.accept()).await.unwrap();
+            tokio::spawn(async move { stream.read(&mut [0; 1]).await });
+        }
+        assert_eq!(clients[1].read(&mut [0; 1]).await.unwrap(), 0);
+        assert!(asked.has_headers());
+        asked.write_all(b"a").await.unwrap();
+        assert_eq!(clients[0].read_u8().await.unwrap(), b'a');
     }
 
     #[tokio::test]
