@@ -13,6 +13,6 @@ mod syntax;
 mod tests;
 
 pub(crate) use answer::Answer;
-pub(crate) use client::Client;
+pub(crate) use client::{Client, TlsSettings};
 pub(crate) use connector::Resolver;
 pub use syntax::{check_header, check_proxy, check_url};

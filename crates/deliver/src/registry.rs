@@ -11,7 +11,7 @@ use waljet_event::{Position, headers};
 use waljet_fault::Fault;
 
 use crate::endpoint::Endpoint;
-use crate::http::{Client, Resolver};
+use crate::http::{Client, Resolver, TlsSettings};
 use crate::message::type_of;
 use crate::options::{Options, Rate};
 use crate::rules::{Policy, TargetId, Time};
@@ -39,12 +39,12 @@ impl Prepared {
     /// One cannot be read, or has the wrong content.
     pub fn new(options: Options) -> Result<Self, Fault> {
         let key = MasterKey::read(options.master_key_file.as_deref())?;
-        let mut of_configured = HashMap::new();
+        let (mut of_configured, mut tls) = (HashMap::new(), TlsSettings::default());
         for target in &options.targets {
             let named =
                 |fault: Fault| Fault { message: format!("target {:?}: {}", target.name, fault.message), ..fault };
-            of_configured
-                .insert(target.name.clone(), Arc::new(Client::new(&target.access, Resolver::SYSTEM).map_err(named)?));
+            let client = Client::sharing(&target.access, Resolver::SYSTEM, &mut tls).map_err(named)?;
+            of_configured.insert(target.name.clone(), Arc::new(client));
         }
         Ok(Self { key, of_rows: Arc::new(Client::new(&options.access, Resolver::SYSTEM)?), of_configured, options })
     }

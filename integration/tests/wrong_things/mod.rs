@@ -7,6 +7,7 @@ mod configuration;
 mod demo;
 mod event;
 mod gap;
+mod large_configuration;
 mod link;
 mod pooler;
 mod publication;

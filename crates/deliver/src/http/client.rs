@@ -1,5 +1,7 @@
 //! Sends a request within one deadline, and reads a limited part of the answer.
 
+use std::collections::hash_map::{Entry, HashMap};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -43,6 +45,13 @@ pub(crate) struct Client {
     pub(crate) headers: HeaderMap,
 }
 
+/// The settings of TLS for each set of files. Thousands of targets may name the same large file of authorities.
+#[derive(Debug, Default)]
+pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, rustls::ClientConfig>);
+
+/// The authorities, and the client's certificate and key.
+type TlsFiles<'a> = (Option<&'a Path>, Option<(&'a Path, &'a Path)>);
+
 /// Runs the tasks of a pool and counts them. Each connection has one.
 #[derive(Clone, Debug, Default)]
 struct Tasks(Arc<()>);
@@ -60,10 +69,24 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Tasks {
 impl Client {
     /// Reads the files that the settings name.
     pub(crate) fn new(access: &Access, resolver: Resolver) -> Result<Self, Fault> {
+        Self::sharing(access, resolver, &mut TlsSettings::default())
+    }
+
+    /// The same, without reading certificates again that another client has read.
+    pub(crate) fn sharing<'a>(
+        access: &'a Access,
+        resolver: Resolver,
+        known: &mut TlsSettings<'a>,
+    ) -> Result<Self, Fault> {
         let identity = access.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
-        let tls = Session { verify: Verify::Name, authorities: access.authorities.as_deref(), identity, names: &NAMES }
-            .prepare()?
-            .config;
+        let authorities = access.authorities.as_deref();
+        let tls = match known.0.entry((authorities, identity)) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => {
+                let session = Session { verify: Verify::Name, authorities, identity, names: &NAMES };
+                entry.insert(session.prepare()?.config).clone()
+            }
+        };
         let connector = match &access.proxy {
             Some(proxy) => Connector::through(
                 check_proxy(proxy).map_err(|expected| Fault::new(SETTINGS, format!("proxy: {expected}")))?,

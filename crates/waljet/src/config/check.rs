@@ -2,6 +2,8 @@
 
 mod polling;
 
+use std::collections::HashSet;
+
 use waljet_fault::Fault;
 use waljet_pipeline::cloud_event::is_extension;
 use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
@@ -174,8 +176,9 @@ impl Rules<'_> {
                 faults.extend(self.missing(&path, "which table it is"));
             }
         }
-        for (at, (section, table)) in tables.iter().enumerate() {
-            if tables[..at].iter().any(|(_, other)| other == table) {
+        let mut named = HashSet::new();
+        for (section, table) in &tables {
+            if !named.insert((&table.schema, &table.name)) {
                 faults.push(self.conflict_text(&format!("{section}.table"), &format!("{table} is named twice")));
             }
         }

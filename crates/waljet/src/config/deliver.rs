@@ -1,5 +1,6 @@
 //! `[deliver]` and `[[targets]]`: checks them, and builds the deliverer's options.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
 use waljet_deliver::{
@@ -42,7 +43,7 @@ impl Deliver {
 
 /// Returns the faults in combinations of a target's keys.
 pub(super) fn check(effective: &Effective) -> Vec<Fault> {
-    let (values, mut faults, mut names) = (Values(effective), Vec::new(), Vec::new());
+    let (values, mut faults, mut names) = (Values(effective), Vec::new(), HashSet::new());
     for number in 0..effective.count(TARGETS) {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
         let wrong = |code, key: &str, what: &str| {
@@ -57,14 +58,13 @@ pub(super) fn check(effective: &Effective) -> Vec<Fault> {
             );
         }
         if let Some(name) = values.text_if(&path("name")) {
-            if names.contains(&name) || name.contains(char::is_control) {
+            if !names.insert(name.clone()) || name.contains(char::is_control) {
                 faults.push(wrong(
                     CONFIG_VALUE,
                     "name",
                     &format!("expected a printable name that no other target has, found {name:?}"),
                 ));
             }
-            names.push(name);
         }
         let access = target_access(&values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());

@@ -15,14 +15,18 @@ use crate::error::{CONFIG_SYNTAX, halt};
 pub(crate) fn read(path: &str, text: &str) -> Result<Vec<Given>, Fault> {
     let table = DeTable::parse(text).map_err(|error| syntax_fault(path, text, &error))?;
     let mut given = Vec::new();
-    flatten(&Layer { path, text, root: table.get_ref() }, "", table.get_ref(), &mut given);
+    let line_ends = text.match_indices('\n').map(|(at, _)| at).collect();
+    flatten(&Layer { path, line_ends, root: table.get_ref() }, "", table.get_ref(), &mut given);
+    // By line, so that faults come in the order of the file.
+    given.sort_by_cached_key(|given| (Key::find(&given.path).is_none(), line_of(&given.origin)));
     Ok(given)
 }
 
 /// The file that is being read.
 struct Layer<'a> {
     path: &'a str,
-    text: &'a str,
+    /// Where the line breaks are, in bytes.
+    line_ends: Vec<usize>,
     root: &'a DeTable<'a>,
 }
 
@@ -62,7 +66,7 @@ fn syntax_fault(path: &str, text: &str, error: &toml::de::Error) -> Fault {
 fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec<Given>) {
     for (name, value) in table {
         let path = if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
-        let line = line_at(layer.text, name.span().start);
+        let line = layer.line_ends.partition_point(|end| *end < name.span().start) + 1;
         match value.get_ref() {
             // An unknown section is one fault, not one for each of its keys.
             DeValue::Table(inner) if is_section(&path) => flatten(layer, &path, inner, given),
@@ -83,8 +87,9 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
             }
             value => {
                 // The keys of a misspelt section are still read. Otherwise each would also be reported as missing.
-                let meant = nearest_section(&path).filter(|near| is_section(near) && !layer.has(near));
-                if let (DeValue::Table(inner), Some(meant)) = (value, meant) {
+                if let DeValue::Table(inner) = value
+                    && let Some(meant) = nearest_section(&path).filter(|near| is_section(near) && !layer.has(near))
+                {
                     flatten(layer, meant, inner, given);
                 }
                 given.push(Given {
@@ -95,8 +100,6 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
             }
         }
     }
-    // By line, so that faults come in the order of the file.
-    given.sort_by_key(|given| (Key::find(&given.path).is_none(), line_of(&given.origin)));
 }
 
 /// Takes a TOML value as it is.

@@ -1,5 +1,8 @@
 //! Finds keys by their paths, and suggests keys for mistyped paths.
 
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
+
 use super::key::Key;
 use super::keys::KEYS;
 use crate::spelling::distance;
@@ -7,8 +10,9 @@ use crate::spelling::distance;
 impl Key {
     /// Finds a key by its path.
     pub(crate) fn find(path: &str) -> Option<&'static Self> {
-        let path = pattern(path);
-        KEYS.iter().find(|key| key.path == path)
+        static BY_PATH: LazyLock<HashMap<&str, &Key>> =
+            LazyLock::new(|| KEYS.iter().map(|key| (key.path, key)).collect());
+        BY_PATH.get(pattern(path).as_str()).copied()
     }
 }
 
@@ -20,7 +24,8 @@ fn pattern(path: &str) -> String {
 
 /// Returns whether `path` is an array of tables that keys are in: `route.rules`.
 pub(crate) fn is_list(path: &str) -> bool {
-    KEYS.iter().any(|key| key.list() == Some(path))
+    static LISTS: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYS.iter().filter_map(Key::list).collect());
+    LISTS.contains(path)
 }
 
 /// Returns whether `path` is a table that keys are in: `outbox`, `outbox.columns`.
@@ -32,10 +37,21 @@ pub(crate) fn is_section(path: &str) -> bool {
 
 /// Returns the section, or the array of tables, that `path` was probably meant to be.
 pub(crate) fn nearest_section(path: &str) -> Option<&'static str> {
-    let sections = KEYS.iter().flat_map(|key| [key.list(), key.path.rsplit_once('.').map(|(section, _)| section)]);
-    let sections = sections.flatten().filter(|section| !section.contains('*'));
-    let near = sections.map(|known| (distance(&folded(path), known), known)).min_by_key(|(distance, _)| *distance);
-    near.filter(|(distance, _)| *distance <= 1 + path.len() / 5).map(|(_, known)| known)
+    static SECTIONS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+        let sections = KEYS.iter().flat_map(|key| [key.list(), key.path.rsplit_once('.').map(|(section, _)| section)]);
+        let mut seen = HashSet::new();
+        sections.flatten().filter(|section| !section.contains('*') && seen.insert(*section)).collect()
+    });
+    closest(&folded(path), SECTIONS.iter().copied(), 1 + path.len() / 5)
+}
+
+/// Returns the known path with the fewest differences, if these are at most `most`.
+fn closest<'a>(path: &str, known: impl Iterator<Item = &'a str>, most: usize) -> Option<&'a str> {
+    let length = path.chars().count();
+    // The distance is expensive, and never less than the difference in length.
+    let possible = known.filter(|known| known.len().abs_diff(length) <= most);
+    let near = possible.map(|known| (distance(path, known), known)).min_by_key(|(distance, _)| *distance);
+    near.filter(|(distance, _)| *distance <= most).map(|(_, known)| known)
 }
 
 /// Returns a path in the spelling of all keys, whose words are lower-case and joined by underscores.
@@ -47,15 +63,11 @@ fn folded(path: &str) -> String {
 pub(crate) fn nearest(path: &str) -> Option<String> {
     let twins = KEYS.iter().filter(|key| key.has_file_twin()).map(|key| format!("{}_file", key.path));
     let known: Vec<String> = KEYS.iter().map(|key| key.path.to_owned()).chain(twins).collect();
-    let last = |path: &str| path.rsplit('.').next().map(str::to_owned);
     let path = &folded(path);
-    let looked = pattern(path);
-    let near = known.iter().map(|known| (distance(&looked, known), known)).min_by_key(|(distance, _)| *distance);
-    let found = match near {
-        Some((distance, known)) if distance <= 1 + path.len() / 6 => known,
-        // The right name in the wrong section.
-        _ => known.iter().find(|known| last(known) == last(path))?,
-    };
+    let known = || known.iter().map(String::as_str);
+    let name = path.rsplit('.').next();
+    let in_other_section = || known().find(|known| known.rsplit('.').next() == name);
+    let found = closest(&pattern(path), known(), 1 + path.len() / 6).or_else(in_other_section)?;
     let number = path.split('.').find(|part| part.parse::<usize>().is_ok()).unwrap_or("0");
     Some(found.replace('*', number))
 }

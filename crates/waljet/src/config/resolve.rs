@@ -1,6 +1,6 @@
 //! Chooses one value for each key from the layers: flag, environment, file, preset, default.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 
@@ -15,6 +15,15 @@ use super::origin::{Given, ValueOrigin};
 use super::value::{Raw, Value};
 use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE, halt};
 
+/// The most tables of an array. Each number up to the highest one takes memory, and a variable can name any number.
+const MAX_TABLES: usize = 10_000;
+
+/// The most unknown keys that are named. Finding a suggestion takes a millisecond for each.
+const MAX_UNKNOWN_KEYS: usize = 100;
+
+/// The given values of each path.
+type GivenByPath<'a> = HashMap<&'a str, Vec<&'a Given>>;
+
 /// Reads the file of a secret.
 pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
@@ -23,6 +32,8 @@ pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 pub(crate) struct Effective {
     /// In the order of the table of keys.
     pub(crate) entries: Vec<Entry>,
+    /// The place of each path in `entries`.
+    places: HashMap<String, usize>,
     /// Paths whose value is invalid.
     pub(crate) faulty: BTreeSet<String>,
     /// Keys that are not set, but were probably meant by an unknown key.
@@ -63,7 +74,7 @@ pub(crate) struct Entry {
 impl Effective {
     /// Returns the entry of a key.
     pub(crate) fn entry(&self, path: &str) -> Option<&Entry> {
-        self.entries.iter().find(|entry| entry.path == path)
+        self.entries.get(*self.places.get(path)?)
     }
 
     /// Returns the value of a key.
@@ -103,20 +114,32 @@ impl Effective {
 
 /// Chooses and reads the value of every key, and adds all faults to `faults`.
 pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Fault>) -> Effective {
-    faults.extend(given.iter().filter(|given| !is_known(&given.path)).map(unknown_key));
+    let mut by_path = GivenByPath::new();
+    for one in given {
+        by_path.entry(&one.path).or_default().push(one);
+    }
+    let unknown: Vec<&Given> = given.iter().filter(|given| !is_known(&given.path)).collect();
+    let (named, further) = unknown.split_at(unknown.len().min(MAX_UNKNOWN_KEYS));
+    faults.extend(named.iter().copied().map(unknown_key));
+    if !further.is_empty() {
+        let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", further.len()));
+        faults.push(fault.hint("correct those above, then: waljet config validate"));
+    }
     let mut effective = Effective {
         entries: Vec::new(),
+        places: HashMap::new(),
         faulty: BTreeSet::new(),
-        misspelt: given.iter().filter_map(|unknown| meant(unknown, given)).collect(),
+        misspelt: named.iter().filter_map(|unknown| meant(unknown, &by_path)).collect(),
         file: File::Read,
         ignored: Vec::new(),
     };
-    for (key, path) in paths(given) {
-        let entry = choose(key, &path, given, read).unwrap_or_else(|fault| {
+    for (key, path) in paths(given, faults) {
+        let entry = choose(key, &path, &by_path, read).unwrap_or_else(|fault| {
             faults.push(fault);
             effective.faulty.insert(path.clone());
             None
         });
+        effective.places.insert(path.clone(), effective.entries.len());
         effective.entries.push(entry.unwrap_or_else(|| default(key, path)));
     }
     apply_preset(&mut effective, "outbox");
@@ -135,15 +158,21 @@ fn number_in(path: &str, list: &str) -> Option<usize> {
 }
 
 /// Returns every key with its path, those of an array once for each of its tables.
-fn paths(given: &[Given]) -> Vec<(&'static Key, String)> {
+fn paths(given: &[Given], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)> {
     let mut all = Vec::new();
     for keys in KEYS.chunk_by(|a, b| a.list() == b.list()) {
         let Some(list) = keys[0].list() else {
             all.extend(keys.iter().map(|key| (key, key.path.to_owned())));
             continue;
         };
-        let last = given.iter().filter_map(|given| number_in(&given.path, list)).max();
-        for number in 0..last.map_or(0, |last| last + 1) {
+        let numbered = given.iter().filter_map(|given| Some((number_in(&given.path, list)?, given)));
+        let Some((last, Given { path, origin, .. })) = numbered.max_by_key(|(number, _)| *number) else { continue };
+        if last >= MAX_TABLES {
+            let what = format!("{path} ({origin}): expected at most {MAX_TABLES} of [[{list}]], numbered from 0");
+            faults.push(halt(CONFIG_VALUE, what));
+            continue;
+        }
+        for number in 0..=last {
             all.extend(keys.iter().map(|key| (key, key.path.replace('*', &number.to_string()))));
         }
     }
@@ -161,14 +190,10 @@ fn twin_of(path: &str) -> Option<&'static Key> {
 }
 
 /// Returns the key that an unknown key was probably meant to be, unless that key is set, too.
-fn meant(unknown: &Given, given: &[Given]) -> Option<String> {
-    // The search takes a millisecond for each key.
-    if is_known(&unknown.path) {
-        return None;
-    }
+fn meant(unknown: &Given, given: &GivenByPath<'_>) -> Option<String> {
     let near = nearest(&unknown.path)?;
     let key = near.strip_suffix("_file").filter(|_| Key::find(&near).is_none()).unwrap_or(&near).to_owned();
-    let is_set = given.iter().any(|given| given.path == key || given.path.strip_suffix("_file") == Some(&key));
+    let is_set = given.contains_key(key.as_str()) || given.contains_key(format!("{key}_file").as_str());
     (!is_set).then_some(key)
 }
 
@@ -191,11 +216,11 @@ fn unknown_key(given: &Given) -> Fault {
 }
 
 /// Takes the value of the highest layer that has one.
-fn choose(key: &Key, path: &str, given: &[Given], read: ReadFile<'_>) -> Result<Option<Entry>, Fault> {
-    let ours = given
-        .iter()
-        .filter(|given| given.path == path || key.has_file_twin() && given.path.strip_suffix("_file") == Some(path));
-    let mut ours: Vec<&Given> = ours.collect();
+fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) -> Result<Option<Entry>, Fault> {
+    let mut ours = given.get(path).cloned().unwrap_or_default();
+    if key.has_file_twin() {
+        ours.extend(given.get(format!("{path}_file").as_str()).into_iter().flatten().copied());
+    }
     ours.sort_by(|a, b| b.origin.cmp(&a.origin));
     let Some(top) = ours.first() else { return Ok(None) };
     if let Some(other) = ours.get(1).filter(|other| other.origin.same_layer(&top.origin)) {
@@ -265,8 +290,8 @@ fn apply_preset(effective: &mut Effective, table: &str) {
     let Some(Value::Text(preset)) = effective.value(&format!("{table}.preset")).cloned() else { return };
     for (name, column) in preset_columns(Columns::preset(&preset)) {
         let path = format!("{table}.columns.{name}");
-        let entry = effective.entries.iter_mut().find(|entry| entry.path == path && entry.value.is_none());
-        if let Some(entry) = entry.filter(|_| !effective.faulty.contains(&path)) {
+        let entry = effective.places.get(&path).and_then(|place| effective.entries.get_mut(*place));
+        if let Some(entry) = entry.filter(|entry| entry.value.is_none() && !effective.faulty.contains(&path)) {
             (entry.value, entry.origin) = (Some(Value::Text(column)), ValueOrigin::Preset(preset.clone()));
         }
     }
