@@ -28,7 +28,7 @@ use crate::consumers::monitor::ConsumerMonitor;
 use crate::deliver::monitor::TargetMonitor;
 use crate::error::{ADMIN_LISTEN, halt};
 use crate::relay::process_state::ProcessState;
-use crate::render::json_text;
+use crate::render::{json_text, plain_text};
 
 /// What the endpoint reports, taken for each request; taking it sets the gauges.
 #[derive(Clone, Debug)]
@@ -175,7 +175,7 @@ fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: &V
         let body = json!({ word: reason.is_none(), "reason": reason, "code": reason_code });
         return answer(code, "application/json", body.to_string());
     }
-    answer(code, "text/plain; charset=utf-8", format!("{}\n", reason.unwrap_or(word)))
+    answer(code, "text/plain; charset=utf-8", format!("{}\n", plain_text(reason.unwrap_or(word))))
 }
 
 /// Returns the whole state, and what is remembered.

@@ -27,14 +27,20 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::error::{START, halt};
-use crate::render::{Exit, outcome};
+use crate::render::{Exit, note, outcome, plain_text};
 
 fn main() -> ExitCode {
     let cli = match cli::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // It is not an error if the reader of the help has closed the pipe.
-            let _ = error.print();
+            // The error repeats arguments, and an id may have been pasted from anywhere.
+            let is_odd = |argument: &str| plain_text(argument) != argument;
+            if error.use_stderr() && std::env::args_os().any(|argument| is_odd(&argument.to_string_lossy())) {
+                note(error.to_string().trim_end());
+            } else {
+                // It is not an error if the reader of the help has closed the pipe.
+                let _ = error.print();
+            }
             return if error.use_stderr() { Exit::Usage } else { Exit::Done }.into();
         }
     };

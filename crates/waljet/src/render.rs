@@ -1,14 +1,20 @@
 //! What a person or a script sees: data on standard output, everything else on standard error.
+//!
+//! Output is made harmless for a terminal here, where it leaves the program, so no command can forget it.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use waljet_fault::{Action, Fault};
+pub(crate) use waljet_fault::plain_text;
+use waljet_fault::{Action, Fault, plain_output};
 
 use crate::error::{OUTPUT, halt};
 use crate::stderr::Stderr;
+
+/// A longer cell moves the rest of its own row, instead of making all rows that long.
+const WIDEST_COLUMN: usize = 120;
 
 /// The exit code. Scripts rely on the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +62,11 @@ impl From<Fault> for Failure {
 
 /// Writes data to standard output. A closed pipe counts as success.
 pub(crate) fn data(text: &str) -> Result<(), Failure> {
+    verbatim(&plain_output(text))
+}
+
+/// Like [`data`], without escaping anything: for SQL, and for text with colours whose parts are [plain](plain_text).
+pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -90,11 +101,15 @@ pub(crate) fn json_text(value: &Value) -> String {
     let mut text = String::new();
     write(value, 0, &mut text);
     text.push('\n');
-    text
+    plain_output(&text).into_owned()
 }
 
 /// Writes a remark for a person to standard error.
 pub(crate) fn note(text: &str) {
+    verbatim_note(&plain_output(text));
+}
+
+fn verbatim_note(text: &str) {
     // In one piece, so that a progress bar can make room for it. A failure to write cannot be reported anywhere.
     let _ = Stderr.write_all(format!("{text}\n").as_bytes());
 }
@@ -108,19 +123,19 @@ pub(crate) fn outcome(result: Result<Exit, Failure>) -> ExitCode {
     let style = Style::of(&io::stderr());
     let texts: Vec<String> = failure.faults.iter().map(|fault| fault_text(fault, style)).collect();
     if !texts.is_empty() {
-        note(texts.join("\n").trim_end());
+        verbatim_note(texts.join("\n").trim_end());
     }
     failure.exit.into()
 }
 
 /// Writes a fault as `error:`, `cause:` and `hint:` lines.
 pub(crate) fn fault_text(fault: &Fault, style: Style) -> String {
-    let mut text = format!("{} {} [{}]\n", style.red("error:"), fault.message, fault.code);
+    let mut text = format!("{} {} [{}]\n", style.red("error:"), plain_text(&fault.message), fault.code);
     for cause in fault.causes() {
-        let _ = writeln!(text, "{} {cause}", style.bold("cause:"));
+        let _ = writeln!(text, "{} {}", style.bold("cause:"), plain_text(&cause));
     }
     if let Some(hint) = &fault.hint {
-        let _ = writeln!(text, "{} {hint}", style.green("hint:"));
+        let _ = writeln!(text, "{} {}", style.green("hint:"), plain_text(hint));
     }
     text
 }
@@ -169,40 +184,17 @@ impl Style {
     }
 }
 
-/// Quotes a text for a shell.
-pub(crate) fn shell_word(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
-/// Writes text of users so that a terminal shows it and does nothing else: control characters, and those that change the direction of writing, are
-/// escaped.
-pub(crate) fn plain_text(text: &str) -> String {
-    let acts = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
-        if acts(c) {
-            shown.extend(c.escape_default());
-        } else {
-            shown.push(c);
-        }
-        shown
-    })
-}
-
-/// Aligns rows of cells into columns with two spaces between them.
+/// Aligns rows of cells into columns with two spaces between them. The cells may be text of users.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| plain_text(cell)).collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
+    let width = |column: usize| {
+        let lengths = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
+        lengths.filter(|length| *length <= WIDEST_COLUMN).max()
+    };
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
     let mut text = String::new();
-    for row in rows {
+    for row in &rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
         text.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
         text.push('\n');
@@ -251,5 +243,12 @@ mod tests {
         ];
         assert_eq!(table(&rows), "a    bb\näaa  b   c\n");
         assert_eq!(table(&[]), "");
+    }
+
+    #[test]
+    fn a_long_cell_makes_only_its_own_row_long() {
+        let long = "x".repeat(70_000);
+        let rows = [[long.as_str(), "1"], ["a\nb", "2"], ["c", "3"]].map(|row| row.map(str::to_owned).to_vec());
+        assert_eq!(table(&rows), format!("{long}  1\na\\nb  2\nc     3\n"));
     }
 }

@@ -1,15 +1,16 @@
 //! The log: lines for a person or for a machine, on standard error.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, plain_output, plain_text};
 
 use crate::config::Log;
 use crate::error::{CONFIG_VALUE, PANIC, START, halt};
@@ -24,10 +25,11 @@ use crate::stderr::Stderr;
 pub(crate) fn start(log: &Log) -> Result<(), Fault> {
     let filter = filter(log, std::env::var("RUST_LOG").ok())?;
     let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(Stderr::default).with_timer(Utc);
+    let layer = tracing_subscriber::fmt::layer().with_timer(Utc);
     let started = if is_for_machines(log) {
-        registry.with(layer.json().flatten_event(true).with_span_list(false)).try_init()
+        registry.with(layer.with_writer(|| JsonLines).json().flatten_event(true).with_span_list(false)).try_init()
     } else {
+        let layer = layer.with_writer(Stderr::default).fmt_fields(PlainFields);
         registry.with(layer.with_target(false).with_ansi(Style::of(&io::stderr()) == Style::Colour)).try_init()
     };
     started.map_err(|error| halt(START, "start the log").cause(error))?;
@@ -83,6 +85,30 @@ fn panic_reason<'a>(info: &'a PanicHookInfo<'_>) -> &'a str {
     literal
         .or_else(|| formatted().map(String::as_str))
         .unwrap_or("hidden, because it may contain data; set RUST_BACKTRACE to see it")
+}
+
+/// Writes the message and the fields of a line of text. Any of them may contain text of users.
+struct PlainFields;
+
+impl<'writer> FormatFields<'writer> for PlainFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&plain_text(&text))
+    }
+}
+
+/// Takes whole lines of JSON. People read these on a terminal, too, and JSON itself escapes only ASCII controls.
+struct JsonLines;
+
+impl Write for JsonLines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        Stderr.write_all(plain_output(&String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Stderr.flush()
+    }
 }
 
 /// Milliseconds in UTC: as readable as needed, and comparable between machines.

@@ -1,5 +1,6 @@
 //! Events that can never be published as they are: what happens to them and to later events, and what an operator can do.
 
+mod odd_text;
 mod poison;
 
 use anyhow::{Context, Result, ensure};

@@ -9,6 +9,7 @@ mod failures;
 mod limits;
 mod many;
 mod monitoring;
+mod odd_input;
 mod polling;
 mod requests;
 mod targets;

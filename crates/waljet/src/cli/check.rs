@@ -11,7 +11,7 @@ use super::{Global, runtime};
 use crate::admin::client;
 use crate::deliver::checks;
 use crate::relay::preflight::Preflight;
-use crate::render::{Exit, Failure, Style, data};
+use crate::render::{Exit, Failure, Style, data, verbatim};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
@@ -41,10 +41,10 @@ pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
         };
         (preflight, runs)
     });
-    data(&if args.json {
-        format!("{:#}\n", preflight.to_json())
+    if args.json {
+        data(&format!("{:#}\n", preflight.to_json()))?;
     } else {
-        preflight.text(Style::of(&io::stdout())) + &preflight.summary(runs)
-    })?;
+        verbatim(&(preflight.text(Style::of(&io::stdout())) + &preflight.summary(runs)))?;
+    }
     Ok(if preflight.has_fault() { Exit::CheckFault } else { Exit::Done })
 }

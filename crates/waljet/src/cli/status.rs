@@ -15,7 +15,7 @@ use super::{Global, runtime};
 use crate::admin::{STANDBY_TOO, client};
 use crate::config::Config;
 use crate::config::units::{human_bytes, parse_duration};
-use crate::render::{Exit, Failure, Style, data, json_text, table};
+use crate::render::{Exit, Failure, Style, data, json_text, table, verbatim};
 
 /// Show what the relay is doing.
 #[derive(Debug, Args)]
@@ -74,7 +74,7 @@ pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
         return runtime()?.block_on(watch::watch(&config, args.json, args.interval));
     }
     let (status, faults) = runtime()?.block_on(gather(&config));
-    data(&if args.json { json_text(&status) } else { text(&status, Style::of(&io::stdout())) })?;
+    verbatim(&if args.json { json_text(&status) } else { text(&status, Style::of(&io::stdout())) })?;
     if faults.is_empty() { Ok(Exit::Done) } else { Err(Failure { exit: Exit::Failed, faults }) }
 }
 

@@ -12,7 +12,7 @@ use waljet_jetstream::StreamTimes;
 use super::{Global, confirmed, runtime, time};
 use crate::config::Config;
 use crate::error::halt;
-use crate::render::{Exit, Failure, data, json_text, note, plain_text, shell_word};
+use crate::render::{Exit, Failure, data, json_text, note, plain_text};
 
 /// Lists targets, unless a command follows.
 #[derive(Debug, Args)]
@@ -159,7 +159,7 @@ impl Context {
         let Named { name } = target;
         self.targets.pause(&self.find(target).await?.0).await?;
         self.print(&json!({ "name": name, "paused": true }), &format!("paused  {}\n", plain_text(name)))?;
-        note(&format!("its events wait until: waljet targets resume {}", plain_text(&shell_word(name))));
+        note(&format!("its events wait until: waljet targets resume {}", waljet_fault::shell_operand(name)));
         Ok(())
     }
 

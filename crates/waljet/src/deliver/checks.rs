@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use waljet_deliver::{Prepared, Targets};
-use waljet_fault::{Check, Fault};
+use waljet_fault::{Check, Fault, shell_word};
 use waljet_pipeline::FromColumn;
 use waljet_postgres::error::PRIVILEGE;
 
@@ -48,7 +48,8 @@ async fn retention(config: &Config) -> Result<Check, Fault> {
         return Ok(Check::good(RETENTION, what));
     }
     let hint = format!(
-        "raise its max_age (nats stream edit {stream} --max-age {}) or its size, or lower deliver.max_outage",
+        "raise its max_age (nats stream edit {} --max-age {}) or its size, or lower deliver.max_outage",
+        shell_word(stream),
         format_duration(outage)
     );
     Ok(Check::warning(RETENTION, format!("{what}: they can expire"), hint))

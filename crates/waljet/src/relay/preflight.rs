@@ -12,7 +12,7 @@ use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::RelayDeadLetters;
 use crate::relay::gap;
 use crate::relay::retention::cleans_up;
-use crate::render::{Style, table};
+use crate::render::{Style, plain_text, table};
 
 /// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
@@ -108,7 +108,7 @@ impl Preflight {
             text.push_str(&paint(style, &check.finding, line));
             text.push('\n');
             for (label, remark) in remarks(&check.finding) {
-                text.push_str(&format!("       {} {remark}\n", style.bold(label)));
+                text.push_str(&format!("       {} {}\n", style.bold(label), plain_text(&remark)));
             }
         }
         text

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp, headers};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::{ModeChoice, SeekTarget};
 use waljet_pipeline::{
     Columns, NoCheckpoints, OutboxTable, Places, ReplayWindow, Republish, Selection, Survey, survey,
@@ -33,7 +33,7 @@ use crate::relay::assemble::{Gap, RelayParts, Run, Views, assemble_with};
 use crate::relay::drive::{Ended, drive};
 use crate::relay::process_state::ProcessState;
 use crate::relay::source::is_read;
-use crate::render::{Failure, shell_word};
+use crate::render::Failure;
 use crate::signal::Shutdown;
 
 /// The longest name of a run: it is part of each copy's message id.
@@ -85,8 +85,7 @@ impl Asked {
     /// Returns the request as command-line arguments.
     fn arguments(&self) -> String {
         let mut all = Vec::new();
-        let mut add =
-            |name: &str, value: Option<String>| all.extend(value.map(|value| format!("{name} {}", shell_word(&value))));
+        let mut add = |name: &str, value: Option<String>| all.extend(value.map(|value| shell_option(name, &value)));
         add("--run", self.run.clone());
         add("--from", self.from.to_possible_value().map(|value| value.get_name().to_owned()));
         add("--from-lsn", self.from_lsn.map(|lsn| lsn.to_string()));

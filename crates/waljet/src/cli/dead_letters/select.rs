@@ -1,5 +1,7 @@
 //! Which dead letters a command is about.
 
+use std::collections::HashSet;
+
 use clap::Args;
 use waljet_event::Timestamp;
 use waljet_pipeline::DeadLetterState;
@@ -110,7 +112,8 @@ impl Which {
                 }
             })
             .await?;
-        if let Some(number) = self.numbers.iter().find(|number| !found.iter().any(|record| record.number == **number)) {
+        let known: HashSet<u64> = found.iter().map(|record| record.number).collect();
+        if let Some(number) = self.numbers.iter().find(|number| !known.contains(number)) {
             return Err(Failure::usage([store.missing(*number)]));
         }
         Ok(found)

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_option};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
@@ -11,7 +11,6 @@ use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 use crate::consumers::dead_letters::{edited_head, record};
 use crate::error::{CONSUMER_HANDLER, DEAD_LETTER, halt};
 use crate::relay::dead_letters::{RelayDeadLetters, why_not};
-use crate::render::{plain_text, shell_word};
 
 /// Where the dead letters are.
 #[allow(clippy::large_enum_variant, reason = "a command has one")]
@@ -113,8 +112,8 @@ impl Store {
     pub(super) fn hint(&self, command: &str) -> String {
         match self {
             Self::Relay(_) => command.to_owned(),
-            Self::Consumer(_, consumer) => format!("{command} --consumer {:?}", consumer.name),
-            Self::Target(_, target) => format!("{command} --target {}", plain_text(&shell_word(&target.name))),
+            Self::Consumer(_, consumer) => format!("{command} {}", shell_option("--consumer", &consumer.name)),
+            Self::Target(_, target) => format!("{command} {}", shell_option("--target", &target.name)),
         }
     }
 }

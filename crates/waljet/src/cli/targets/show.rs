@@ -6,7 +6,7 @@ use waljet_fault::Fault;
 
 use super::{Context, Named};
 use crate::deliver::source;
-use crate::render::{Failure, note, plain_text, shell_word, table};
+use crate::render::{Failure, note, plain_text, table};
 
 /// How many characters of a response fit in a table.
 const RESPONSE_IN_TABLE: usize = 60;
@@ -95,8 +95,8 @@ impl Context {
         self.print(&value, &text)?;
         if status.dead_letters > 0 {
             note(&format!(
-                "to see the dead letters: waljet dead-letters list --target {}",
-                plain_text(&shell_word(&row.name))
+                "to see the dead letters: waljet dead-letters list {}",
+                waljet_fault::shell_option("--target", &row.name)
             ));
         }
         self.warn_without_deliverer().await
