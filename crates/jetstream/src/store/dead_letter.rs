@@ -151,12 +151,9 @@ impl DeadLetterBucket {
     async fn put_event(&self, number: u64, dead_letter: &DeadLetter) -> Result<Parts, Fault> {
         let version = random();
         let size = PART.min(self.bucket.most().await?);
-        let event = join(&dead_letter.event);
         let mut parts = 0;
-        for part in event.chunks(size) {
-            self.bucket
-                .put(&self.key(number, &format!("part.{version}.{parts}")), None, Bytes::copy_from_slice(part))
-                .await?;
+        for part in join(&dead_letter.event, size) {
+            self.bucket.put(&self.key(number, &format!("part.{version}.{parts}")), None, part).await?;
             parts += 1;
         }
         Ok(Parts { version, parts })

@@ -206,19 +206,23 @@ impl Record {
 /// Marks a field that is NULL.
 const NULL: u64 = u64::MAX;
 
-/// Writes an event as one block of bytes: each field after its length.
-pub(super) fn join(event: &RawEvent) -> Bytes {
-    let mut all = BytesMut::with_capacity(event.size() + 64);
+/// Writes an event as one block of bytes: each field after its length. The block comes in parts of at most `size`
+/// bytes, one at a time, so that a large event is not in memory twice.
+pub(super) fn join(event: &RawEvent, size: usize) -> impl Iterator<Item = Bytes> + Send {
+    let mut pieces = Vec::new();
     for field in fields(event.clone()) {
-        match field {
-            Some(value) => {
-                all.put_u64(value.len() as u64);
-                all.put(value);
-            }
-            None => all.put_u64(NULL),
-        }
+        let length = field.as_ref().map_or(NULL, |value| value.len() as u64);
+        pieces.push(Bytes::copy_from_slice(&length.to_be_bytes()));
+        pieces.extend(field);
     }
-    all.freeze()
+    std::iter::from_fn(move || {
+        let mut part = BytesMut::new();
+        for piece in &mut pieces {
+            let taken = piece.len().min(size - part.len());
+            part.put(piece.split_to(taken));
+        }
+        (!part.is_empty()).then(|| part.freeze())
+    })
 }
 
 /// Parses the result of [`join`].
@@ -299,7 +303,7 @@ mod tests {
             let event = RawEvent {
                 id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context, payload
             };
-            prop_assert_eq!(split(&join(&event)), Some(event));
+            prop_assert_eq!(split(&join(&event, 7).flatten().collect()), Some(event));
         }
 
         #[test]
