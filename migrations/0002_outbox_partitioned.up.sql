@@ -16,6 +16,10 @@ CREATE TABLE public.outbox (
     created_at     timestamptz NOT NULL DEFAULT now(),
     seq            bigint      NOT NULL DEFAULT 0,
     xid            xid8        NOT NULL DEFAULT pg_current_xact_id(),
+    -- No stream stores more, and the relay would have to hold all of it in memory.
+    CONSTRAINT event_has_at_most_64_mib CHECK (
+        coalesce(octet_length(payload::text), 0) + octet_length(headers::text) + coalesce(octet_length(tenant_id), 0)
+        + octet_length(aggregate_type) + octet_length(aggregate_id) + octet_length(event_type) <= 67108864),
     PRIMARY KEY (id, created_at)
 ) PARTITION BY RANGE (created_at);
 

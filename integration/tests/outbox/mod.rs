@@ -1,6 +1,7 @@
 //! The outbox as people have it: their tables, subjects and envelopes, messages without a table, and clean-up.
 
 mod cloud_events;
+mod large_rows;
 mod mapping;
 mod measured;
 mod messages;
