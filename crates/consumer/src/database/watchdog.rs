@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Owned;
-use super::ownership::LOCK;
+use waljet_schema::LOCK;
+
 use crate::rules::LEASE;
 use crate::sql::{Pool, SqlError};
 

@@ -26,6 +26,9 @@ pub async fn init_deliver(connect: &ConnectOptions, grantees: &[Grantee<'_>]) ->
         if fault.code != PRIVILEGE || std::error::Error::source(&fault).is_none() {
             return fault;
         }
-        fault.hint(format!("as the owner of the database: waljet init --deliver --grant-to {}", connect.user()))
+        fault.hint(format!(
+            "as the owner of the database: waljet init --deliver {}",
+            waljet_fault::shell_option("--grant-to", connect.user())
+        ))
     })
 }
