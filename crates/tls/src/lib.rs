@@ -23,7 +23,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, SignatureScheme};
-pub use text::read_text;
+pub use text::{MAX_FILE_BYTES, as_text, read_bytes, read_limited, read_lines, read_text, without_mark};
 pub use verify::Verify;
 use waljet_fault::{Code, Fault};
 
@@ -112,10 +112,12 @@ impl Session<'_> {
 
     fn identity(&self, certificate: &Path, key: &Path) -> Result<CertifiedKey, Fault> {
         let (certificates, (of_certificate, of_key)) = (self.certificates(certificate)?, self.names.identity);
-        let der = PrivateKeyDer::from_pem_file(key).map_err(|error| {
+        let unread = || {
             let what = format!("could not read a private key from {}", key.display());
-            self.fault(what).hint(format!("{of_key} names a PEM file with a key that is not encrypted")).cause(error)
-        })?;
+            self.fault(what).hint(format!("{of_key} names a PEM file with a key that is not encrypted"))
+        };
+        let pem = read_lines(key).map_err(|error| unread().cause(error))?;
+        let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| unread().cause(error))?;
         CertifiedKey::from_der(certificates, der, &ring::default_provider()).map_err(|error| {
             let what = format!("could not use certificate {} with key {}", certificate.display(), key.display());
             self.fault(what).hint(format!("{of_certificate} and {of_key} must belong together")).cause(error)
@@ -123,9 +125,10 @@ impl Session<'_> {
     }
 
     fn certificates(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, Fault> {
-        let unread = |error| self.fault(format!("could not read the certificates in {}", path.display())).cause(error);
-        let all =
-            CertificateDer::pem_file_iter(path).map_err(unread)?.collect::<Result<Vec<_>, _>>().map_err(unread)?;
+        let unread = || self.fault(format!("could not read the certificates in {}", path.display()));
+        let pem = read_lines(path).map_err(|error| unread().cause(error))?;
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        let all = all.map_err(|error| unread().cause(error))?;
         if all.is_empty() { Err(self.fault(format!("{} contains no certificate", path.display()))) } else { Ok(all) }
     }
 

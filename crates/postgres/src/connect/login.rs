@@ -56,10 +56,9 @@ impl Login {
                 None => return Ok(()),
             },
         };
-        let text = match fs::read(&path) {
-            // Programs on Windows start a text file with a byte order mark.
-            Ok(text) => text.strip_prefix(b"\xef\xbb\xbf").map(<[u8]>::to_vec).unwrap_or(text),
-            // The default file is optional.
+        let text = match waljet_tls::read_lines(&path) {
+            Ok(text) => text,
+            // The default file is optional, and may be meant for other programs.
             Err(_) if options.passfile.is_none() => return Ok(()),
             Err(error) => return Err(unreadable(&path, error)),
         };
@@ -75,7 +74,7 @@ impl Login {
             Endpoint::Unix { folder, port } => (folder.display().to_string(), port),
         };
         let wanted = [&host, &port.to_string(), options.dbname(), &self.user];
-        self.password = String::from_utf8_lossy(&text).lines().find_map(|line| password(line, wanted));
+        self.password = text.lines().find_map(|line| password(line, wanted));
         Ok(())
     }
 
