@@ -47,13 +47,25 @@ impl MasterKey {
             Fault::new(SETTINGS, format!("deliver.master_key_file: file {file:?} {what}"))
                 .hint(format!("if no target has its secret yet, create a key: openssl rand -hex 32 > {file:?}"))
         };
-        let key =
-            waljet_tls::read_text(file).map(|text| text.trim().as_bytes().to_vec()).or_else(|_| std::fs::read(file));
-        let key = key.map_err(|error| fault("cannot be read").cause(error))?;
-        if key.len() < SHORTEST {
-            return Err(fault(&format!("has {} bytes, expected at least {SHORTEST}", key.len())));
+        let bytes = waljet_tls::read_bytes(file).map_err(|error| fault("cannot be read").cause(error))?;
+        let key = waljet_tls::as_text(&bytes).map_or(bytes.as_slice(), |text| text.trim().as_bytes());
+        let utf16 = utf16_text(key);
+        let length = utf16.as_ref().map_or(key.len(), |text| text.trim().len());
+        if length < SHORTEST {
+            let unit = if utf16.is_some() { "characters in UTF-16" } else { "bytes" };
+            return Err(fault(&format!("has {length} {unit}, expected at least {SHORTEST}")));
         }
-        Ok(Self(hmac::Key::new(HMAC_SHA256, &key)))
+        // Receivers may have secrets from these bytes already. To decode the file, or to refuse it, would stop their webhooks.
+        if utf16.is_some() {
+            // Commands such as `targets secret` show only errors of the log.
+            tracing::error!(
+                code = %SETTINGS,
+                ?file,
+                "deliver.master_key_file is UTF-16, and the same text in UTF-8 gives other secrets. If no target has its \
+                 secret yet, save it as UTF-8. Otherwise, only ever copy it byte for byte"
+            );
+        }
+        Ok(Self(hmac::Key::new(HMAC_SHA256, key)))
     }
 
     fn secret(&self, signature: Signature, name: &str, version: i32) -> hmac::Tag {
@@ -72,6 +84,15 @@ impl MasterKey {
             Signer::Ed25519(pair) => format!("whpk_{}", BASE64_STANDARD.encode(pair.public_key())),
         }
     }
+}
+
+/// Returns the text, if these bytes are ASCII characters in UTF-16. Random bytes are not, even if they begin like that.
+fn utf16_text(bytes: &[u8]) -> Option<String> {
+    [u16::from_le_bytes, u16::from_be_bytes].into_iter().find_map(|unit| {
+        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let text = String::from_utf16(units.strip_prefix(&[0xfeff]).unwrap_or(&units)).ok()?;
+        (!text.is_empty() && text.is_ascii()).then_some(text)
+    })
 }
 
 /// One version of a target's key.
@@ -147,5 +168,15 @@ mod tests {
         }
         assert!(secret("short").unwrap_err().message.contains("has 5 bytes"));
         std::fs::remove_file(file).unwrap();
+    }
+
+    #[test]
+    fn a_key_in_utf16_is_distinguished_from_random_bytes() {
+        for bytes in [&b"\xff\xfea\0b\0"[..], b"\xfe\xff\0a\0b", b"a\0b\0", b"\0a\0b"] {
+            assert_eq!(utf16_text(bytes).as_deref(), Some("ab"));
+        }
+        for bytes in [&b"\xff\xfe\x91\x07"[..], b"a\0\xc3\x55", b"abcd", b""] {
+            assert_eq!(utf16_text(bytes), None);
+        }
     }
 }
