@@ -2,7 +2,6 @@
 
 use anyhow::{Context, Result, ensure};
 use async_nats::Message;
-use boon::{Compiler, Schemas};
 use cloudevents::{AttributesReader, Data, Event};
 use serde_json::{Value, json};
 use waljet_integration::newest;
@@ -26,11 +25,8 @@ const EVENTS: &str = r#"
         (gen_random_uuid(), 'order', '43', 'wrong', 'no JSON', '{}', NULL)"#;
 
 fn valid(event: &Value) -> Result<()> {
-    let (mut schemas, mut compiler) = (Schemas::new(), Compiler::new());
-    compiler.enable_format_assertions();
-    compiler.add_resource("cloudevents.json", serde_json::from_str(SCHEMA)?).map_err(|e| anyhow::anyhow!("{e}"))?;
-    let schema = compiler.compile("cloudevents.json", &mut schemas).map_err(|e| anyhow::anyhow!("{e}"))?;
-    schemas.validate(event, schema).map_err(|error| anyhow::anyhow!("{error}: {event}"))
+    let schema = jsonschema::options().should_validate_formats(true).build(&serde_json::from_str(SCHEMA)?)?;
+    schema.validate(event).map_err(|error| anyhow::anyhow!("{error}: {event}"))
 }
 
 async fn published(mode: &str, count: usize) -> Result<(waljet_testbed::Rig, Vec<Message>)> {

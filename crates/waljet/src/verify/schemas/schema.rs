@@ -1,0 +1,141 @@
+//! One compiled JSON Schema, and its verdict on a payload.
+
+use std::error::Error;
+
+use jsonschema::error::ValidationErrorKind as Kind;
+use jsonschema::{Draft, PatternOptions, Registry, Retrieve, ValidationError, Validator};
+use jsonschema_graph::{Position, SchemaGraph};
+use serde_json::Value;
+
+/// The most memory for one compiled pattern, in bytes. Long repetitions need much.
+const MAX_PATTERN_BYTES: usize = 128 << 20;
+/// The most steps that a pattern with look-around or back-references may take back in one text.
+const MAX_PATTERN_STEPS: usize = 1_000_000;
+/// The most steps for finding the place of a violation, besides one for each byte of the payload.
+const MAX_SEARCH_STEPS: usize = 20_000;
+
+/// What a schema says about a payload.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Valid,
+    /// With the first violation. It has no values of the payload, because the report may be written to a log.
+    Invalid(String),
+    /// The schema cannot decide, for this reason.
+    Undecided(String),
+}
+
+/// The part of a value to which a subschema applies.
+enum Part {
+    Whole,
+    Member(String),
+    Members,
+    Item(usize),
+    Items,
+}
+
+/// A schema with all that it refers to.
+pub(super) struct Schema {
+    validator: Validator,
+    /// For each subschema, the numbers of the subschemas that it applies. The first is the schema itself.
+    applies: Vec<Vec<(Part, usize)>>,
+}
+
+impl Schema {
+    /// Compiles the schema at `url`; `files` has the schemas that it refers to.
+    pub(super) fn compile(
+        url: &str,
+        schema: &Value,
+        files: impl Retrieve + Clone + 'static,
+    ) -> Result<Self, Box<dyn Error>> {
+        // Later drafts say that the keywords about content only describe. So they do in all drafts here.
+        let mut options = jsonschema::options().without_content_media_type_support("application/json");
+        for encoding in ["base16", "base32", "base32hex", "base64", "base64url"] {
+            options = options.without_content_encoding_support(encoding);
+        }
+        let options = options.with_base_uri(url).with_retriever(files.clone());
+        // Any stated limit turns off the fast ways to match simple patterns. The default for steps is the same as ours.
+        let large = PatternOptions::fancy_regex().size_limit(MAX_PATTERN_BYTES).backtrack_limit(MAX_PATTERN_STEPS);
+        let validator = options.build(schema).or_else(|_| options.with_pattern_options(large).build(schema));
+        let validator = validator.map_err(|error| match error.instance_path().as_str() {
+            "" => error.to_string(),
+            place => format!("at {place}: {error}"),
+        })?;
+
+        let draft = Draft::default().detect(schema);
+        let registry = Registry::new().retriever(files).draft(draft).add(url, schema)?.prepare()?;
+        let graph = SchemaGraph::build(registry.resolver(jsonschema::uri::from_str(url)?).lookup("#")?)?;
+        let circles = graph.components_by(|edge| edge.position == Position::Instance);
+        if let Some(node) = graph.nodes().find(|node| circles.is_cyclic(circles.of(*node))) {
+            let (file, place) = (graph.node(node).resource(), graph.node(node).pointer());
+            return Err(format!("{file}#{place} refers to itself for the same value, which has no end").into());
+        }
+        let part = |position| match position {
+            Position::Instance => Part::Whole,
+            Position::Member(name) => Part::Member(str::to_owned(name)),
+            Position::AnyMember | Position::MemberName => Part::Members,
+            Position::Item(index) => Part::Item(index),
+            Position::AnyItem => Part::Items,
+        };
+        let edges = |node| graph.edges(node).iter().map(|edge| (part(edge.position), edge.target.index())).collect();
+        Ok(Self { validator, applies: graph.nodes().map(edges).collect() })
+    }
+
+    /// Validates a payload, which had `size` bytes.
+    pub(super) fn verdict(&self, payload: &Value, size: usize) -> Verdict {
+        if self.validator.is_valid(payload) {
+            return Verdict::Valid;
+        }
+        if !self.is_searched_within(payload, MAX_SEARCH_STEPS + size) {
+            return Verdict::Invalid("payload: is not allowed; too many alternatives apply to say where".to_owned());
+        }
+        let Err(error) = self.validator.validate(payload) else { return Verdict::Valid };
+        match endless_pattern(&error) {
+            Some(place) => Verdict::Undecided(format!(
+                "the pattern at {place} needs more than {MAX_PATTERN_STEPS} steps for a text of a payload"
+            )),
+            None => Verdict::Invalid(describe(&error)),
+        }
+    }
+
+    /// Returns whether all subschemas can be applied in this many steps. To decide, the validator remembers results. To explain, it
+    /// follows every alternative: with a recursive `oneOf`, each level of the payload multiplies its time and memory.
+    fn is_searched_within(&self, payload: &Value, steps: usize) -> bool {
+        let (mut open, mut taken) = (vec![(0, payload)], 0);
+        while let Some((node, value)) = open.pop() {
+            for (part, next) in &self.applies[node] {
+                let with = |value| (*next, value);
+                match part {
+                    Part::Whole => open.push(with(value)),
+                    Part::Member(name) => open.extend(value.get(name).map(with)),
+                    Part::Members => open.extend(value.as_object().into_iter().flat_map(|all| all.values()).map(with)),
+                    Part::Item(index) => open.extend(value.get(index).map(with)),
+                    Part::Items => open.extend(value.as_array().into_iter().flatten().map(with)),
+                }
+                if taken + open.len() > steps {
+                    return false;
+                }
+            }
+            taken += 1;
+        }
+        true
+    }
+}
+
+/// Returns the place of a pattern that was given up.
+fn endless_pattern(error: &ValidationError<'_>) -> Option<String> {
+    match error.kind() {
+        Kind::BacktrackLimitExceeded { .. } => Some(error.schema_path().to_string()),
+        Kind::AnyOf { context } | Kind::OneOfNotValid { context } => context.iter().flatten().find_map(endless_pattern),
+        Kind::PropertyNames { error } => endless_pattern(error),
+        _ => None,
+    }
+}
+
+fn describe(error: &ValidationError<'_>) -> String {
+    let what = match error.kind() {
+        Kind::Required { .. } | Kind::Type { .. } | Kind::AdditionalProperties { .. } => error.masked().to_string(),
+        Kind::FalseSchema => "is not allowed".to_owned(),
+        kind => format!("does not satisfy \"{}\"", kind.keyword()),
+    };
+    format!("payload{}: {what}", error.instance_path())
+}
