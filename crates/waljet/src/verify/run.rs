@@ -81,6 +81,7 @@ pub(crate) async fn verify(
         Against::File(dump) => Box::pin(run.file(dump)).await?,
     }
     let Run { collector, limits, mut report, .. } = run;
+    collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, &limits, &mut report)?;
     if report.other_relay && report.rows.dropped > 0 {
