@@ -50,6 +50,12 @@ pub(crate) async fn now(nats: &NatsOptions, known_servers: &[String], stream: &s
     tokio::time::timeout(TIMEOUT, Box::pin(read)).await.ok().flatten()
 }
 
+/// Returns how many bytes of headers and payload server and stream accept in one message; `None` if they do not say it soon.
+pub async fn largest_message(nats: &NatsOptions, stream: &str) -> Option<usize> {
+    let limits = Box::pin(now(nats, &[], stream)).await?;
+    Some(limits.max_msg_size.map_or(limits.max_payload, |size| size.min(limits.max_payload)))
+}
+
 /// Returns the largest message that a server accepts from this user. An account or a user may have its own limit, which the server
 /// reports only after the login.
 ///
