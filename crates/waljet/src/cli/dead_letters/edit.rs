@@ -1,9 +1,9 @@
 //! `waljet dead-letters edit`.
 
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+mod payload;
 
-use bytes::Bytes;
+use std::path::PathBuf;
+
 use clap::Args;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Edit, TEXT_FIELDS};
@@ -13,6 +13,9 @@ use super::{Who, show};
 use crate::config::Config;
 use crate::error::{DEAD_LETTER, halt};
 use crate::render::{Exit, Failure, data, note};
+
+/// More than the headers that the relay adds to a message, in bytes.
+const OWN_HEADERS: usize = 1024;
 
 /// Corrects a dead letter.
 #[derive(Debug, Args)]
@@ -29,6 +32,9 @@ pub(crate) struct EditDeadLetter {
     /// Take the payload from this file, byte for byte; - is standard input
     #[arg(long, value_name = "FILE")]
     payload: Option<PathBuf>,
+    /// Accept a payload that is not JSON in place of one that was
+    #[arg(long, requires = "payload")]
+    not_json: bool,
     /// Set the payload to NULL: an empty message
     #[arg(long, conflicts_with = "payload")]
     no_payload: bool,
@@ -55,7 +61,14 @@ fn field(text: &str) -> Result<(String, Option<String>), String> {
 /// Runs the command.
 pub(super) async fn run(config: &Config, store: &Store, args: &EditDeadLetter) -> Result<Exit, Failure> {
     let payload = match &args.payload {
-        Some(file) => Some(Some(read(file)?)),
+        Some(file) => {
+            let usage = |fault| Failure::usage([fault]);
+            let content = payload::read(file).map_err(usage)?;
+            let is_checked = !args.not_json
+                && !payload::is_json(&content)
+                && store.payload(args.number).await?.is_some_and(|before| payload::is_meant_as_json(&before));
+            Some(Some(if is_checked { payload::json(file, &content).map_err(usage)? } else { content }))
+        }
         None => args.no_payload.then_some(None),
     };
     let nulls = args.null.iter().map(|name| (name.clone(), None));
@@ -80,21 +93,25 @@ pub(super) async fn run(config: &Config, store: &Store, args: &EditDeadLetter) -
     let record = store.one(args.number).await?;
     match show::preview(config, store, &record).await? {
         Ok(subject) => {
-            data(&format!("{}  can be published now, to {subject}\n", args.number))?;
-            note(&retry);
+            let size = store.payload(args.number).await?.map_or(0, |payload| payload.len());
+            let headers = record.letter.event.headers.as_ref().map_or(0, |headers| headers.len()) + OWN_HEADERS;
+            let limit = waljet_jetstream::largest_message(&config.nats, &config.stream.stream).await;
+            let sizes =
+                |limit| format!("its payload has {size} bytes, and the broker accepts {limit} with the headers");
+            let state = match limit {
+                Some(limit) if size >= limit => format!("is changed, and still cannot be published: {}", sizes(limit)),
+                Some(limit) if size + headers > limit => format!("is changed, and may be too large: {}", sizes(limit)),
+                Some(_) => format!("can be published now, to {subject}"),
+                None => {
+                    format!("can be published now, to {subject}, unless it is too large: the broker did not answer")
+                }
+            };
+            data(&format!("{}  {state}\n", args.number))?;
+            if limit.is_none_or(|limit| size < limit) {
+                note(&retry);
+            }
         }
         Err(error) => data(&format!("{}  is changed, and still cannot be published: {error}\n", args.number))?,
     }
     Ok(Exit::Done)
-}
-
-fn read(file: &Path) -> Result<Bytes, Failure> {
-    let read = if file == Path::new("-") {
-        let mut payload = Vec::new();
-        io::stdin().lock().read_to_end(&mut payload).map(|_| payload)
-    } else {
-        std::fs::read(file)
-    };
-    let unread = |error| Failure::usage([halt(DEAD_LETTER, format!("read the payload from {file:?}")).cause(error)]);
-    read.map(Bytes::from).map_err(unread)
 }
