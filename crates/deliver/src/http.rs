@@ -8,6 +8,8 @@ mod address;
 mod answer;
 mod client;
 mod connector;
+#[cfg(test)]
+mod properties;
 mod syntax;
 #[cfg(test)]
 mod tests;

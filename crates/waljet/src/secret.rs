@@ -1,5 +1,7 @@
 //! Values that are never printed.
 
+#[cfg(test)]
+mod properties;
 mod url;
 
 use std::fmt;

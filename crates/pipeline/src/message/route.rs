@@ -1,10 +1,15 @@
 //! Chooses the subject that an event is published to.
 
+mod pattern;
+#[cfg(test)]
+mod properties;
+
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
 use waljet_event::{InvalidSubject, Subject};
 
+pub use self::pattern::fits;
 use crate::OutboxEvent;
 
 /// How subjects are made: a template such as `outbox.{aggregate_type}.{event_type}`, other templates for some tables, and rules that come
@@ -68,21 +73,6 @@ impl Pattern {
                 .as_ref()
                 .is_none_or(|(name, values)| event.column(name).is_some_and(|value| one(values, value)))
     }
-}
-
-/// Returns whether a text matches a pattern, in which `*` stands for any characters.
-#[must_use]
-pub fn fits(pattern: &str, text: &str) -> bool {
-    let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };
-    let Some(mut text) = text.strip_prefix(first) else { return false };
-    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
-    for part in middle.split('*').filter(|part| !part.is_empty()) {
-        match text.split_once(part) {
-            Some((_, behind)) => text = behind,
-            None => return false,
-        }
-    }
-    text.ends_with(last)
 }
 
 /// A subject with placeholders for fields of an event.
