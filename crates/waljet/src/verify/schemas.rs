@@ -1,5 +1,6 @@
 //! Validates payloads with the JSON Schemas of a folder: `<aggregate_type>/<event_type>/<version>.json`.
 
+mod hyphens;
 mod schema;
 
 use std::collections::{BTreeMap, HashMap};
@@ -128,7 +129,9 @@ fn read_json(path: &Path) -> Result<Value, Box<dyn Error + Send + Sync>> {
     if !path.metadata()?.is_file() {
         return Err("it is not a regular file".into());
     }
-    Ok(serde_json::from_str(&read_text(path)?)?)
+    let mut schema = serde_json::from_str(&read_text(path)?)?;
+    hyphens::escape_in(&mut schema);
+    Ok(schema)
 }
 
 /// Resolves references without the network.

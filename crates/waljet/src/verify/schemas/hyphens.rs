@@ -1,0 +1,65 @@
+//! Patterns such as `[\w-.]`. JavaScript takes the hyphen for itself, and the validator takes it for a wrong range.
+
+use serde_json::Value;
+
+/// Escapes such hyphens in all patterns of a schema.
+pub(super) fn escape_in(schema: &mut Value) {
+    match schema {
+        Value::Array(schemas) => schemas.iter_mut().for_each(escape_in),
+        Value::Object(keywords) => {
+            for (keyword, value) in keywords {
+                match (keyword.as_str(), value) {
+                    ("const" | "enum", _) => {}
+                    ("pattern", Value::String(pattern)) => *pattern = escaped(pattern),
+                    ("patternProperties", Value::Object(named)) => {
+                        named.values_mut().for_each(escape_in);
+                        *named = std::mem::take(named).into_iter().map(|(name, one)| (escaped(&name), one)).collect();
+                    }
+                    // These names are not keywords.
+                    ("properties" | "definitions" | "$defs", Value::Object(named)) => {
+                        named.values_mut().for_each(escape_in);
+                    }
+                    (_, value) => escape_in(value),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+fn escaped(pattern: &str) -> String {
+    let is_set = |text: &str| matches!(text.as_bytes(), [b'\\', b'd' | b'D' | b's' | b'S' | b'w' | b'W', ..]);
+    let (mut result, mut in_class, mut after_set) = (String::new(), false, false);
+    let mut signs = pattern.char_indices();
+    while let Some((at, sign)) = signs.next() {
+        if sign == '-' && in_class && (after_set || is_set(&pattern[at + 1..])) {
+            result.push('\\');
+        }
+        result.push(sign);
+        after_set = is_set(&pattern[at..]);
+        match sign {
+            '\\' => result.extend(signs.next().map(|(_, next)| next)),
+            '[' | ']' => in_class = sign == '[',
+            _ => {}
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_hyphens_beside_a_set_in_a_class_of_a_pattern_are_escaped() {
+        let schema = |pattern: &str| {
+            let properties = json!({ "enum": { "pattern": pattern } });
+            json!({ "properties": properties, "patternProperties": { pattern: {} }, "const": { "pattern": r"[\w-.]" } })
+        };
+        let mut given = schema(r"[\w-.][ü-\d][a-z\\w-z]\w-\[\w-");
+        escape_in(&mut given);
+        assert_eq!(given, schema(r"[\w\-.][ü\-\d][a-z\\w-z]\w-\[\w-"));
+    }
+}
