@@ -1,5 +1,8 @@
 //! The output of other relays, schemas, and inputs that are refused.
 
+mod files;
+mod schemas;
+
 use std::net::TcpListener;
 
 use anyhow::Result;
