@@ -91,6 +91,7 @@ pub(crate) async fn verify(
     }
     let Run { collector, limits, mut report, zone_margin, .. } = run;
     let limits = Limits { zone_margin: micros(zone_margin), ..limits };
+    collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report)?;
     if report.other_relay && report.rows.dropped > 0 {
