@@ -10,7 +10,7 @@ use waljet_testbed::Rig;
 use crate::broker;
 
 /// The streams of a relay, in the order in which they are made.
-const STREAMS: [&str; 3] = ["OUTBOX", "KV_waljet", "KV_waljet_dead_letters"];
+const STREAMS: [&str; 4] = ["OUTBOX", "KV_waljet", "KV_waljet_dead_letters", "WALJET_ATTEMPTS"];
 
 /// For each transaction with events, in order: where it was committed, where its commit ends, and its time in three ways.
 pub type Commits = Vec<Vec<String>>;

@@ -6,22 +6,20 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use super::fixture;
+use super::Format;
 use crate::program;
-
-/// The recorded configurations: a file of each name with `.toml`, and what is shown of it with `.json`.
-pub const CONFIGURATIONS: [&str; 7] = ["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"];
 
 /// Returns the value of each key that these arguments and environment variables set.
 ///
 /// # Errors
 ///
 /// The configuration is refused.
-pub fn shown(args: &[&str], variables: &BTreeMap<String, String>) -> Result<BTreeMap<String, Value>> {
+pub fn shown(format: Format, args: &[&str], variables: &BTreeMap<String, String>) -> Result<BTreeMap<String, Value>> {
     let is_given = |shown: &Value| {
         !shown["origin"].as_str().is_some_and(|from| from.starts_with("default") || from.starts_with("preset"))
     };
-    let given = all(args, variables)?.into_iter().filter(|(_, shown)| !shown["value"].is_null() && is_given(shown));
+    let given =
+        all(format, args, variables)?.into_iter().filter(|(_, shown)| !shown["value"].is_null() && is_given(shown));
     Ok(given.map(|(key, shown)| (key, shown["value"].clone())).collect())
 }
 
@@ -30,15 +28,15 @@ pub fn shown(args: &[&str], variables: &BTreeMap<String, String>) -> Result<BTre
 /// # Errors
 ///
 /// The program does not print them.
-pub fn keys() -> Result<Vec<String>> {
-    Ok(all(&["--config", "parts.toml"], &BTreeMap::new())?.into_keys().collect())
+pub fn keys(format: Format) -> Result<Vec<String>> {
+    Ok(all(format, &["--config", "parts.toml"], &BTreeMap::new())?.into_keys().collect())
 }
 
 /// Returns what is shown of each key.
-fn all(args: &[&str], variables: &BTreeMap<String, String>) -> Result<BTreeMap<String, Value>> {
+fn all(format: Format, args: &[&str], variables: &BTreeMap<String, String>) -> Result<BTreeMap<String, Value>> {
     let mut command = Command::new(program()?);
     command.args(["config", "show", "--json"]).args(args).env_clear().envs(variables);
-    let output = command.current_dir(fixture("configuration")).output()?;
+    let output = command.current_dir(format.fixture("configuration")).output()?;
     ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(serde_json::from_slice(&output.stdout)?)
 }

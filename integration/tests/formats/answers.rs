@@ -4,8 +4,13 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::format1::{answers, has_all, lacking, published, recorded};
+use waljet_integration::formats::{Format, answers, has_all, lacking, published};
 use waljet_integration::{all_metrics, newest, program};
+
+/// Returns the lines of a file in all formats.
+fn recorded(name: &str) -> Result<String> {
+    Format::ALL.iter().map(|format| format.recorded(name)).collect()
+}
 
 /// Fails with the lines that have no match.
 fn complete(lines: &[&str]) -> Result<()> {

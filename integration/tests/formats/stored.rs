@@ -1,7 +1,7 @@
-//! A relay continues from what one of format 1 left when it was killed: checkpoint, dead letters, and positions in the stream.
+//! A relay continues from what one of an earlier format left when it was killed: checkpoint, dead letters, and positions in the stream.
 
 use anyhow::{Result, ensure};
-use waljet_integration::format1::{STORES, WAITING, commit, restore};
+use waljet_integration::formats::{Format, STORES, WAITING, commit, restore};
 use waljet_integration::{newest, oldest, slot_free};
 use waljet_testbed::{Rig, connect, stored_ids, wait_for};
 
@@ -24,8 +24,9 @@ async fn wait_until_dead(rig: &Rig, dead: &[u64], parked: &[u64]) -> Result<()> 
     .await
 }
 
-async fn continues(mut rig: Rig, store: &str) -> Result<()> {
-    restore(&mut rig, store).await?;
+/// The first relay runs on the tables as they are, and the second one after `waljet init`.
+async fn continues(mut rig: Rig, format: Format, store: &str) -> Result<()> {
+    restore(&mut rig, format, store).await?;
     let before = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     commit(&connect(&rig.postgres.url()).await?, WAITING).await?;
     rig.start_relay()?;
@@ -62,8 +63,16 @@ async fn continues(mut rig: Rig, store: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_continues_from_what_format_1_left_in_each_store() -> Result<()> {
     for store in STORES {
-        continues(newest().await?, store).await?;
-        continues(oldest().await?, store).await?;
+        continues(newest().await?, Format::One, store).await?;
+        continues(oldest().await?, Format::One, store).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_continues_from_what_format_2_left_in_each_store() -> Result<()> {
+    for store in STORES {
+        continues(newest().await?, Format::Two, store).await?;
     }
     Ok(())
 }

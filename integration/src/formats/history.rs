@@ -1,4 +1,4 @@
-//! One history of events: recorded with a program of format 1, and made again on other servers, which then hold what that program left.
+//! One history of events: recorded with an earlier program, and made again on other servers, which then hold what that program left.
 //!
 //! Positions, times and identifiers differ from server to server. So the events are committed again, and their recorded positions are
 //! replaced with the new ones.
@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio_postgres::Client;
 use waljet_testbed::{Rig, SLOT, connect};
 
-use super::recorded;
+use super::Format;
 use super::servers::{Commits, commits, create_stream, shape_of_publication, store_message};
 use crate::broker;
 
@@ -40,7 +40,7 @@ pub fn configure(rig: &mut Rig, store: &str) -> Result<()> {
 ///
 /// The database refuses them.
 pub async fn commit(client: &Client, events: &str) -> Result<()> {
-    for transaction in recorded(events)?.split("\n\n").filter(|text| !text.starts_with("--")) {
+    for transaction in Format::One.recorded(events)?.split("\n\n").filter(|text| !text.starts_with("--")) {
         client.batch_execute(transaction).await.with_context(|| format!("run {transaction}"))?;
     }
     Ok(())
@@ -51,17 +51,17 @@ pub async fn commit(client: &Client, events: &str) -> Result<()> {
 /// # Errors
 ///
 /// A server refuses it.
-pub async fn restore(rig: &mut Rig, store: &str) -> Result<()> {
+pub async fn restore(rig: &mut Rig, format: Format, store: &str) -> Result<()> {
     configure(rig, store)?;
     let client = connect(&rig.postgres.url()).await?;
-    client.batch_execute(&recorded(&format!("{store}/schema.sql"))?).await.context("create the tables")?;
+    client.batch_execute(&format.recorded(&format!("{store}/schema.sql"))?).await.context("create the tables")?;
     client.execute("SELECT pg_create_logical_replication_slot($1, 'pgoutput')", &[&SLOT]).await?;
     commit(&client, CONFIRMED).await?;
     let snapshot: String = client.query_one("SELECT pg_current_snapshot()::text", &[]).await?.try_get(0)?;
     let confirmed = commits(&client, SLOT).await?.pop().context("no event was committed")?.swap_remove(1);
     commit(&client, STORED).await?;
 
-    let marks: Value = serde_json::from_str(&recorded(&format!("{store}/marks.json"))?)?;
+    let marks: Value = serde_json::from_str(&format.recorded(&format!("{store}/marks.json"))?)?;
     let (before, now): (Commits, Commits) =
         (serde_json::from_value(marks["commits"].clone())?, commits(&client, SLOT).await?);
     ensure!(before.len() == now.len(), "{} transactions were recorded, and {} are here", before.len(), now.len());
@@ -78,8 +78,18 @@ pub async fn restore(rig: &mut Rig, store: &str) -> Result<()> {
     }
     changes.0.extend(before.into_iter().flatten().zip(now.into_iter().flatten()));
 
+    restore_streams(rig, &format.recorded(&format!("{store}/streams.jsonl"))?, &mut changes).await?;
+    let rows = changes.apply(&format.recorded(&format!("{store}/rows.sql"))?);
+    client.batch_execute(&rows).await.context("fill the tables")?;
+    let advance = "SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)";
+    client.execute(advance, &[&SLOT, &confirmed]).await.context("confirm what was confirmed")?;
+    Ok(())
+}
+
+/// Creates the recorded streams with their messages, and adds their new creation times to the changes.
+pub(super) async fn restore_streams(rig: &Rig, lines: &str, changes: &mut Changes) -> Result<()> {
     let jetstream = broker(rig).await?;
-    for line in recorded(&format!("{store}/streams.jsonl"))?.lines() {
+    for line in lines.lines() {
         let line: Value = serde_json::from_str(&changes.apply(line))?;
         if line["stream"].is_null() {
             store_message(&jetstream, &line).await?;
@@ -87,16 +97,12 @@ pub async fn restore(rig: &mut Rig, store: &str) -> Result<()> {
             changes.add(&line["created"], create_stream(rig, &line["stream"]).await?)?;
         }
     }
-    let rows = changes.apply(&recorded(&format!("{store}/rows.sql"))?);
-    client.batch_execute(&rows).await.context("fill the tables")?;
-    let advance = "SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)";
-    client.execute(advance, &[&SLOT, &confirmed]).await.context("confirm what was confirmed")?;
     Ok(())
 }
 
 /// Pairs of a recorded value and its replacement.
 #[derive(Debug, Default)]
-struct Changes(Vec<(String, String)>);
+pub(super) struct Changes(pub(super) Vec<(String, String)>);
 
 impl Changes {
     /// Adds a recorded text or number, and its replacement.
@@ -108,7 +114,7 @@ impl Changes {
     }
 
     /// Replaces whole words, each once.
-    fn apply(&self, text: &str) -> String {
+    pub(super) fn apply(&self, text: &str) -> String {
         let in_word = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
         let (mut changed, mut before, mut rest) = (String::with_capacity(text.len()), None, text);
         while let Some(first) = rest.chars().next() {

@@ -7,7 +7,7 @@ use async_nats::{HeaderMap, Message};
 use serde_json::{Map, Value, json};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use super::recorded;
+use super::Format;
 use crate::{messages, slot_free, status};
 
 /// How long something may take on a busy machine.
@@ -47,7 +47,7 @@ pub async fn published(mut rig: Rig) -> Result<Vec<Value>> {
     rig.set_raw("window.max_events", "4")?;
     rig.init().await?;
     let client = connect(&rig.postgres.url()).await?;
-    let events = recorded("events/0-forms.sql")?;
+    let events = Format::One.recorded("events/0-forms.sql")?;
     let in_each = u64::try_from(events.matches("-FORM-").count())?;
     for (form, settings) in (1..).zip(FORMS) {
         for (key, value) in settings {

@@ -1,13 +1,15 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format1`. Only a program of format 1 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format2`. Only commit 1b60e6f may be recorded.
+//! The crate `waljet-consumer` is linked into this example, so run it in the commit that added the recording:
 //!
 //! ```sh
-//! git worktree add ../format1 7dbd240
-//! (cd ../format1 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format2 1b60e6f
+//! (cd ../format2 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs)
-//! WALJET_PROGRAM=$(realpath ../format1/target/debug/waljet) cargo run --package waljet-integration --example record_format1
+//! WALJET_PROGRAM=$(realpath ../format2/target/debug/waljet) cargo run --package waljet-integration --example record_format
 //! ```
 //!
-//! The configurations and the events in that folder are written by hand: they are what the program is given.
+//! Arguments choose parts: `words`, `answers`, `relay`. The configurations and the events are
+//! not recorded: they are what the program is given. Format 1 was recorded in the same way, with commit 7dbd240.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -15,9 +17,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::format1::{
-    CONFIGURATIONS, CONFIRMED, Members, STORED, STORES, answers, commit, commits, configure, fixture, keys, published,
-    read_streams, shape_of_publication, shown,
+use waljet_integration::formats::{
+    CONFIRMED, Format, Members, STORED, STORES, answers, commit, commits, configure, keys, published, read_streams,
+    shape_of_publication, shown,
 };
 use waljet_integration::{all_metrics, newest, oldest, program, slot_free, status};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
@@ -28,19 +30,50 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// A slot that keeps the transactions until they are recorded.
 const RECORDING: &str = "recording";
 
+/// What is recorded.
+const FORMAT: Format = Format::Two;
+
 #[tokio::main]
 async fn main() -> Result<()> {
-    ensure!(std::env::var_os("WALJET_PROGRAM").is_some(), "WALJET_PROGRAM has to name a program of format 1");
+    ensure!(std::env::var_os("WALJET_PROGRAM").is_some(), "WALJET_PROGRAM has to name a program of format 2");
+    let parts: Vec<String> = std::env::args().skip(1).collect();
+    let wanted = |part: &str| parts.is_empty() || parts.iter().any(|name| name == part);
+    if wanted("words") {
+        words()?;
+    }
+    if wanted("answers") {
+        Box::pin(relay_answers()).await?;
+    }
+    if wanted("relay") {
+        for store in STORES {
+            // Newer servers accept what older ones stored.
+            stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Records commands, error codes and keys.
+fn words() -> Result<()> {
     write("commands.txt", &command_lines(&printed(&["docs", "cli"])?))?;
     write("codes.txt", &codes(&printed(&["docs", "errors"])?))?;
-    let mut missing: BTreeSet<String> = keys()?.iter().map(|key| unnumbered(key)).collect();
-    for name in CONFIGURATIONS {
-        let keys = shown(&["--config", &format!("{name}.toml")], &BTreeMap::new())?;
-        let given: BTreeSet<String> = keys.keys().map(|key| unnumbered(key)).collect();
-        missing.retain(|key| !given.contains(key));
-        write(&format!("configuration/{name}.json"), &[serde_json::to_string_pretty(&keys)?])?;
+    let mut missing: BTreeSet<String> = keys(FORMAT)?.iter().map(|key| unnumbered(key)).collect();
+    for format in Format::ALL {
+        for name in format.configurations() {
+            let keys = shown(format, &["--config", &format!("{name}.toml")], &BTreeMap::new())?;
+            let given: BTreeSet<String> = keys.keys().map(|key| unnumbered(key)).collect();
+            missing.retain(|key| !given.contains(key));
+            if format == FORMAT {
+                write(&format!("configuration/{name}.json"), &[serde_json::to_string_pretty(&keys)?])?;
+            }
+        }
     }
     ensure!(missing.is_empty(), "no configuration has {missing:?}");
+    Ok(())
+}
+
+/// Records the answers, messages and metrics of a relay.
+async fn relay_answers() -> Result<()> {
     let (one, other) = (answers(newest().await?).await?, answers(newest().await?).await?);
     write("answers.txt", &common(&one, &other))?;
     let messages = published(newest().await?).await?;
@@ -49,12 +82,7 @@ async fn main() -> Result<()> {
     let line = |(name, (kind, labels)): (String, (String, _))| {
         [vec![name, kind], Vec::from_iter::<BTreeSet<String>>(labels)].concat().join(" ")
     };
-    write("metrics.txt", &metrics.map(line).collect::<Vec<_>>())?;
-    for store in STORES {
-        // Newer servers accept what older ones stored.
-        stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;
-    }
-    Ok(())
+    write("metrics.txt", &metrics.map(line).collect::<Vec<_>>())
 }
 
 /// Returns what two runs have in common. A member that had another type the second time may have any.
@@ -75,7 +103,7 @@ fn unnumbered(key: &str) -> String {
 
 fn write(name: &str, lines: &[String]) -> Result<()> {
     ensure!(!lines.is_empty(), "there is nothing for {name}");
-    let path = fixture(name);
+    let path = FORMAT.fixture(name);
     std::fs::create_dir_all(path.parent().context("a file is in a folder")?)?;
     std::fs::write(&path, lines.join("\n") + "\n").with_context(|| format!("write {}", path.display()))
 }
@@ -112,6 +140,10 @@ fn command_lines(page: &str) -> Vec<String> {
             && takes_arguments
             && let Some(command) = lines.last_mut()
         {
+            // What follows `--` would include `--help`.
+            if code == "COMMAND" {
+                continue;
+            }
             let is_flag = code.starts_with("--");
             let (flag, value) = if is_flag { code.split_once(' ').unwrap_or((code, "")) } else { ("", code) };
             let word = line.split(" One of `").nth(1).and_then(|words| words.split('`').next());
@@ -129,7 +161,7 @@ fn example(placeholder: &str) -> &str {
     match placeholder {
         "" => "",
         "DURATION" => "5s",
-        "EVENTS" | "LETTER" | "LETTERS" | "N" | "ROWS" => "5",
+        "EVENTS" | "LETTER" | "LETTERS" | "MESSAGES" | "N" | "NUMBER" | "ROWS" => "5",
         "FIELD" => "headers",
         "FIELD=VALUE" => "event_type=created",
         "LSN" => "16/B374D848",

@@ -15,7 +15,7 @@ use crate::slot_free;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The token that allows all routes.
-const TOKEN: &str = "0123456789abcdef";
+pub(super) const TOKEN: &str = "0123456789abcdef";
 
 /// An event that is stored.
 const ID: &str = "00000000-0000-0000-0000-000000000001";
@@ -34,7 +34,7 @@ pub fn lacking<'a>(recorded: &'a str, found: &Members) -> Vec<&'a str> {
 }
 
 /// Adds the members of a value with their types. Where members are names of things, such as keys of the configuration, one stands for all.
-fn add(found: &mut Members, path: &str, value: &Value) {
+pub(super) fn add(found: &mut Members, path: &str, value: &Value) {
     let kind = match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -56,22 +56,24 @@ fn add(found: &mut Members, path: &str, value: &Value) {
 }
 
 /// A relay, and what it answered so far.
-struct Script {
-    rig: Rig,
-    found: Members,
+pub(super) struct Script {
+    pub(super) rig: Rig,
+    pub(super) found: Members,
 }
 
 impl Script {
     /// Runs a command, of which `shown` does not change from one recording to the next.
-    async fn run(&mut self, shown: &str, args: &[&str]) -> Result<String> {
+    pub(super) async fn run(&mut self, shown: &str, args: &[&str]) -> Result<String> {
         let output = self.rig.waljet(args).await?;
         let code = output.status.code().context("it was killed")?;
         self.found.insert(format!("waljet {shown}: exit {code}"));
         let out = String::from_utf8(output.stdout)?;
         if args.contains(&"--json") && !out.is_empty() {
-            let value =
-                serde_json::from_str(&out).with_context(|| format!("read what waljet {shown} printed: {out}"))?;
-            add(&mut self.found, &format!("waljet {shown}: $"), &value);
+            // `tail` prints one value a line.
+            for value in serde_json::Deserializer::from_str(&out).into_iter() {
+                let value = value.with_context(|| format!("read what waljet {shown} printed: {out}"))?;
+                add(&mut self.found, &format!("waljet {shown}: $"), &value);
+            }
         }
         Ok(out)
     }

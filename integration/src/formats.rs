@@ -1,0 +1,63 @@
+//! What earlier releases offered and stored. Every later version must stay compatible with it.
+//!
+//! `integration/tests/fixtures` has a folder for each format, as the example `record_format` recorded it. The recording
+//! and the tests look at a program with the same functions, which are here.
+
+mod answers;
+mod configuration;
+mod history;
+mod messages;
+mod servers;
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+pub use answers::{Members, answers, lacking};
+pub use configuration::{keys, shown};
+pub use history::{CONFIRMED, STORED, WAITING, commit, configure, restore};
+pub use messages::{has_all, published};
+pub use servers::{Commits, commits, read_streams, shape_of_publication};
+
+/// The stores of checkpoints and dead letters, for each of which there is a recording.
+pub const STORES: [&str; 2] = ["postgres", "nats"];
+
+/// A recording.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Commit 7dbd240: the relay. The events that all recordings use are in its folder.
+    One,
+    /// Commit 1b60e6f: also polling, consumers and webhooks.
+    Two,
+}
+
+impl Format {
+    /// All of them.
+    pub const ALL: [Self; 2] = [Self::One, Self::Two];
+
+    /// Returns the path of a file of the recording.
+    #[must_use]
+    pub fn fixture(self, name: &str) -> PathBuf {
+        let folder = if self == Self::One { "format1" } else { "format2" };
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
+    }
+
+    /// Reads a file of the recording.
+    ///
+    /// # Errors
+    ///
+    /// It is not there.
+    pub fn recorded(self, name: &str) -> Result<String> {
+        let path = self.fixture(name);
+        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    }
+
+    /// Returns the configurations: a file of each name with `.toml`, and what is shown of it with `.json`.
+    #[must_use]
+    pub fn configurations(self) -> &'static [&'static str] {
+        match self {
+            Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
+            Self::Two => &["files", "parts"],
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! What commits 7dbd240 (format 1) and 1b60e6f (format 2) offered and stored works with the program of today.
+//!
+//! `fixtures/format1` and `fixtures/format2` hold it, as the example `record_format` recorded it with programs of those
+//! commits. A line there is never changed to suit a newer program.
+
+mod answers;
+mod configuration;
+mod stored;
