@@ -4,7 +4,7 @@
 
 mod browser;
 mod earlier;
-pub mod format1;
+pub mod formats;
 mod pace;
 mod scrape;
 mod standby;

@@ -15,7 +15,7 @@ mod delivery;
 mod documents;
 mod faults;
 mod first_hour;
-mod format1;
+mod formats;
 mod health;
 mod init;
 mod lag;
