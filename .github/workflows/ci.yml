@@ -17,6 +17,10 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lints, tests]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -26,9 +30,9 @@ jobs:
           path: |
             ~/.cargo/registry
             ~/.cache/waljet
-          key: ci-${{ hashFiles('Cargo.lock', 'tools/**') }}
-          restore-keys: ci-
-      - run: .ci/run
+          key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'tools/**') }}
+          restore-keys: ci-${{ matrix.part }}-
+      - run: .ci/run ${{ matrix.part }}
 
   image:
     runs-on: ubuntu-24.04

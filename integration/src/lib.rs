@@ -1,4 +1,4 @@
-//! What the integration tests share: the relay's program, built once, and rigs of servers around it.
+//! What the integration tests share: the relay's program, and rigs of servers around it.
 //!
 //! The tests use the relay as its users do: through its commands, its configuration, its admin endpoint, and the two servers.
 
@@ -11,8 +11,6 @@ mod standby;
 mod stream;
 
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -32,40 +30,14 @@ pub use stream::{
 /// How long a server may take to notice that a relay is gone, on a busy machine.
 const SLOT_FREE: Duration = Duration::from_secs(60);
 
-/// The build profile of the relay: benchmarks measure what users run, and tests use a faster build.
-const PROFILE: &str = if cfg!(debug_assertions) { "quick" } else { "release" };
-
-/// Returns the relay's program, built from this tree, or the one that `WALJET_PROGRAM` names.
+/// Returns the relay's program: the one that `WALJET_PROGRAM` names. `./test` and `./bench` build it, and set that variable.
 ///
 /// # Errors
 ///
-/// It does not build.
+/// The variable is not set.
 pub fn program() -> Result<PathBuf> {
-    static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    if let Some(named) = std::env::var_os("WALJET_PROGRAM") {
-        return Ok(named.into());
-    }
-    BUILT.get_or_init(|| build().map_err(|error| format!("{error:#}"))).clone().map_err(anyhow::Error::msg)
-}
-
-fn build() -> Result<PathBuf> {
-    let args = ["build", "--profile", PROFILE, "--locked", "--package", "waljet", "--message-format", "json"];
-    let mut command = Command::new(env!("CARGO"));
-    command.args(args).current_dir(env!("CARGO_MANIFEST_DIR"));
-    // Cargo sets these variables for the test's own package. If they were passed on, build scripts that read them would run again, and half
-    // of the dependencies would be rebuilt.
-    for (name, _) in std::env::vars_os() {
-        let own = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_CRATE_NAME"];
-        if own.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
-            command.env_remove(name);
-        }
-    }
-    let output = command.output().context("run cargo")?;
-    ensure!(output.status.success(), "cargo build failed:\n{}", String::from_utf8_lossy(&output.stderr));
-    let lines = String::from_utf8(output.stdout).context("read what cargo built")?;
-    let messages = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let mut built = messages.filter_map(|message| message["executable"].as_str().map(PathBuf::from));
-    built.find(|path| path.ends_with("waljet")).context("cargo built no program waljet")
+    let named = std::env::var_os("WALJET_PROGRAM");
+    named.map(PathBuf::from).context("WALJET_PROGRAM does not name the program waljet: run the tests with ./test")
 }
 
 /// Returns the usual options for a rig on a pair of servers. With `WALJET_SOURCE=poll`, the relay polls, and no slot is possible.
