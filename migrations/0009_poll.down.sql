@@ -1,6 +1,7 @@
 -- Stop the relay first. The triggers on the outbox tables are dropped with their function.
 
 DROP FUNCTION IF EXISTS waljet.correct_xid() CASCADE;
+DROP FUNCTION IF EXISTS waljet.correct_sequence(), waljet.draw_again(bigint, regclass) CASCADE;
 DROP TABLE IF EXISTS waljet.round;
 ALTER TABLE IF EXISTS waljet.checkpoint
     DROP COLUMN IF EXISTS owner,

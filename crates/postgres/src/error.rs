@@ -197,6 +197,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         POLL_SEQUENCE,
         "A polling relay orders rows by their sequence column. It must be an integer from an ascending sequence with `CACHE 1`. \
+         If it is a key, the sequence must have `INCREMENT BY 1`. The sequence must not be behind the rows. \
          Otherwise events of one aggregate can be reordered. The hint has the statement that fixes it.",
     ),
     (

@@ -9,6 +9,7 @@ use waljet_fault::{Check, Fault};
 use crate::connect::control::{Control, flag, optional, text};
 use crate::error::POLL_SEQUENCE;
 use crate::options::PolledTable;
+use crate::setup::install::create_for_relay;
 use crate::sql::{quote_ident, quote_literal};
 
 /// The trigger that replaces values.
@@ -68,7 +69,10 @@ impl<'a> SequenceColumn<'a> {
     pub(super) async fn guard(mut self, control: &Control, context: &str) -> Result<bool, Fault> {
         let mut done = Vec::new();
         while let Some(part) = self.without_trigger().filter(|part| !done.contains(part)) {
-            let mut sql = if flag(&self.row, "has_functions") { String::new() } else { FUNCTIONS.to_owned() };
+            if !flag(&self.row, "has_functions") {
+                create_for_relay(control, "the functions that correct a sequence column", FUNCTIONS).await?;
+            }
+            let mut sql = String::new();
             if let Some(producers) = optional(&self.row, "producers").filter(|_| flag(&self.row, "by_default")) {
                 sql.push_str(&format!("GRANT USAGE ON SEQUENCE {} TO {producers};", self.sequence));
             }
