@@ -14,7 +14,7 @@
 //!    confirmed: the source reports it to the server.
 //!
 //! In addition, [`recovery`] decides what a catch-up, a backfill and an automatic repair publish, and what happens to the slot.
-//! [`poll`] is the source for a database without a slot.
+//! [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database without a slot.
 //!
 //! These rules always hold:
 //!
@@ -30,6 +30,7 @@
 mod beat;
 pub mod changes;
 pub mod checkpoint;
+pub mod clean_up;
 pub mod dead_letter;
 mod delivery;
 pub mod error;

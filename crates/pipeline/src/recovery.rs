@@ -11,6 +11,7 @@
 //! in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and [`Passes`]. These report facts and execute steps,
 //! but decide nothing, so that all rules run in the simulation.
 
+mod loss;
 mod operator;
 mod pass_store;
 mod plan;
@@ -24,6 +25,7 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
+use self::loss::Loss;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::pass_store::PassStore;
 use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
@@ -193,6 +195,7 @@ pub struct Recovery {
     pass_store: PassStore,
     publication: Option<String>,
     dead_letters_ahead: HashSet<IdDigest>,
+    not_restored: Option<u64>,
 }
 
 impl Recovery {
@@ -240,10 +243,9 @@ impl Recovery {
         let may_be_of_another_history = history == Past::Unknown && !site.store().in_database();
         let noted = |stored: &Checkpoint| stored.gap.as_ref().is_some_and(|gap| notes(gap, STREAM_WENT_BACK));
         let only_end_lost = (stream_lost || stored.as_ref().is_some_and(noted)) && history != Past::Lost;
+        let visible = stored.as_ref().and_then(|stored| stored.visible.as_ref());
         let known = match held.as_deref().filter(|_| found.rows_have_xid) {
-            Some(_) if only_end_lost => {
-                remains::stored_before(site, stored.as_ref().and_then(|stored| stored.visible.as_ref())).await?
-            }
+            Some(_) if only_end_lost => remains::stored_before(site, visible, letters_lost).await?,
             Some(held) => rows::certainly_stored(site, held, may_be_of_another_history).await?,
             None => None,
         };
@@ -273,6 +275,13 @@ impl Recovery {
         let ids = rows::ReusedIds { server: &found.server, history, proven_to };
         ids.check(site, known.as_ref()).await?;
         rows::check_comparable(site, known.as_ref()).await?;
+        // Once the recovery is stored, nothing shows any more what the stream had.
+        let not_restored = match seen.zip(stream.as_ref()).filter(|_| stream_lost) {
+            Some((seen, now)) => {
+                Loss { seen, visible, now }.report(site, &found, (kept.as_ref(), known.as_ref())).await
+            }
+            None => None,
+        };
         // The next start repeats it for the same reason.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
         let reason = if history == Past::Lost { AFTER_LOSS } else { "" };
@@ -320,7 +329,14 @@ impl Recovery {
             pass_store,
             publication: found.server.publication,
             dead_letters_ahead,
+            not_restored,
         }))
+    }
+
+    /// Returns how many of the messages that the stream lost have no row any more, if they were counted.
+    #[must_use]
+    pub fn not_restored(&self) -> Option<u64> {
+        self.not_restored
     }
 
     /// Returns the ids of the open dead letters whose rows are read, for

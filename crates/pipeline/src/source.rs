@@ -228,6 +228,15 @@ pub struct Visible {
 }
 
 impl Visible {
+    /// Returns whether a transaction had ended when the snapshot was taken.
+    #[must_use]
+    pub fn shows(&self, transaction: u64) -> bool {
+        let mut parts = self.snapshot.split(':').skip(1);
+        let next = parts.next().and_then(|next| next.parse::<u64>().ok());
+        let is_open = parts.flat_map(|open| open.split(',')).any(|open| open.parse() == Ok(transaction));
+        next.is_some_and(|next| transaction < next) && !is_open
+    }
+
     /// Combines it with an earlier snapshot of the same history: rows that were visible then are visible now.
     #[must_use]
     pub fn with(self, before: Option<&Self>) -> Self {

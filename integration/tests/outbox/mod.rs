@@ -2,6 +2,7 @@
 
 mod cloud_events;
 mod large_rows;
+mod lost_stream;
 mod mapping;
 mod measured;
 mod messages;

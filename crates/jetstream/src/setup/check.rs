@@ -106,7 +106,8 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
         let hint = format!(
             "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: nats stream edit {} --subjects={}",
- shell_word(stream), shell_word(&all)
+            shell_word(stream),
+            shell_word(&all)
         );
         checks.push(Check::fault("stream subjects", fault.hint(hint)));
     }

@@ -31,7 +31,11 @@ pub struct Remains {
 
 /// Returns a snapshot whose rows were published before what the stream lost. `None` if all rows can be compared, or if
 /// the stream does not show where the loss begins. `checkpoint` is the snapshot of the stored checkpoint.
-pub(super) async fn stored_before(site: &impl Rows, checkpoint: Option<&Visible>) -> Result<Option<Visible>, Fault> {
+pub(super) async fn stored_before(
+    site: &impl Rows,
+    checkpoint: Option<&Visible>,
+    letters_lost: bool,
+) -> Result<Option<Visible>, Fault> {
     if site.stream_is_whole().await? {
         return Ok(None);
     }
@@ -41,20 +45,37 @@ pub(super) async fn stored_before(site: &impl Rows, checkpoint: Option<&Visible>
     }
     let (older, newer) = events.split_at(events.len() / 2);
     let (older, newer): (HashSet<_>, HashSet<_>) = (older.iter().copied().collect(), newer.iter().copied().collect());
-    let mut first = FirstWriters::default();
+    let (mut first, mut front) = (FirstWriters::default(), None);
     site.writers(|id, transaction| {
+        if events.first() == Some(&id) {
+            front = Some(transaction);
+        }
         let parts = [(&older, &mut first.older), (&newer, &mut first.newer), (&lost_dead_letters, &mut first.lost)];
         for (_, first) in parts.into_iter().filter(|(ids, _)| ids.contains(&id)) {
             *first = Some(first.map_or(transaction, |first| first.min(transaction)));
         }
     })
     .await?;
-    let Some(line) = first.line() else { return Ok(None) };
+    // If clean-up has reached the remaining events, no row of a removed message is left.
+    if front.is_none() && (letters_lost || first.older.is_none() && !older.is_empty()) {
+        return Ok(Some(before(FIRST_TRANSACTION)));
+    }
+    let Some(mut line) = first.line() else { return Ok(None) };
+    // Lost dead letters are not at the end of the stream: they lie anywhere between its events.
+    if let Some(front) = front.filter(|_| letters_lost) {
+        line = line.min(front + 1);
+        warn!("dead letters that were lost, and are older than the stream's first message, are not restored");
+    }
     // A transaction that was open at the checkpoint may have any age.
     let open = checkpoint.and_then(|visible| visible.snapshot.split(':').next()?.parse().ok());
     let line = open.map_or(line, |open| line.min(open));
     warn!(transaction = line, "the stream has removed old messages: rows of earlier transactions count as published");
-    Ok(Some(Visible { snapshot: format!("{line}:{line}:"), after: Lsn::ZERO }))
+    Ok(Some(before(line)))
+}
+
+/// Returns a snapshot that shows the transactions before this one.
+fn before(transaction: u64) -> Visible {
+    Visible { snapshot: format!("{transaction}:{transaction}:"), after: Lsn::ZERO }
 }
 
 /// The lowest transaction ids among the rows of the older events, the newer events, and the lost dead letters.

@@ -1,6 +1,7 @@
 //! A simulated broker with one stream, and its sink. It loses, delays and refuses messages according to a seed.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use waljet_event::{Position, headers};
 use waljet_fault::{Action, Code, Fault};
 
 use crate::dead_letter::Place;
+use crate::recovery::Remains;
 use crate::{
     Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, Stored, StoredEvent,
     StreamMark,
@@ -91,6 +93,8 @@ struct Record {
     split: bool,
     /// Whether it was a dead letter, whose position does not show its place in the stream.
     late: bool,
+    /// Whether a limit or an operator has removed it. Only the checks of a test still see it.
+    removed: bool,
 }
 
 #[derive(Debug)]
@@ -225,8 +229,42 @@ impl Broker {
     }
 
     /// Returns the position of the message at a sequence.
-    pub(super) fn event_at(&self, sequence: u64) -> Option<Option<Position>> {
+    #[must_use]
+    pub fn event_at(&self, sequence: u64) -> Option<Option<Position>> {
         self.lock().at(sequence)
+    }
+
+    /// Removes messages, as a limit or an operator does. They still count as [stored](Self::stored).
+    pub fn remove(&self, sequences: RangeInclusive<u64>) {
+        for (record, sequence) in self.lock().stream.iter_mut().zip(1..) {
+            record.removed |= sequences.contains(&sequence);
+        }
+    }
+
+    /// Returns whether the stream has removed none of its messages.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        !self.lock().stream.iter().any(|record| record.removed)
+    }
+
+    /// Returns the ids of the events that the stream still has.
+    pub(super) fn ids(&self) -> HashSet<IdDigest> {
+        self.lock().all().ids
+    }
+
+    /// Returns what the stream has after the last message that it removed. `published` has the published dead letters.
+    pub(super) fn remains(&self, published: &[(String, u64)]) -> Remains {
+        let state = self.lock();
+        let removed = state.stream.iter().rposition(|record| record.removed).map_or(0, |last| last + 1);
+        let remaining = &state.stream[removed..];
+        let events = remaining.iter().filter(|record| record.position.is_some() && !record.late);
+        let lost = published
+            .iter()
+            .filter(|(id, sequence)| *sequence > removed as u64 && !remaining.iter().any(|record| record.id == *id));
+        Remains {
+            events: events.map(|record| IdDigest::of(&record.id)).collect(),
+            lost_dead_letters: lost.map(|(id, _)| IdDigest::of(id)).collect(),
+        }
     }
 
     /// Returns whether the stream contains an event.
@@ -277,7 +315,7 @@ impl State {
         (self.wire, self.acks) = (Vec::new(), Vec::new());
         for _ in 0..others {
             let (id, batch) = (format!("other-{}", self.stream.len()), self.stream.len() as u64);
-            self.stream.push(Record { id, position: None, batch, split: false, late: false });
+            self.stream.push(Record { id, position: None, batch, split: false, late: false, removed: false });
         }
         self.ended = self.generations;
     }
@@ -289,7 +327,7 @@ impl State {
 
     fn at(&self, sequence: u64) -> Option<Option<Position>> {
         let record = self.stream.get(usize::try_from(sequence).ok()?.checked_sub(1)?)?;
-        Some(record.position)
+        (!record.removed).then_some(record.position)
     }
 
     /// Returns the last event with a position.
@@ -298,7 +336,7 @@ impl State {
         let event = |(before, record): (usize, &Record)| {
             Some(StoredEvent { sequence: before as u64 + 1, position: record.position? })
         };
-        numbered.filter(|(_, record)| !record.late).find_map(event)
+        numbered.filter(|(_, record)| !record.late && !record.removed).find_map(event)
     }
 
     fn chance(&mut self, chance: f64) -> bool {
@@ -324,7 +362,7 @@ impl State {
             if self.chance(other_publisher) {
                 let id = format!("other-{}", self.stream.len());
                 let batch = self.stream.len() as u64;
-                self.stream.push(Record { id, position: None, batch, split: false, late: false });
+                self.stream.push(Record { id, position: None, batch, split: false, late: false, removed: false });
             }
         }
     }
@@ -356,7 +394,7 @@ impl State {
         let batch = self.stream.len() as u64;
         let torn = arrived.len() < sent;
         for Message { id, position, split, late } in arrived {
-            self.stream.push(Record { id: id.clone(), position: Some(position), batch, split, late });
+            self.stream.push(Record { id: id.clone(), position: Some(position), batch, split, late, removed: false });
             self.seen.insert(id, (now, self.stream.len() as u64));
         }
         if torn {
@@ -374,18 +412,19 @@ impl State {
 
     /// Returns the ids of all events.
     fn all(&self) -> Stored {
-        let events = self.stream.iter().filter(|record| record.position.is_some());
+        let events = self.stream.iter().filter(|record| record.position.is_some() && !record.removed);
         Stored { ids: events.map(|record| IdDigest::of(&record.id)).collect(), ..Stored::default() }
     }
 
     fn stored(&self, from: &Position) -> Stored {
-        let placed = |record: &&Record| record.position.is_some() && !record.late;
+        let placed = |record: &&Record| record.position.is_some() && !record.late && !record.removed;
         let is_past = |record: &Record| record.position.is_some_and(|position| from.at_or_before(&position));
         // The stream is read from the first event after which all events are past the position.
         let first = self.stream.iter().position(|record| placed(&record) && is_past(record));
         let before = &self.stream[..first.unwrap_or(self.stream.len())];
         let begin = before.iter().rposition(|record| placed(&record)).map_or(0, |last| last + 1);
-        let late: Vec<_> = self.stream.iter().enumerate().skip(begin).filter(|(_, record)| record.late).collect();
+        let late: Vec<_> =
+            self.stream.iter().enumerate().skip(begin).filter(|(_, record)| record.late && !record.removed).collect();
         let ours = self.stream.iter().filter(placed).filter_map(|record| Some((&record.id, record.position?)));
         let mut past: Vec<_> = ours.filter(|(_, position)| from.at_or_before(position)).collect();
         // The order holds only for each key. But one read-back must return everything up to some position.
@@ -551,7 +590,7 @@ impl Sink for SimulatedSink {
         let mut state = self.broker.lock();
         state.deliver();
         let found = |(record, sequence): (&Record, u64)| {
-            let position = record.position.filter(|_| record.late)?;
+            let position = record.position.filter(|_| record.late && !record.removed)?;
             Some((*numbers.get(&(position.commit_lsn, position.ordinal))?, sequence))
         };
         Ok(state.stream.iter().zip(1..).filter_map(found).collect())

@@ -84,6 +84,24 @@ impl MemoryCheckpoints {
         *stored = rows.last().cloned();
     }
 
+    /// Returns a store with the present content of this one.
+    #[must_use]
+    pub fn backup(&self) -> Self {
+        let backup = Self::new(0.0, 0);
+        backup.restore(self);
+        backup
+    }
+
+    /// Replaces the content by that of a backup.
+    pub fn restore(&self, backup: &Self) {
+        let content = {
+            let backup = backup.lock();
+            (backup.stored.clone(), backup.rows.clone())
+        };
+        let mut state = self.lock();
+        (state.stored, state.rows) = content;
+    }
+
     /// Ends all faults.
     pub fn heal(&self) {
         self.lock().failing = 0.0;

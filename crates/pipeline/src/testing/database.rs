@@ -76,6 +76,8 @@ pub(super) struct State {
     renamed_at: Lsn,
     /// Whether sources return snapshots of the visible rows.
     looks: bool,
+    /// The events whose rows were deleted.
+    deleted: HashSet<String>,
 }
 
 impl Database {
@@ -102,6 +104,7 @@ impl Database {
             unpublished: HashSet::new(),
             renamed_at: Lsn::ZERO,
             looks: false,
+            deleted: HashSet::new(),
         })))
     }
 
@@ -218,6 +221,33 @@ impl Database {
         state.disconnects += 1;
     }
 
+    /// Deletes the rows that are visible in a snapshot and older than `keep`, except those of some events.
+    pub fn delete_rows(&self, visible: &Visible, keep: Duration, except: &HashSet<String>) {
+        let mut state = self.lock();
+        let now = state.started.elapsed();
+        let old = state.transactions.iter().filter(|tx| visible.shows(tx.end_lsn.0) && tx.at + keep <= now);
+        let ids: Vec<_> =
+            old.flat_map(|tx| tx.changes.iter().flatten()).filter(|id| !except.contains(*id)).cloned().collect();
+        state.deleted.extend(ids);
+    }
+
+    /// Returns the events whose rows were deleted.
+    #[must_use]
+    pub fn deleted_rows(&self) -> HashSet<String> {
+        self.lock().deleted.clone()
+    }
+
+    /// Sets which rows are deleted, as a restore does.
+    pub fn set_deleted_rows(&self, ids: HashSet<String>) {
+        self.lock().deleted = ids;
+    }
+
+    /// Returns the end of the WAL.
+    #[must_use]
+    pub fn wal_end(&self) -> Lsn {
+        self.lock().wal_end()
+    }
+
     /// Ends the current connection.
     pub fn disconnect(&self) {
         self.lock().disconnects += 1;
@@ -276,6 +306,13 @@ impl State {
     /// Returns whether the rows of a transaction are in today's outbox table.
     pub(super) fn is_in_table(&self, transaction: &Transaction) -> bool {
         transaction.end_lsn > self.renamed_at
+    }
+
+    /// Returns the rows of today's outbox table: the id, and the transaction that wrote it.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (&String, u64)> {
+        let in_table = self.transactions[..self.visible()].iter().filter(|tx| self.is_in_table(tx));
+        let rows = in_table.flat_map(|tx| tx.changes.iter().flatten().map(|id| (id, tx.end_lsn.0)));
+        rows.filter(|(id, _)| !self.deleted.contains(*id))
     }
 
     /// Returns whether the database ever went back to an earlier time.
@@ -390,7 +427,7 @@ impl Source for ScriptedSource {
                 if wal_end > self.reported {
                     self.reported = wal_end;
                     if state.looks {
-                        let visible = Visible { snapshot: wal_end.0.to_string(), after: Lsn::ZERO };
+                        let visible = snapshot(wal_end);
                         self.queue.push_back(Frame::Horizon(Horizon { lsn: wal_end, visible }));
                     }
                     return Ok(Frame::Keepalive { wal_end });
@@ -432,6 +469,11 @@ impl Source for ScriptedSource {
         self.connected = false;
         Ok(())
     }
+}
+
+/// Returns the snapshot at a position. The id of a simulated transaction is the position of its end.
+pub(super) fn snapshot(at: Lsn) -> Visible {
+    Visible { snapshot: format!("{next}:{next}:", next = at.0 + 1), after: Lsn::ZERO }
 }
 
 /// The number of ordering keys.

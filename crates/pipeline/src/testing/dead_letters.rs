@@ -24,6 +24,8 @@ struct State {
     slow: Duration,
     /// Whether another relay has taken over the dead letters since this one read them.
     taken: bool,
+    /// Whether it names published dead letters among those that a catch-up must skip, which is wrong.
+    names_published: bool,
     random: fastrand::Rng,
 }
 
@@ -33,6 +35,8 @@ struct Record {
     state: DeadLetterState,
     /// Whether it is not settled yet.
     open: bool,
+    /// Where it was published.
+    sequence: Option<u64>,
 }
 
 impl Record {
@@ -58,6 +62,7 @@ impl MemoryDeadLetters {
             failing,
             slow,
             taken: false,
+            names_published: false,
             random,
         })))
     }
@@ -78,6 +83,22 @@ impl MemoryDeadLetters {
         };
         let mut state = self.lock();
         (state.dead_letters, state.count) = content;
+    }
+
+    /// Makes the store wrong on purpose: a catch-up skips the rows of published dead letters, too.
+    pub fn name_published_ones(&self) {
+        self.lock().names_published = true;
+    }
+
+    /// Returns the event ids of the published dead letters, with their sequences.
+    #[must_use]
+    pub fn published(&self) -> Vec<(String, u64)> {
+        let state = self.lock();
+        state
+            .dead_letters
+            .values()
+            .filter_map(|record| Some((id(&record.dead_letter.event), record.sequence?)))
+            .collect()
     }
 
     /// Ends all faults.
@@ -174,7 +195,7 @@ impl State {
             return record.open(*number);
         }
         let number = self.dead_letters.last_key_value().map_or(1, |(last, _)| last + 1);
-        let record = Record { dead_letter: dead_letter.clone(), state: dead_letter.state, open: true };
+        let record = Record { dead_letter: dead_letter.clone(), state: dead_letter.state, open: true, sequence: None };
         let open = record.open(number);
         self.dead_letters.insert(number, record);
         open
@@ -183,7 +204,9 @@ impl State {
     fn settle(&mut self, number: u64, outcome: &Outcome) {
         let Some(record) = self.dead_letters.get_mut(&number) else { return };
         match outcome {
-            Outcome::Stored(_) => (record.state, record.open) = (DeadLetterState::Stored, false),
+            Outcome::Stored(sequence) => {
+                (record.state, record.open, record.sequence) = (DeadLetterState::Stored, false, *sequence)
+            }
             Outcome::Discarded => record.open = false,
             // A dead letter that the operator has discarded meanwhile stays discarded.
             Outcome::Refused { .. } if record.state == DeadLetterState::Discarded => {}
@@ -217,8 +240,10 @@ impl DeadLetters for MemoryDeadLetters {
             let dead_letters = dead_letters.filter(|dead_letter| dead_letter.position.commit_lsn >= since.commit_lsn);
             let open = state.dead_letters.iter().filter(|(_, record)| record.open);
             let event = |record: &Record| (record.dead_letter.place(), record.dead_letter.event.id_digest());
-            let unpublished =
-                state.dead_letters.values().filter(|record| ids && record.state != DeadLetterState::Stored);
+            let unpublished = state
+                .dead_letters
+                .values()
+                .filter(|record| ids && (record.state != DeadLetterState::Stored || state.names_published));
             KnownDeadLetters {
                 ids: unpublished.filter_map(|record| event(record).1).collect(),
                 events: open.clone().map(|(_, record)| event(record)).collect(),

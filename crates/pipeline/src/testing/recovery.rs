@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
-use super::database::{OUTBOX, frame, frames, layout};
+use super::database::{OUTBOX, frame, frames, layout, snapshot};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
 use crate::dead_letter::Witnessed;
 use crate::recovery::{
@@ -16,8 +16,8 @@ use crate::recovery::{
     SlotPosition, Snapshot,
 };
 use crate::{
-    Confirmed, DeadLetterOptions, DeadLetterState, Frame, IdDigest, Identity, Pipeline, PipelineOptions, PipelineParts,
-    Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
+    Confirmed, DeadLetterOptions, DeadLetterState, DeadLetters, Frame, IdDigest, Identity, Pipeline, PipelineOptions,
+    PipelineParts, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
@@ -111,18 +111,8 @@ impl Repair {
     /// Returns the ids of the table's rows that are not visible in a snapshot.
     fn rows_not_in(&self, stored: Option<&Visible>) -> Vec<String> {
         let state = self.database.lock();
-        let in_table = state.transactions[..state.visible()].iter().filter(|tx| state.is_in_table(tx));
-        let not_stored = in_table.filter(|tx| stored.is_none_or(|stored| !is_visible(tx, stored)));
-        not_stored.flat_map(|tx| tx.changes.iter().flatten().cloned()).collect()
-    }
-}
-
-/// Returns whether a transaction is visible in a snapshot: whether it was committed before a position.
-fn is_visible(transaction: &Transaction, snapshot: &Visible) -> bool {
-    match snapshot.snapshot.split_once(':') {
-        // A recovery has made it from the rows' writers, which are these positions here.
-        Some((first, _)) => first.parse().is_ok_and(|first: u64| transaction.end_lsn.0 < first),
-        None => snapshot.snapshot.parse().is_ok_and(|end: u64| transaction.end_lsn.0 <= end),
+        let not_stored = state.rows().filter(|(_, writer)| stored.is_none_or(|stored| !stored.shows(*writer)));
+        not_stored.map(|(id, _)| id.clone()).collect()
     }
 }
 
@@ -195,12 +185,12 @@ impl Site for Repair {
             (state.slot_dropped, state.slot_confirmed) = (false, end);
         }
         let history = state.identity().history;
-        let visible = Visible { snapshot: end.0.to_string(), after: Lsn::ZERO };
+        let visible = snapshot(end);
         Ok(Snapshot { at: Confirmed { history, lsn: end }, visible, rows: self.rows.len() as u64 })
     }
 }
 
-/// The simulated table has uuids and no copied rows, and the stream removes no messages.
+/// The simulated table has uuids and no copied rows.
 impl Rows for Repair {
     fn names(&self) -> (&str, String) {
         ("OUTBOX", "public.outbox".to_owned())
@@ -211,18 +201,15 @@ impl Rows for Repair {
     }
 
     async fn stream_is_whole(&self) -> Result<bool, Fault> {
-        Ok(true)
+        Ok(self.broker.is_whole())
     }
 
     async fn remains(&self) -> Result<Remains, Fault> {
-        Ok(Remains { events: self.broker.stored().iter().map(|id| IdDigest::of(id)).collect(), ..Remains::default() })
+        Ok(self.broker.remains(&self.dead_letters.published()))
     }
 
     async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
-        let state = self.database.lock();
-        for tx in state.transactions[..state.visible()].iter().filter(|tx| state.is_in_table(tx)) {
-            tx.changes.iter().flatten().for_each(|id| each(IdDigest::of(id), tx.end_lsn.0));
-        }
+        self.database.lock().rows().for_each(|(id, writer)| each(IdDigest::of(id), writer));
         Ok(())
     }
 
@@ -246,8 +233,8 @@ impl Rows for Repair {
         Ok(self.rows_not_in(Some(stored)).iter().map(|id| IdDigest::of(id)).collect())
     }
 
-    async fn ids_stored(&self, _: &Position) -> Result<HashSet<IdDigest>, Fault> {
-        Ok(self.broker.stored().iter().map(|id| IdDigest::of(id)).collect())
+    async fn ids_stored(&self, from: &Position) -> Result<HashSet<IdDigest>, Fault> {
+        Ok(&self.broker.ids() | &self.dead_letters.load(from, true).await?.ids)
     }
 
     async fn ids_in_slot(&self, slot: &KeptSlot, each: impl FnMut(IdDigest)) -> Result<(), Fault> {

@@ -109,8 +109,6 @@ pub enum OldPartitions {
 /// What one clean-up did to a partitioned table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionChanges {
-    /// The partitions that were created.
-    pub created: Vec<String>,
     /// The partitions that were dropped.
     pub dropped: Vec<String>,
     /// The partitions that were detached.
@@ -316,21 +314,19 @@ impl Cleaner {
         self.control.rows_within(context, &format!("SET LOCAL statement_timeout = 0; {sql}"), LONG_LIMIT).await
     }
 
-    /// Creates partitions for the next periods, and removes old ones. If those are dropped, old rows of the default partition are deleted, too.
+    /// Creates partitions for the next periods, and returns their names.
     ///
     /// # Errors
     ///
     /// The table is not partitioned by a time, the role does not own it, or any fault of the connection.
-    pub async fn partitions(
-        &mut self,
-        clean_up: &CleanUp<'_>,
+    pub async fn create_partitions(
+        &self,
+        table: &TableName,
         period: Duration,
-        old: OldPartitions,
-    ) -> Result<PartitionChanges, Fault> {
-        self.control.check_policies().await?;
+        is_polled: bool,
+    ) -> Result<Vec<String>, Fault> {
         self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
-        let (mut created, mut removed) = (Vec::new(), Vec::new());
-        let table = clean_up.table;
+        let mut created = Vec::new();
         for row in self.control.rows(&format!("look for partitions of {table}"), &missing(table, period)).await? {
             let name = TableName::new(&table.schema, suffixed(&table.name, &format!("_p{}", text(&row, "name"))));
             let sql = format!(
@@ -340,10 +336,7 @@ impl Cleaner {
                 quote_literal(text(&row, "start")),
                 quote_literal(text(&row, "stop"))
             );
-            let sql = match clean_up.polled {
-                Some(_) => format!("{sql}; {}", restrict_partition_sql(table, &name)),
-                None => sql,
-            };
+            let sql = if is_polled { format!("{sql}; {}", restrict_partition_sql(table, &name)) } else { sql };
             match self.control.rows(&format!("create partition {name}"), &sql).await {
                 Ok(_) => created.push(name.to_string()),
                 // The default partition already contains rows of this period.
@@ -351,6 +344,23 @@ impl Cleaner {
                 Err(fault) => return Err(fault),
             }
         }
+        self.control.set(&[("lock_timeout", "1s")]).await?;
+        Ok(created)
+    }
+
+    /// Removes old partitions. If they are dropped, old rows of the default partition are deleted, too.
+    ///
+    /// # Errors
+    ///
+    /// As for [`create_partitions`](Self::create_partitions).
+    pub async fn remove_partitions(
+        &mut self,
+        clean_up: &CleanUp<'_>,
+        old: OldPartitions,
+    ) -> Result<PartitionChanges, Fault> {
+        self.control.check_policies().await?;
+        self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
+        let (table, mut removed) = (clean_up.table, Vec::new());
         for (name, quoted) in self.due_partitions(clean_up).await? {
             if self.remove_partition(clean_up, (&name, &quoted), old).await? {
                 removed.push(name);
@@ -359,14 +369,14 @@ impl Cleaner {
         self.control.set(&[("lock_timeout", "1s")]).await?;
         if old == OldPartitions::Detach {
             // Rows that are deleted from the default partition would be missing in the archive.
-            return Ok(PartitionChanges { created, detached: removed, ..PartitionChanges::default() });
+            return Ok(PartitionChanges { detached: removed, ..PartitionChanges::default() });
         }
         let default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
         let default = format!("SELECT {LEAF} FROM {} AND {default}", leaves(table));
         let default = self.control.rows(&clean_up.context(), &default).await?;
         let default: Vec<DeleteRange> = default.iter().map(DeleteRange::leaf).collect();
         let deleted = self.delete_from(clean_up, &default).await?;
-        Ok(PartitionChanges { created, dropped: removed, detached: Vec::new(), deleted })
+        Ok(PartitionChanges { dropped: removed, detached: Vec::new(), deleted })
     }
 
     /// Returns the partitions that are old enough and whose rows may all be deleted: the name, and the quoted name.

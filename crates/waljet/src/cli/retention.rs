@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
-use waljet_pipeline::Checkpoints;
+use waljet_pipeline::{Checkpoint, Checkpoints};
 use waljet_postgres::{Cleaner, SharedControl, slot, timeline_start};
 
 use super::{Global, runtime};
@@ -14,7 +14,7 @@ use crate::config::units::human_bytes;
 use crate::config::{Config, RetentionMode};
 use crate::error::{RETENTION, halt};
 use crate::relay::checkpoint::Store;
-use crate::relay::retention::{Stored, clean_up, dead_letter_ids, old_partitions};
+use crate::relay::retention::{Stored, check_broker, clean_up, dead_letter_ids, old_partitions};
 use crate::relay::source::is_read;
 use crate::render::{Exit, Failure, data, note, table};
 
@@ -46,10 +46,20 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
             true => Cleaner::connect(connect, &config.source.slot).await?.ok_or_else(busy)?,
             false => Cleaner::preview(connect).await?,
         };
-        let stored = Box::pin(stored(&config, cleaner.history(), args)).await?;
+        let has_partitions = args.yes && config.retention.mode == Some(RetentionMode::Partitions);
+        let (checkpoint, stored) = Box::pin(stored(&config, cleaner.history(), args)).await?;
+        // Producers need their partitions also while the broker is away.
+        let mut created = Vec::new();
+        for (_, name) in config.tables().filter(|_| has_partitions) {
+            created.push(cleaner.create_partitions(name, config.retention.partition, config.polls()).await?);
+        }
         let dead = dead_letter_ids(&config).await?;
+        match Box::pin(check_broker(&config, &checkpoint)).await {
+            Err(fault) if !args.yes => note(&format!("--yes would remove nothing now: {}", fault.summary())),
+            checked => checked?,
+        }
         let mut all = Vec::new();
-        for (table, name) in config.tables() {
+        for (index, (table, name)) in config.tables().enumerate() {
             let Some(clean_up) = clean_up(&config, (table, name), &stored, &dead) else {
                 note(&format!(
                     "{name} has no column with the time of the insert: only a running relay can clean it up"
@@ -61,11 +71,10 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
                 "table": name.to_string(), "rows": estimate.rows, "due": estimate.due, "bytes": estimate.bytes,
                 "partitions_due": estimate.partitions, "deleted": 0,
             });
-            if args.yes && config.retention.mode == Some(RetentionMode::Partitions) {
-                let changes =
-                    cleaner.partitions(&clean_up, config.retention.partition, old_partitions(&config)).await?;
+            if has_partitions {
+                let changes = cleaner.remove_partitions(&clean_up, old_partitions(&config)).await?;
                 report["deleted"] = json!(changes.deleted);
-                report["partitions_created"] = json!(changes.created);
+                report["partitions_created"] = json!(created.get(index));
                 report["partitions_dropped"] = json!(changes.dropped);
                 report["partitions_detached"] = json!(changes.detached);
             } else if args.yes {
@@ -79,7 +88,7 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
 }
 
 /// Reads which rows of a server with this history are in the stream.
-async fn stored(config: &Config, history: History, args: &Retention) -> Result<Stored, Fault> {
+async fn stored(config: &Config, history: History, args: &Retention) -> Result<(Checkpoint, Stored), Fault> {
     let missing = || {
         halt(RETENTION, "no stored checkpoint shows which rows of this server are in the stream")
             .hint("let the relay run for some seconds first")
@@ -106,7 +115,7 @@ async fn stored(config: &Config, history: History, args: &Retention) -> Result<S
         }
     }
     let mut stored = Stored::of(history);
-    if stored.add(&checkpoint, Instant::now()) { Ok(stored) } else { Err(missing()) }
+    if stored.add(&checkpoint, Instant::now()) { Ok((checkpoint, stored)) } else { Err(missing()) }
 }
 
 fn text(config: &Config, all: &[Value]) -> String {

@@ -43,6 +43,12 @@ impl RelayDeadLetters {
         }
     }
 
+    /// Returns whether the store has lost dead letters. Those in the database go back together with their events.
+    pub(crate) async fn went_back(&self) -> Result<bool, Fault> {
+        let Self::Nats(bucket) = self else { return Ok(false) };
+        Box::pin(bucket.went_back()).await
+    }
+
     /// Takes the configured store for a relay, whose operator may have accepted that it lost dead letters.
     pub(crate) fn for_relay(config: &Config, accepts_gap: bool) -> Self {
         let store = Self::new(config);

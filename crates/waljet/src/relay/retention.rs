@@ -1,4 +1,5 @@
-//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in the stream.
+//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in the stream,
+//! and the stream confirms that checkpoint.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -9,6 +10,7 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 use waljet_event::History;
 use waljet_fault::{Code, Fault};
+use waljet_pipeline::clean_up::BrokerState;
 use waljet_pipeline::dead_letter::Scope;
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, OutboxTable};
@@ -16,6 +18,7 @@ use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, OldPartitions, PartitionChanges, SharedControl, TableName};
 
 use crate::config::{CheckpointStore, Config, RetentionMode};
+use crate::error::{RETENTION, halt};
 use crate::relay::assemble::Views;
 use crate::relay::checkpoint::Store;
 use crate::relay::dead_letters::RelayDeadLetters;
@@ -81,6 +84,15 @@ async fn clean(
         *cleaner = Some((found, config.fitted().await?));
     }
     let Some((cleaner, config)) = cleaner else { return Ok(()) };
+    // Producers need their partitions also while the broker is away.
+    if mode == RetentionMode::Partitions {
+        for (_, name) in config.tables() {
+            let created = cleaner.create_partitions(name, config.retention.partition, config.polls()).await?;
+            if !created.is_empty() {
+                info!(table = %name, created = created.join(", "), "partitions changed");
+            }
+        }
+    }
     let Some(checkpoint) = Store::new(config, SharedControl::default()).load().await? else { return Ok(()) };
     if checkpoint.confirmed.history != cleaner.history() {
         return Err(Fault::new(
@@ -88,19 +100,20 @@ async fn clean(
             "the checkpoint belongs to another cluster or timeline",
         ));
     }
-    if !stored.add(&checkpoint, Instant::now()) {
+    if checkpoint.stream.is_none() || !stored.add(&checkpoint, Instant::now()) {
         return Ok(());
     }
     let dead = dead_letter_ids(config).await?;
+    Box::pin(check_broker(config, &checkpoint)).await?;
     for (table, name) in config.tables() {
         let Some(clean_up) = clean_up(config, (table, name), stored, &dead) else { continue };
         if mode == RetentionMode::Partitions {
-            let PartitionChanges { created, dropped, detached, deleted } =
-                cleaner.partitions(&clean_up, config.retention.partition, old_partitions(config)).await?;
+            let PartitionChanges { dropped, detached, deleted } =
+                cleaner.remove_partitions(&clean_up, old_partitions(config)).await?;
             views.count_deleted(deleted);
-            if !created.is_empty() || !dropped.is_empty() || !detached.is_empty() {
-                let [created, dropped, detached] = [created, dropped, detached].map(|names| names.join(", "));
-                info!(table = %name, created, dropped, detached, "partitions changed");
+            if !dropped.is_empty() || !detached.is_empty() {
+                let [dropped, detached] = [dropped, detached].map(|names| names.join(", "));
+                info!(table = %name, dropped, detached, "partitions changed");
             }
             continue;
         }
@@ -112,6 +125,25 @@ async fn clean(
         }
     }
     Ok(())
+}
+
+/// Checks that the broker still has what the checkpoint counts as stored. Otherwise a catch-up needs the rows.
+pub(crate) async fn check_broker(config: &Config, checkpoint: &Checkpoint) -> Result<(), Fault> {
+    let (nats, name) = (&config.nats, config.stream.stream.as_str());
+    let Some(seen) = checkpoint.stream.as_ref().filter(|seen| seen.stream == name) else {
+        let what = format!("the stored checkpoint does not show which rows are in stream {name:?}");
+        return Err(halt(RETENTION, what).hint("let the relay run for some seconds first: waljet run"));
+    };
+    let client = waljet_jetstream::connect(nats).await?;
+    let stream = waljet_jetstream::mark(&client, nats, (name, &config.stream.subject_space)).await?;
+    let found = match seen.to_look_for(&stream) {
+        Some(event) => waljet_jetstream::event_at(&client, nats, name, event.sequence).await?,
+        None => None,
+    };
+    let is_whole = waljet_jetstream::is_whole(&client, nats, name).await?;
+    let dead_letters_went_back = RelayDeadLetters::new(config).went_back().await?;
+    let confirmed = BrokerState { stream, found, is_whole, dead_letters_went_back }.confirms(seen);
+    confirmed.map_err(|fault| Fault { message: format!("no row is deleted: {}", fault.message), ..fault })
 }
 
 /// Returns the ids of the open dead letters, and of the events that wait for them.

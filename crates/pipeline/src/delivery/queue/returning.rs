@@ -341,6 +341,11 @@ impl Queue {
     pub(super) fn retry_stored(&mut self, dead_letter: u64, sequence: u64) {
         self.dead_letters.open.stored(dead_letter);
         self.dead_letters.in_transit.settled.push((dead_letter, Outcome::Stored(Some(sequence))));
+        // No position moves for a dead letter. The checkpoint must still show a stream that loses it.
+        self.progress.send_if_modified(|progress| {
+            let stream = progress.stream.as_mut().filter(|stream| stream.last_sequence < sequence);
+            stream.map(|stream| stream.last_sequence = sequence).is_some()
+        });
     }
 
     fn store_failed(&mut self, fault: &Fault) {

@@ -82,9 +82,7 @@ impl Site for Servers {
     }
 
     async fn dead_letters_went_back(&self) -> Result<bool, Fault> {
-        // Those in the database go back together with their events.
-        let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(&self.config) else { return Ok(false) };
-        Box::pin(bucket.went_back()).await
+        RelayDeadLetters::new(&self.config).went_back().await
     }
 
     async fn accept_dead_letters(&self) -> Result<(), Fault> {

@@ -1,0 +1,94 @@
+//! Counts the messages that a stream lost, and how many of them a recovery can restore.
+
+use std::collections::HashSet;
+
+use tracing::{info, warn};
+use waljet_event::{Lsn, Position};
+use waljet_fault::Fault;
+
+use super::{Found, KeptSlot, Rows};
+use crate::error::STREAM_WENT_BACK;
+use crate::{StreamMark, Visible};
+
+/// A stream that no longer is as the checkpoint saw it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Loss<'a> {
+    /// The stream according to the checkpoint.
+    pub(super) seen: &'a StreamMark,
+    /// The snapshot of the checkpoint.
+    pub(super) visible: Option<&'a Visible>,
+    /// The stream as it is.
+    pub(super) now: &'a StreamMark,
+}
+
+impl Loss<'_> {
+    /// Logs how many of the lost messages have no row any more, and returns that number. The recovery does not read the
+    /// rows that are visible in `stored`.
+    pub(super) async fn report(
+        self,
+        site: &impl Rows,
+        found: &Found,
+        (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
+    ) -> Option<u64> {
+        let (stream, lost) = (site.names().0, self.messages());
+        if lost == 0 {
+            return Some(0);
+        }
+        // The count is for the operator. The recovery does not depend on it.
+        let rows = if found.rows_have_xid { self.rows(site, found, (kept, stored)).await.ok() } else { None };
+        let missing = rows.map(|rows| lost.saturating_sub(rows));
+        let code = STREAM_WENT_BACK;
+        match missing {
+            Some(0) => info!(stream, lost, "the outbox has the rows of all messages that the stream lost"),
+            Some(missing) => warn!(
+                %code, stream, lost, not_restored = missing,
+                "{missing} of the {lost} messages that the stream lost cannot be restored: the outbox has no rows for them. \
+                 Clean-up has deleted these rows, or the messages came from another publisher, or had expired before"
+            ),
+            None => warn!(
+                %code, stream, lost,
+                "the stream lost {lost} messages; those whose rows were deleted cannot be restored, and their number is not known"
+            ),
+        }
+        missing
+    }
+
+    /// Returns how many messages were lost: those after the last one that is known to have survived.
+    fn messages(&self) -> u64 {
+        let Self { seen, now, .. } = self;
+        let survived = match (now.event, seen.event) {
+            (Some(last), Some(known)) if last.position.at_or_before(&known.position) => last.sequence,
+            (None, _) if now.created == seen.created && now.last_sequence < seen.last_sequence => now.last_sequence,
+            _ => 0,
+        };
+        seen.last_sequence.saturating_sub(survived)
+    }
+
+    /// Counts the rows whose events were stored, and that the recovery will publish again.
+    async fn rows(
+        &self,
+        site: &impl Rows,
+        found: &Found,
+        (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
+    ) -> Result<u64, Fault> {
+        let start = Position { history: found.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };
+        let present = site.ids_stored(&start).await?;
+        let (mut certain, mut recent) = (0, HashSet::new());
+        site.writers(|id, transaction| {
+            let shows = |snapshot: Option<&Visible>| snapshot.is_some_and(|snapshot| snapshot.shows(transaction));
+            if present.contains(&id) || shows(stored) {
+                return;
+            }
+            if shows(self.visible) {
+                certain += 1;
+            } else {
+                recent.insert(id);
+            }
+        })
+        .await?;
+        // The snapshot is a little older than the position. Only a slot tells which of the later rows were never sent.
+        let Some(slot) = kept else { return Ok(certain) };
+        site.ids_in_slot(slot, |id| _ = recent.remove(&id)).await?;
+        Ok(certain + recent.len() as u64)
+    }
+}

@@ -1,0 +1,390 @@
+//! Seeded runs with everything at once: dead letters and checkpoint in either store, clean-up, a stream with limits and
+//! deleted messages, and database, stream and buckets that go back to a backup.
+//!
+//! Every committed event is stored once and in order, is an open dead letter, or was reported as lost.
+//! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
+
+#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use waljet_event::{Lsn, Timestamp};
+use waljet_fault::Fault;
+use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry};
+use waljet_pipeline::clean_up::BrokerState;
+use waljet_pipeline::error::CATCH_UP_BLIND;
+use waljet_pipeline::recovery::{Policy, after_lost_checkpoint, closes};
+use waljet_pipeline::testing::{
+    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults, Transaction,
+    key, monitor, options,
+};
+use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, PipelineParts, Replace, WindowOptions};
+
+const SEEDS: u64 = 100;
+
+/// How many backups are kept. The stream's age limit is longer than the age of the oldest.
+const BACKUPS: usize = 3;
+
+/// A mistake that is made on purpose, to show that the simulation finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mistake {
+    /// A catch-up takes the ids of published dead letters for stored.
+    TrustsPublishedLetters,
+    /// Nothing notices that a bucket of dead letters went back.
+    TrustsBucket,
+    /// A missing checkpoint counts as a first start.
+    TrustsWipedBroker,
+    /// Clean-up does not ask the broker.
+    TrustsCheckpoint,
+}
+
+/// All servers at one time.
+struct Backup {
+    wal_end: Lsn,
+    slot: Lsn,
+    deleted: HashSet<String>,
+    messages: u64,
+    checkpoints: MemoryCheckpoints,
+    witness: MemoryCheckpoints,
+    dead_letters: MemoryDeadLetters,
+}
+
+/// What was wrong at the end of a run.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Findings {
+    lost: Vec<String>,
+    duplicated: Vec<String>,
+    reordered: Vec<String>,
+}
+
+struct World {
+    servers: Repair,
+    letters_in_database: bool,
+    has_limits: bool,
+    /// How long clean-up keeps a row.
+    keep: Duration,
+    mistake: Option<Mistake>,
+    backups: Vec<Backup>,
+    /// Events whose rows were gone when the broker lost something. They may be missing, once a gap was reported.
+    without_row: HashSet<String>,
+    reported: HashSet<String>,
+    /// Whether a catch-up was refused, because the stream no longer has what is in question.
+    is_blind: bool,
+    random: fastrand::Rng,
+    log: Vec<String>,
+}
+
+/// Single events or small groups, over about a minute.
+fn transactions(random: &mut fastrand::Rng) -> Vec<Transaction> {
+    let (mut at, mut events) = (Duration::ZERO, (1..).map(|number| Some(format!("event-{number}"))));
+    let transaction = |number: u64| {
+        at += Duration::from_millis(random.u64(0..1_000));
+        let changes = events.by_ref().take(random.usize(0..4)).collect();
+        Transaction { at, commit_lsn: Lsn(number * 1_000), end_lsn: Lsn(number * 1_000 + 96), changes }
+    };
+    (1..120).map(transaction).collect()
+}
+
+impl World {
+    fn new(seed: u64, mistake: Option<Mistake>) -> Self {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey][random.usize(..3)];
+        let broker = Broker::new(fence, BrokerFaults::default(), Duration::from_millis(500), random.u64(..));
+        broker.refuse((0..5).map(|_| format!("event-{}", random.u32(1..170))).collect::<Vec<_>>());
+        let database = Database::new(transactions(&mut random), broker.clone(), SourceFaults::default(), seed);
+        database.show_visible();
+        let checkpoints = MemoryCheckpoints::new(0.0, seed);
+        let checkpoints = if random.bool() { checkpoints.in_the_database() } else { checkpoints };
+        let servers = Repair::new(&database, &broker, &checkpoints, seed);
+        if mistake == Some(Mistake::TrustsPublishedLetters) {
+            servers.dead_letters.name_published_ones();
+        }
+        database.set_dead_letters(servers.dead_letters.clone(), []);
+        let (letters_in_database, has_limits) = (random.bool(), random.bool());
+        let keep = Duration::from_secs([0, 5, 30, 1_000][random.usize(..4)]);
+        let in_database = checkpoints.in_database();
+        let log = vec![format!(
+            "{fence:?}; in the database: checkpoint {in_database}, letters {letters_in_database}; rows stay {keep:?}"
+        )];
+        let (without_row, reported) = (HashSet::new(), HashSet::new());
+        let (backups, is_blind) = (Vec::new(), false);
+        Self {
+            servers,
+            letters_in_database,
+            has_limits,
+            keep,
+            mistake,
+            backups,
+            without_row,
+            reported,
+            is_blind,
+            random,
+            log,
+        }
+    }
+
+    /// Runs a relay for a while, and closes the gap that ends it. Returns whether there was one.
+    async fn relay(&mut self, life: Duration) -> bool {
+        let servers = &self.servers;
+        let parts = PipelineParts {
+            source: servers.database.source(),
+            sink: servers.broker.sink(),
+            checkpoints: servers.checkpoints.of_another_process(),
+            dead_letters: servers.witnessed(),
+        };
+        let checkpoint_interval = Duration::from_millis(self.random.u64(1..1_000));
+        let options = PipelineOptions { checkpoint_interval, ..options() };
+        let pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), self.random.u64(..));
+        let (stop, stopped) = watch::channel(false);
+        let meanwhile = async {
+            sleep(life / 2).await;
+            self.retry_some();
+            self.clean_up().await;
+            sleep(life / 2).await;
+            // Otherwise it is killed.
+            if self.random.bool() {
+                stop.send_replace(true);
+                sleep(Duration::from_secs(10)).await;
+            }
+        };
+        let gap = tokio::select! {
+            biased;
+            ended = pipeline.run(stopped) => ended.err(),
+            () = meanwhile => None,
+        };
+        let Some(gap) = gap else { return false };
+        self.catch_up(gap).await;
+        true
+    }
+
+    /// Runs a catch-up until one does not crash.
+    async fn catch_up(&mut self, gap: Fault) {
+        self.log.push(format!("{}: {}", gap.code, gap.message));
+        assert!(closes(std::slice::from_ref(&gap), Policy::Any), "no catch-up closes it:\n{}", self.log.join("\n"));
+        self.reported.extend(self.without_row.drain());
+        for _ in 0..20 {
+            let crash = Duration::from_millis(if self.random.bool() { self.random.u64(1..200) } else { 60_000 });
+            self.servers.checkpoints = self.servers.checkpoints.of_another_process();
+            match timeout(crash, self.servers.run(Policy::Any)).await {
+                Ok(Ok(())) => return,
+                Ok(Err(fault)) if fault.code == CATCH_UP_BLIND => {
+                    self.is_blind = true;
+                    return;
+                }
+                Ok(Err(fault)) => panic!("{fault:?}:\n{}", self.log.join("\n")),
+                Err(_) => self.clean_up().await,
+            }
+        }
+        panic!("the catch-up does not end:\n{}", self.log.join("\n"));
+    }
+
+    /// An operator removes the cause of some dead letters, and asks for their retry.
+    fn retry_some(&mut self) {
+        for (number, id) in self.servers.dead_letters.in_state(&[Dead]) {
+            if self.random.u8(..3) == 0 {
+                self.log.push(format!("retry of {id}"));
+                self.servers.broker.accept(&id);
+                self.servers.dead_letters.retry(number);
+            }
+        }
+    }
+
+    fn open_dead_letters(&self) -> HashSet<String> {
+        self.servers.dead_letters.in_state(&[Dead, Parked, Retry]).into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Deletes rows, as a job does that runs whatever the relay is doing.
+    async fn clean_up(&self) {
+        let Repair { database, broker, checkpoints, .. } = &self.servers;
+        let Some(checkpoint) = checkpoints.stored().filter(|checkpoint| checkpoint.gap.is_none()) else { return };
+        let (Some(visible), Some(seen)) = (&checkpoint.visible, &checkpoint.stream) else { return };
+        let slot = database.slot_confirmed();
+        let fits =
+            slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(slot));
+        let open = self.open_dead_letters();
+        let dead_letters_went_back = self.servers.witnessed().went_back().await.unwrap();
+        let stream = broker.mark();
+        let found = seen.to_look_for(&stream).and_then(|event| broker.event_at(event.sequence));
+        let state = BrokerState { stream, found, is_whole: broker.is_whole(), dead_letters_went_back };
+        let is_confirmed = state.confirms(seen).is_ok() || self.mistake == Some(Mistake::TrustsCheckpoint);
+        if is_confirmed && (fits || checkpoints.in_database()) {
+            database.delete_rows(visible, self.keep, &open);
+        }
+    }
+
+    /// Takes a backup. The stream removes what is older than all backups: all of it, or a single message.
+    fn back_up(&mut self) {
+        let Repair { database, broker, checkpoints, witness, dead_letters, .. } = &self.servers;
+        self.backups.push(Backup {
+            wal_end: database.wal_end(),
+            slot: database.slot_confirmed(),
+            deleted: database.deleted_rows(),
+            messages: broker.mark().last_sequence,
+            checkpoints: checkpoints.backup(),
+            witness: witness.backup(),
+            dead_letters: dead_letters.backup(),
+        });
+        if self.backups.len() <= BACKUPS {
+            return;
+        }
+        let old = self.backups.remove(0).messages;
+        if self.has_limits && old > 0 {
+            let single = self.random.u64(1..=old);
+            let sequences = if self.random.bool() { 1..=old } else { single..=single };
+            self.log.push(format!("the stream removes {sequences:?}"));
+            broker.remove(sequences);
+        }
+    }
+
+    /// One of the things that operators and power failures do.
+    async fn disturb(&mut self) {
+        let (what, index) = (self.random.u8(..6), self.random.usize(..self.backups.len()));
+        let backup = self.backups.remove(index);
+        // Later backups belong to a history that ends here.
+        self.backups.truncate(index);
+        let Repair { database, broker, checkpoints, .. } = &self.servers;
+        let messages = broker.mark().last_sequence;
+        let name = ["database", "broker", "stream", "buckets", "new stream", "wiped broker"][usize::from(what)];
+        self.log.push(format!("{name}: from {messages} messages to {}, at {}", backup.messages, backup.wal_end.0));
+        if what == 0 {
+            database.go_back(backup.wal_end);
+            database.forget(backup.slot);
+            database.set_deleted_rows(backup.deleted.clone());
+            return self.restore_stores(&backup, true);
+        }
+        self.without_row.extend(database.deleted_rows());
+        // A limit that the docs state: a dead letter is safe once a checkpoint was stored after its retry.
+        let saved = checkpoints.stored().and_then(|stored| stored.stream).map_or(0, |stream| stream.last_sequence);
+        let published = self.servers.dead_letters.published().into_iter();
+        self.reported.extend(published.filter(|(_, sequence)| *sequence > saved).map(|(id, _)| id));
+        match what {
+            1 | 2 => broker.go_back(usize::try_from(messages - backup.messages).unwrap(), 0),
+            4 | 5 => broker.recreate(0),
+            _ => {}
+        }
+        match what {
+            1 | 3 => self.restore_stores(&backup, false),
+            4 => self.backups.clear(),
+            5 => self.wipe_buckets(backup).await,
+            _ => {}
+        }
+    }
+
+    /// Restores the stores of the database, or those of the broker.
+    fn restore_stores(&self, backup: &Backup, of_database: bool) {
+        let Repair { checkpoints, witness, dead_letters, .. } = &self.servers;
+        let has_checkpoint = checkpoints.in_database() == of_database;
+        let has_letters = self.letters_in_database == of_database;
+        if has_checkpoint {
+            checkpoints.restore(&backup.checkpoints);
+        }
+        if has_letters {
+            dead_letters.restore(&backup.dead_letters);
+        }
+        // The count of a bucket is kept beside the checkpoint. A table has none, so nothing may notice that it went back.
+        let is_unwatched = self.letters_in_database || self.mistake == Some(Mistake::TrustsBucket);
+        if if is_unwatched { has_letters } else { has_checkpoint } {
+            witness.restore(&backup.witness);
+        }
+    }
+
+    async fn wipe_buckets(&mut self, backup: Backup) {
+        let before = self.servers.checkpoints.stored();
+        let (checkpoints, witness) = (MemoryCheckpoints::new(0.0, 0), MemoryCheckpoints::new(0.0, 0));
+        let dead_letters = MemoryDeadLetters::new(0.0, Duration::ZERO, 0);
+        self.restore_stores(&Backup { checkpoints, witness, dead_letters, ..backup }, false);
+        self.backups.clear();
+        let Repair { database, checkpoints, .. } = &self.servers;
+        // The store in JetStream answers so if it finds nothing for a slot that was read.
+        if let Some(before) = before.filter(|_| checkpoints.stored().is_none())
+            && self.mistake != Some(Mistake::TrustsWipedBroker)
+        {
+            let slot = Confirmed { lsn: database.slot_confirmed(), ..before.confirmed };
+            checkpoints.save(&after_lost_checkpoint(slot, Timestamp(0)), Replace::Anything).await.unwrap();
+        }
+    }
+
+    fn findings(&self) -> Findings {
+        let (ledger, stored, open) =
+            (self.servers.database.ledger(), self.servers.broker.stored(), self.open_dead_letters());
+        let mut findings = Findings::default();
+        for id in &ledger {
+            match stored.iter().filter(|stored| *stored == id).count() + usize::from(open.contains(id)) {
+                0 if !self.is_blind && !self.reported.contains(id) => findings.lost.push(id.clone()),
+                0 | 1 => {}
+                _ if self.is_blind && open.contains(id) => {}
+                _ => findings.duplicated.push(id.clone()),
+            }
+        }
+        let mut places: Vec<_> =
+            stored.iter().filter_map(|id| Some((key(id), ledger.iter().position(|event| event == id)?))).collect();
+        places.sort_by(|a, b| a.0.cmp(&b.0));
+        let reordered = places.windows(2).filter(|pair| pair[0].0 == pair[1].0 && pair[0].1 > pair[1].1);
+        findings.reordered = reordered.map(|pair| ledger[pair[1].1].clone()).collect();
+        findings
+    }
+}
+
+async fn simulate(seed: u64, mistake: Option<Mistake>) -> World {
+    let mut world = World::new(seed, mistake);
+    let troubled = Instant::now() + Duration::from_secs(70);
+    while Instant::now() < troubled && !world.is_blind {
+        let life = Duration::from_millis(world.random.u64(3_000..8_000));
+        if world.relay(life).await {
+            continue;
+        }
+        let is_disturbed = !world.backups.is_empty() && world.random.u8(..3) == 0;
+        if is_disturbed {
+            world.disturb().await;
+        } else {
+            world.back_up();
+        }
+        world.clean_up().await;
+    }
+    // The effect of the last steps may only show now.
+    let mut gaps = 0;
+    while !world.is_blind && world.relay(Duration::from_secs(60)).await {
+        gaps += 1;
+        assert!(gaps < 5, "seed {seed}: the gaps do not end:\n{}", world.log.join("\n"));
+    }
+    world
+}
+
+fn run(seed: u64, mistake: Option<Mistake>) -> World {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(simulate(seed, mistake))
+}
+
+fn seeds() -> std::ops::Range<u64> {
+    let number = |variable| std::env::var(variable).ok()?.parse::<u64>().ok();
+    number("WALJET_SIM_SEED").map_or_else(|| 0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1)
+}
+
+#[test]
+fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_as_lost() {
+    let (mut failures, mut blind) = (Vec::new(), 0);
+    for seed in seeds() {
+        let world = run(seed, None);
+        blind += u64::from(world.is_blind);
+        let findings = world.findings();
+        if findings != Findings::default() {
+            failures.push(format!("WALJET_SIM_SEED={seed} repeats {findings:?}:\n  {}", world.log.join("\n  ")));
+        }
+    }
+    let runs = seeds().count() as u64;
+    println!("{runs} runs; in {blind}, the stream no longer had what a catch-up needed");
+    assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(8)].join("\n"));
+    assert!(runs < SEEDS || blind < runs / 4, "too many runs ended early: {blind}");
+}
+
+#[test]
+fn the_simulation_detects_each_trust_that_loses_events() {
+    use Mistake::{TrustsBucket, TrustsCheckpoint, TrustsPublishedLetters, TrustsWipedBroker};
+    for mistake in [TrustsPublishedLetters, TrustsBucket, TrustsWipedBroker, TrustsCheckpoint] {
+        let loses = |seed, mistake| !run(seed, mistake).findings().lost.is_empty();
+        assert!((0..500).any(|seed| loses(seed, Some(mistake)) && !loses(seed, None)), "{mistake:?} loses nothing");
+    }
+}
