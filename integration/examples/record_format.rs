@@ -8,7 +8,7 @@
 //! WALJET_PROGRAM=$(realpath ../format2/target/debug/waljet) cargo run --package waljet-integration --example record_format
 //! ```
 //!
-//! Arguments choose parts: `words`, `answers`, `relay`. The configurations and the events are
+//! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`. The configurations and the events are
 //! not recorded: they are what the program is given. Format 1 was recorded in the same way, with commit 7dbd240.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +18,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::formats::{
-    CONFIRMED, Format, Members, STORED, STORES, answers, commit, commits, configure, keys, published, read_streams,
-    shape_of_publication, shown,
+    CONFIRMED, Format, Members, STORED, STORES, Shop, answers, commit, commits, configure, keys, published,
+    read_streams, shape_of_publication, shop_answers, shown,
 };
 use waljet_integration::{all_metrics, newest, oldest, program, slot_free, status};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
@@ -49,6 +49,13 @@ async fn main() -> Result<()> {
             // Newer servers accept what older ones stored.
             stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;
         }
+    }
+    if wanted("shop-answers") {
+        let one = Box::pin(shop_answers(newest().await?)).await?;
+        write("shop/answers.txt", &common(&one, &Box::pin(shop_answers(newest().await?)).await?))?;
+    }
+    if wanted("shop") {
+        Box::pin(stored_by_shop(oldest().await?)).await?;
     }
     Ok(())
 }
@@ -83,6 +90,30 @@ async fn relay_answers() -> Result<()> {
         [vec![name, kind], Vec::from_iter::<BTreeSet<String>>(labels)].concat().join(" ")
     };
     write("metrics.txt", &metrics.map(line).collect::<Vec<_>>())
+}
+
+/// Records what a polling relay, a consumer and a deliverer have stored. The relay is killed with an open round.
+async fn stored_by_shop(mut rig: Rig) -> Result<()> {
+    let mut shop = Shop::new(&mut rig).await?;
+    shop.make_history(&mut rig).await?;
+    shop.stop().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.set("checkpoint.interval", "1m")?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    for _ in 0..3 {
+        let before = rig.stored().await?;
+        shop.commit("good").await?;
+        waljet_integration::stored(&rig, before + 1).await?;
+    }
+    rig.relay()?.kill()?;
+    shop.commit("good").await?;
+    shop.until("EXISTS (SELECT FROM waljet.round)").await?;
+    let marks = json!({ "marks": shop.marks(&rig).await?, "accepted": shop.accepted() });
+    write("shop/marks.json", &[serde_json::to_string_pretty(&marks)?])?;
+    write("shop/streams.jsonl", &read_streams(&rig).await?.iter().map(Value::to_string).collect::<Vec<_>>())?;
+    write("shop/schema.sql", &dump(&rig, &["--section=pre-data"])?)?;
+    write("shop/rows.sql", &dump(&rig, &["--section=data", "--section=post-data", "--column-inserts"])?)
 }
 
 /// Returns what two runs have in common. A member that had another type the second time may have any.

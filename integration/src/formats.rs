@@ -8,6 +8,8 @@ mod configuration;
 mod history;
 mod messages;
 mod servers;
+mod shop;
+mod shop_answers;
 
 use std::path::PathBuf;
 
@@ -18,6 +20,8 @@ pub use configuration::{keys, shown};
 pub use history::{CONFIRMED, STORED, WAITING, commit, configure, restore};
 pub use messages::{has_all, published};
 pub use servers::{Commits, commits, read_streams, shape_of_publication};
+pub use shop::Shop;
+pub use shop_answers::shop_answers;
 
 /// The stores of checkpoints and dead letters, for each of which there is a recording.
 pub const STORES: [&str; 2] = ["postgres", "nats"];

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::formats::{Format, answers, has_all, lacking, published};
+use waljet_integration::formats::{Format, answers, has_all, lacking, published, shop_answers};
 use waljet_integration::{all_metrics, newest, program};
 
 /// Returns the lines of a file in all formats.
@@ -42,6 +42,12 @@ fn every_error_code_has_its_section() -> Result<()> {
 async fn every_answer_has_its_members_and_every_command_its_exit_code() -> Result<()> {
     let found = answers(newest().await?).await?;
     complete(&lacking(&recorded("answers.txt")?, &found))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_consumers_and_webhooks_keep_their_answers_metrics_tables_and_requests() -> Result<()> {
+    let found = Box::pin(shop_answers(newest().await?)).await?;
+    complete(&lacking(&Format::Two.recorded("shop/answers.txt")?, &found))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,4 +5,5 @@
 
 mod answers;
 mod configuration;
+mod shop;
 mod stored;

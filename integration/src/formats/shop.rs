@@ -1,0 +1,234 @@
+//! A service with all that format 2 added: a relay that polls, a consumer with the crate, and targets of webhooks.
+//!
+//! The consumer and the target `acme` refuse the events of the aggregate `bad`. The target `paused` gets nothing.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio_postgres::{Client, NoTls};
+use waljet_consumer::{Database, Rejected};
+use waljet_testbed::{PortLease, Program, Received, Receiver, Reply, Rig, STREAM, connect, wait_for};
+
+use super::Format;
+use super::history::{Changes, restore_streams};
+use crate::broker;
+
+/// How long something may take on a busy machine.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// The service, and the endpoint of its customers.
+#[derive(Debug)]
+pub struct Shop {
+    /// A session of its database.
+    pub client: Client,
+    /// The deliverer's admin endpoint.
+    pub(super) admin: PortLease,
+    pub(super) receiver: Receiver,
+    requests: Arc<Mutex<Vec<Received>>>,
+    refuses: Arc<AtomicBool>,
+    deliverer: Option<Program>,
+    consumer: JoinSet<Result<(), waljet_consumer::Error>>,
+}
+
+impl Shop {
+    /// Writes the configuration, and starts the endpoint.
+    ///
+    /// # Errors
+    ///
+    /// A file cannot be written, or the database does not answer.
+    pub async fn new(rig: &mut Rig) -> Result<Self> {
+        let (requests, refuses) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
+        let (accepted, refusing, admin) = (Arc::clone(&requests), Arc::clone(&refuses), PortLease::take()?);
+        let receiver = Receiver::start(move |request| {
+            if request.number("bad") == 1 && refusing.load(Ordering::SeqCst) {
+                return Reply::Status(422);
+            }
+            accepted.lock().unwrap_or_else(PoisonError::into_inner).push(request.clone());
+            Reply::Status(200)
+        })?;
+        rig.allow_webhooks()?;
+        std::fs::write(
+            rig.config().with_file_name("webhooks.key"),
+            "the master key of format 2, which is no secret\n",
+        )?;
+        for (key, value) in [
+            ("postgres.source", "poll"),
+            ("deliver.listen", &format!("127.0.0.1:{}", admin.port())),
+            ("deliver.retry_initial", "20ms"),
+            ("deliver.retry_max", "100ms"),
+            // The recorded failures become older every day.
+            ("deliver.max_outage", "3650d"),
+            // The broker soon forgets the ids, so that only the relay keeps events from being stored twice.
+            ("nats.duplicate_window", "100ms"),
+        ] {
+            rig.set(key, value)?;
+        }
+        let client = connect(&rig.postgres.url()).await?;
+        client.batch_execute("SET timezone = 'UTC'").await?;
+        Ok(Self { client, admin, receiver, requests, refuses, deliverer: None, consumer: JoinSet::new() })
+    }
+
+    /// Starts relay, deliverer and consumer.
+    ///
+    /// # Errors
+    ///
+    /// One does not start.
+    pub async fn start(&mut self, rig: &mut Rig) -> Result<()> {
+        rig.start_relay()?;
+        self.deliverer = Some(rig.deliverer(&[], &[])?);
+        let consumer = waljet_consumer::connect(rig.nats.url(), Database::new(&rig.postgres.url(), NoTls)?).await?;
+        let refuses = Arc::clone(&self.refuses);
+        self.consumer.spawn(consumer.named("billing").subject("outbox.>").run(async move |tx, event| {
+            let is_bad = event.aggregate_id().as_deref() == Some("bad");
+            ensure!(!(is_bad && refuses.load(Ordering::SeqCst)), Rejected::new("it is bad"));
+            // The effect does not depend on the inbox, so that an event which comes twice shows.
+            let sql = "INSERT INTO effect (event_id, first_time) VALUES ($1, waljet.first_time('billing', $1::text))";
+            tx.execute(sql, &[&event.id()]).await?;
+            anyhow::Ok(())
+        }));
+        rig.ready().await
+    }
+
+    /// Stops deliverer and consumer.
+    ///
+    /// # Errors
+    ///
+    /// The deliverer does not end.
+    pub async fn stop(&mut self) -> Result<()> {
+        self.consumer.shutdown().await;
+        self.deliverer.as_mut().context("no deliverer runs")?.terminate(LIMIT).map(drop)
+    }
+
+    /// Lets the consumer and the endpoint accept all events from now on.
+    pub fn accept_all(&self) {
+        self.refuses.store(false, Ordering::SeqCst);
+    }
+
+    /// Commits an event.
+    ///
+    /// # Errors
+    ///
+    /// The database refuses it.
+    pub async fn commit(&self, aggregate: &str) -> Result<()> {
+        let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, tenant_id, payload)
+            SELECT 'order', $1::text, 'changed', 'acme', jsonb_build_object($1::text, 1, 'version', count(*)) FROM outbox";
+        self.client.execute(sql, &[&aggregate]).await?;
+        Ok(())
+    }
+
+    /// Waits until an expression of SQL is true.
+    ///
+    /// # Errors
+    ///
+    /// It stays false.
+    pub async fn until(&self, condition: &str) -> Result<()> {
+        let sql = format!("SELECT WHERE {condition}");
+        let waited = wait_for(condition, LIMIT, async || self.client.query_opt(&sql, &[]).await).await;
+        waited.map(drop).with_context(|| self.deliverer.as_ref().map(Program::log).unwrap_or_default())
+    }
+
+    /// Returns the requests that the endpoint has accepted.
+    #[must_use]
+    pub fn requests(&self) -> Vec<Received> {
+        self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the target and the event id of each of them.
+    #[must_use]
+    pub fn accepted(&self) -> Vec<(String, String)> {
+        self.requests().iter().map(|request| (request.path().into(), request.header("webhook-id").into())).collect()
+    }
+
+    /// Installs and starts everything. Consumer and `acme` then have a dead letter, and an event that waits for it.
+    ///
+    /// # Errors
+    ///
+    /// They do not get there.
+    pub async fn make_history(&mut self, rig: &mut Rig) -> Result<()> {
+        rig.init().await?;
+        ensure!(rig.waljet(&["init", "--consumer"]).await?.status.success(), "waljet init --consumer failed");
+        let sql = format!(
+            "CREATE TABLE effect (n bigserial, event_id text, first_time boolean);
+             INSERT INTO waljet.target (name, url, paused, signature, body)
+             VALUES ('acme', '{0}acme', false, 'hmac', 'envelope'), ('paused', '{0}paused', true, 'ed25519', 'raw');
+             UPDATE waljet.target SET secret_version = 2 WHERE name = 'acme'",
+            self.receiver.url("")
+        );
+        self.client.batch_execute(&sql).await?;
+        self.start(rig).await?;
+        for aggregate in ["good", "bad", "bad"] {
+            self.commit(aggregate).await?;
+        }
+        // A failure counts only while other events arrive.
+        let dead = "SELECT FROM waljet.target_event WHERE state = 'dead' AND head IS NOT NULL";
+        wait_for("a dead letter of the target", LIMIT, async || {
+            self.commit("good").await?;
+            crate::nap(300).await;
+            anyhow::Ok(self.client.query_opt(dead, &[]).await?)
+        })
+        .await?;
+        self.until(
+            "(SELECT count(*) FROM outbox) - 2 = ALL (SELECT count(*) FROM effect
+                 UNION ALL SELECT delivered FROM waljet.target_status WHERE name = 'acme')
+             AND (SELECT count(*) FROM waljet.consumer_event) = 2
+             AND (SELECT done_to FROM waljet.consumer_position) = (SELECT count(*) FROM outbox)",
+        )
+        .await
+    }
+
+    /// Returns the values of these servers that stored data refers to: identifiers, and the times of stream and messages.
+    ///
+    /// # Errors
+    ///
+    /// A server does not answer.
+    pub async fn marks(&self, rig: &Rig) -> Result<Vec<String>> {
+        let mut marks = self.identifiers().await?;
+        // The previous secret signs for 24 hours from then. In a table that is not filled yet, this is now.
+        let rotated = "SELECT coalesce(max(rotated_at), now())::text FROM waljet.target";
+        marks.push(self.client.query_one(rotated, &[]).await?.try_get(0)?);
+        let stream = broker(rig).await?.get_stream(STREAM).await?;
+        let mut times = vec![stream.cached_info().created];
+        for sequence in 1..=stream.cached_info().state.last_sequence {
+            times.push(stream.get_raw_message(sequence).await?.time);
+        }
+        let forms = "SELECT ARRAY[($1::bigint - 946684800000000)::text, $1::text, at::text, to_json(at) #>> '{}',
+                to_char(at, 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')]
+            FROM (SELECT 'epoch'::timestamptz + $1::bigint * interval '1 microsecond' AS at) times";
+        for time in times {
+            let micros = i64::try_from(time.unix_timestamp_nanos() / 1_000)?;
+            marks.extend(self.client.query_one(forms, &[&micros]).await?.try_get::<_, Vec<String>>(0)?);
+        }
+        Ok(marks)
+    }
+
+    async fn identifiers(&self) -> Result<Vec<String>> {
+        let sql = "SELECT system_identifier::text, 'outbox'::regclass::oid::text FROM pg_control_system()";
+        let row = self.client.query_one(sql, &[]).await?;
+        Ok(vec![row.try_get(0)?, row.try_get(1)?, self.receiver.url("").trim_end_matches('/').to_owned()])
+    }
+
+    /// Fills new servers with what format 2 left, and returns what the endpoint had accepted by then.
+    ///
+    /// # Errors
+    ///
+    /// A server refuses it.
+    pub async fn restore(&self, rig: &Rig) -> Result<Vec<(String, String)>> {
+        let recorded = |name: &str| Format::Two.recorded(&format!("shop/{name}"));
+        self.client.batch_execute(&recorded("schema.sql")?).await.context("create the tables")?;
+        let marks: Value = serde_json::from_str(&recorded("marks.json")?)?;
+        let before: Vec<String> = serde_json::from_value(marks["marks"].clone())?;
+        let mut changes = Changes(before.iter().cloned().zip(self.identifiers().await?).collect());
+        restore_streams(rig, &recorded("streams.jsonl")?, &mut changes).await?;
+        changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
+        self.client.batch_execute(&changes.apply(&recorded("rows.sql")?)).await.context("fill the tables")?;
+        // Polling stores positions and transaction ids. This server gets past the recorded ones.
+        let ahead = "DO $$ BEGIN FOR n IN 1..500 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
+        self.client.batch_execute(ahead).await?;
+        self.client.batch_execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
+        Ok(serde_json::from_value(marks["accepted"].clone())?)
+    }
+}

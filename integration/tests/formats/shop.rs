@@ -1,0 +1,82 @@
+//! A polling relay, a consumer and a deliverer continue from what those of format 2 left.
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use waljet_integration::formats::{Format, Shop};
+use waljet_integration::{newest, oldest};
+use waljet_testbed::Rig;
+
+use crate::dead_letters::{does, list};
+use crate::wrong_things::{LIMIT, run_cli};
+
+async fn succeeds(rig: &Rig, command: &str) -> Result<String> {
+    let printed = run_cli(rig, &command.split(' ').collect::<Vec<_>>()).await?;
+    ensure!(printed.code == 0, "{command}: {}", printed.err);
+    Ok(printed.out)
+}
+
+async fn texts(shop: &Shop, sql: &str) -> Result<Vec<String>> {
+    Ok(shop.client.query(sql, &[]).await?.iter().map(|row| row.get(0)).collect())
+}
+
+async fn continues(mut rig: Rig, upgrades: bool) -> Result<()> {
+    let mut shop = Shop::new(&mut rig).await?;
+    let mut accepted = shop.restore(&rig).await?;
+    if upgrades {
+        rig.init().await?;
+        succeeds(&rig, "init --consumer").await?;
+    }
+    let shown: Value = serde_json::from_str(&succeeds(&rig, "targets show acme --json").await?)?;
+    ensure!(shown["attempts"].as_array().is_some_and(|all| all.len() > 5), "the log of attempts is gone: {shown}");
+    shop.until("(SELECT bool_and(NOT waljet.first_time('billing', event_id)) FROM effect)").await?;
+
+    shop.accept_all();
+    shop.commit("bad").await?;
+    shop.commit("good").await?;
+    shop.start(&mut rig).await?;
+    for owner in [["--consumer", "billing"], ["--target", "acme"]] {
+        let letters = list(&rig, &owner).await?;
+        ensure!(letters[0]["state"] == "dead" && letters[1]["state"] == "parked", "{owner:?}: {letters:?}");
+        does(&rig, &[&["retry", "--all", "--yes"][..], &owner].concat()).await?;
+    }
+    succeeds(&rig, "targets resume paused").await?;
+    shop.until(
+        "(SELECT count(*) FROM outbox) <= ALL (SELECT count(*) FROM effect UNION ALL SELECT delivered FROM waljet.target_status)",
+    )
+    .await?;
+    rig.settle(LIMIT).await?;
+    rig.compare().await?.check()?;
+
+    accepted.extend(shop.accepted());
+    let effects = texts(&shop, "SELECT event_id FROM effect ORDER BY n").await?;
+    let of = |target: &str| accepted.iter().filter(|(path, _)| path == target).map(|(_, id)| id.clone()).collect();
+    for (name, found) in [("effects", effects), ("acme", of("acme")), ("paused", of("paused"))] {
+        for aggregate in ["good", "bad"] {
+            let sql =
+                format!("SELECT id::text FROM outbox WHERE aggregate_id = '{aggregate}' ORDER BY payload -> 'version'");
+            let committed = texts(&shop, &sql).await?;
+            let found: Vec<String> = found.iter().filter(|id| committed.contains(id)).cloned().collect();
+            ensure!(found == committed, "{name} of {aggregate}: expected {committed:?}, found {found:?}");
+        }
+    }
+
+    // The secret before the rotation signs, too.
+    let request = shop.requests().into_iter().find(|request| request.path() == "acme").context("no request")?;
+    let answers = Format::Two.recorded("shop/answers.txt")?;
+    let secret = answers.lines().find_map(|line| line.strip_prefix("waljet targets secret acme --json: prints "));
+    let (id, time) = (request.header("webhook-id"), request.header("webhook-timestamp").parse()?);
+    let signature = standardwebhooks::Webhook::new(secret.context("no secret")?)?.sign(id, time, &request.body)?;
+    let signatures: Vec<&str> = request.header("webhook-signature").split(' ').collect();
+    ensure!(signatures.len() == 2 && signatures.contains(&signature.as_str()), "{}", request.head);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_consumers_and_webhooks_continue_from_format_2_without_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, false)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_consumers_and_webhooks_continue_from_format_2_after_init() -> Result<()> {
+    Box::pin(continues(newest().await?, true)).await
+}
