@@ -5,6 +5,7 @@
 //! - [`bench`]: the servers, the proxies and the load that a run needs.
 //! - [`tally`]: what was done, counted.
 //! - [`runs`]: one run for each publisher mode; [`poison`]: events among them that are refused; [`history`]: servers that go back to an earlier time or get another [`change`]; [`cluster`]: three brokers; [`disk`]: a disk that fills up.
+//! - [`together`]: the relay and its [`readers`], with clean-up and dead letters, compared with a [`ledger`].
 //!
 //! The seed is printed, and `WALJET_SEED=7` repeats the schedule (but not the timing of the servers). `WALJET_SOAK_MINUTES`, set by `./test
 //! --soak`, is divided among the random runs, which then go one after the other, so that together they take about that long.
@@ -15,11 +16,14 @@ mod cluster;
 mod disk;
 mod fault;
 mod history;
+mod ledger;
 mod poison;
+mod readers;
 mod runs;
 mod schedule;
 mod steady;
 mod tally;
+mod together;
 
 use std::io::Write;
 use std::time::Duration;
@@ -29,8 +33,9 @@ use waljet_testbed::Pair;
 /// How long a run may take to finish after the last fault.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The random runs that share the minutes: eight on one broker, two with poison, two on three brokers, seven with servers that are changed.
-const RUNS: u32 = 19;
+/// The random runs that share the minutes: eight on one broker, two with poison, two on three brokers, seven with servers that are
+/// changed, two with all parts.
+const RUNS: u32 = 21;
 
 /// How long a run lasts unless minutes are given.
 const SHORT: Duration = Duration::from_secs(12);

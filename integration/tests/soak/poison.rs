@@ -33,7 +33,7 @@ async fn poison(rig: &Rig, random: &mut fastrand::Rng) -> Result<()> {
 }
 
 /// Fixes each dead letter as an operator would. Returns how many were fixed, and how many are still open.
-async fn fix(rig: &Rig) -> Result<(usize, usize)> {
+pub(super) async fn fix(rig: &Rig) -> Result<(usize, usize)> {
     let listed = run_cli(rig, &["dead-letters", "list", "--json", "--limit", "100000"]).await?;
     ensure!(listed.code == 0, "{}", listed.err);
     let letters: Vec<Value> = serde_json::from_str(&listed.out)?;
