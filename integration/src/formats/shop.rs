@@ -224,11 +224,11 @@ impl Shop {
         let mut changes = Changes(before.iter().cloned().zip(self.identifiers().await?).collect());
         restore_streams(rig, &recorded("streams.jsonl")?, &mut changes).await?;
         changes.0.extend(before.into_iter().zip(self.marks(rig).await?));
-        self.client.batch_execute(&changes.apply(&recorded("rows.sql")?)).await.context("fill the tables")?;
-        // Polling stores positions and transaction ids. This server gets past the recorded ones.
+        // Polling stores positions and transaction ids. This server gets past them first, or it would look restored.
         let ahead = "DO $$ BEGIN FOR n IN 1..500 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
         self.client.batch_execute(ahead).await?;
         self.client.batch_execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
+        self.client.batch_execute(&changes.apply(&recorded("rows.sql")?)).await.context("fill the tables")?;
         Ok(serde_json::from_value(marks["accepted"].clone())?)
     }
 }

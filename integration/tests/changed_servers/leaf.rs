@@ -8,14 +8,18 @@ use waljet_testbed::{JetStream, Nats, NatsOptions, Pair, PortLease, Rig, STREAM,
 use crate::wrong_things::{LIMIT, PrintedFault, insert};
 
 /// A leaf node, and the port on which the hub accepts it.
-pub(super) struct Leaf {
+pub(crate) struct Leaf {
     server: Nats,
     _port: PortLease,
 }
 
 impl Leaf {
+    pub(crate) fn log(&self) -> String {
+        self.server.log()
+    }
+
     /// Waits until the stream answers through the leaf node.
-    async fn connected(&self) -> Result<()> {
+    pub(crate) async fn connected(&self) -> Result<()> {
         let context = jetstream::with_domain(async_nats::connect(self.server.url()).await?, "hub");
         let answers = async || Ok::<_, anyhow::Error>(context.get_stream(STREAM).await.is_ok());
         wait_for("the leaf node to reach the hub", LIMIT, answers).await
@@ -23,7 +27,7 @@ impl Leaf {
 }
 
 /// Starts a rig whose broker is a hub with these further settings, and runs `init`. The relay will connect to the leaf node.
-pub(super) async fn behind_leaf(pair: &Pair, settings: &str) -> Result<(Rig, Leaf)> {
+pub(crate) async fn behind_leaf(pair: &Pair, settings: &str) -> Result<(Rig, Leaf)> {
     let port = PortLease::take()?;
     let mut options = options(pair)?;
     options.nats.extra = format!("{settings}\nleafnodes {{ listen: \"127.0.0.1:{}\" }}", port.port());

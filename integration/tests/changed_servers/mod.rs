@@ -12,3 +12,5 @@ mod sessions;
 mod setup;
 mod streams;
 mod tables;
+
+pub(crate) use leaf::behind_leaf;

@@ -23,14 +23,15 @@ async fn service() -> Result<()> {
 }
 
 fn start(world: &World, number: usize) -> Result<Program> {
+    start_at(world, number, &world.postgres.url())
+}
+
+fn start_at(world: &World, number: usize, database: &str) -> Result<Program> {
     let args = ["consumer_crate::processes::service", "--exact", "--ignored", "--nocapture"];
     Program::start(ProgramOptions {
         program: env::current_exe()?,
         args: args.map(Into::into).to_vec(),
-        env: vec![
-            ("SERVICE_NATS".into(), world.nats.url().into()),
-            ("SERVICE_POSTGRES".into(), world.postgres.url().into()),
-        ],
+        env: vec![("SERVICE_NATS".into(), world.nats.url().into()), ("SERVICE_POSTGRES".into(), database.into())],
         dir: env::temp_dir(),
         log: world.postgres.data_dir().with_extension(format!("service-{number}.log")),
     })
@@ -111,5 +112,37 @@ async fn effects_that_the_database_loses_under_a_running_process_happen_again() 
         DELETE FROM effect WHERE number > 10";
     world.client.batch_execute(failover).await?;
     world.all_effects().await.with_context(|| service.log())?;
+    world.check().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_login_role_of_the_group_takes_over_from_a_process_that_froze_in_a_transaction() -> Result<()> {
+    let mut world = World::new(&Pair::newest()?, 1).await?;
+    let roles = "
+        CREATE ROLE billing;
+        DO $$ BEGIN EXECUTE format('GRANT CREATE ON DATABASE %I TO billing', current_database()); END $$;
+        GRANT ALL ON effect, effect_n_seq TO billing;
+        CREATE ROLE blue LOGIN IN ROLE billing; ALTER ROLE blue SET role billing;
+        CREATE ROLE green LOGIN IN ROLE billing; ALTER ROLE green SET role billing;
+        -- Without this, the server would end the transaction by itself after a while.
+        CREATE FUNCTION stay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM set_config('idle_in_transaction_session_timeout', '0', true); RETURN NEW;
+        END $$;
+        CREATE TRIGGER stay BEFORE INSERT ON effect FOR EACH ROW EXECUTE FUNCTION stay()";
+    world.client.batch_execute(roles).await?;
+    let url = world.postgres.url();
+    let as_role = |role: &str| format!("{url}{}user={role}", if url.contains('?') { '&' } else { '?' });
+    let blue = start_at(&world, 0, &as_role("blue"))?;
+    world.publish(1).await?;
+    world.all_effects().await.with_context(|| blue.log())?;
+    let green = start_at(&world, 1, &as_role("green"))?;
+    let other = waljet_testbed::connect(&url).await?;
+    other.batch_execute("BEGIN; LOCK effect").await?;
+    world.publish(1).await?;
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'relation' AND usename = 'blue'";
+    wait_for("the handler", LIMIT, async || anyhow::Ok(world.number(waiting).await? == 1)).await?;
+    blue.signal(libc::SIGSTOP)?;
+    other.batch_execute("COMMIT").await?;
+    world.all_effects().await.with_context(|| green.log())?;
     world.check().await
 }

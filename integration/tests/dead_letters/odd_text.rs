@@ -52,7 +52,7 @@ async fn commands_and_the_log_show_any_text_of_a_row_and_a_terminal_acts_on_none
     stored(&rig, 1).await?;
     wait_for_dead_letters(&rig, 2, 0).await?;
     let commands: [(&[&str], i32); 10] = [
-        (&["route"], 0),
+        (&["route"], 3),
         (&["trace", ODD], 3),
         (&["trace", "stored\u{202e}"], 0),
         (&["trace", &long], 3),

@@ -12,6 +12,7 @@ mod monitoring;
 mod odd_input;
 mod polling;
 mod requests;
+mod streams;
 mod targets;
 mod world;
 
