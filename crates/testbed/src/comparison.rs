@@ -187,7 +187,8 @@ async fn stored(url: &str, name: &str) -> Result<Vec<Stored>> {
     let config = pull::Config { ack_policy: AckPolicy::None, headers_only: true, ..pull::Config::default() };
     let consumer = stream.create_consumer(config).await.context("create a consumer")?;
     loop {
-        let mut batch = consumer.fetch().max_messages(5_000).expires(Duration::from_secs(30)).messages().await?;
+        // The server removes a consumer that asks for nothing for 5 s. On a busy machine, a larger batch takes that long.
+        let mut batch = consumer.fetch().max_messages(500).expires(Duration::from_secs(30)).messages().await?;
         let mut any = false;
         while let Some(message) = batch.next().await {
             let message = message.map_err(|error| anyhow::anyhow!(error))?;
