@@ -32,13 +32,13 @@ const BACKUPS: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
     /// A catch-up takes the ids of published dead letters for stored.
-    TrustsPublishedLetters,
+    PublishedCountsAsStored,
     /// Nothing notices that a bucket of dead letters went back.
-    TrustsBucket,
+    UnwatchedBucket,
     /// A missing checkpoint counts as a first start.
-    TrustsWipedBroker,
+    WipeIsFirstStart,
     /// Clean-up does not ask the broker.
-    TrustsCheckpoint,
+    BlindCleanUp,
 }
 
 /// All servers at one time.
@@ -99,7 +99,7 @@ impl World {
         let checkpoints = MemoryCheckpoints::new(0.0, seed);
         let checkpoints = if random.bool() { checkpoints.in_the_database() } else { checkpoints };
         let servers = Repair::new(&database, &broker, &checkpoints, seed);
-        if mistake == Some(Mistake::TrustsPublishedLetters) {
+        if mistake == Some(Mistake::PublishedCountsAsStored) {
             servers.dead_letters.name_published_ones();
         }
         database.set_dead_letters(servers.dead_letters.clone(), []);
@@ -209,7 +209,7 @@ impl World {
         let stream = broker.mark();
         let found = seen.to_look_for(&stream).and_then(|event| broker.event_at(event.sequence));
         let state = BrokerState { stream, found, is_whole: broker.is_whole(), dead_letters_went_back };
-        let is_confirmed = state.confirms(seen).is_ok() || self.mistake == Some(Mistake::TrustsCheckpoint);
+        let is_confirmed = state.confirms(seen).is_ok() || self.mistake == Some(Mistake::BlindCleanUp);
         if is_confirmed && (fits || checkpoints.in_database()) {
             database.delete_rows(visible, self.keep, &open);
         }
@@ -285,7 +285,7 @@ impl World {
             dead_letters.restore(&backup.dead_letters);
         }
         // The count of a bucket is kept beside the checkpoint. A table has none, so nothing may notice that it went back.
-        let is_unwatched = self.letters_in_database || self.mistake == Some(Mistake::TrustsBucket);
+        let is_unwatched = self.letters_in_database || self.mistake == Some(Mistake::UnwatchedBucket);
         if if is_unwatched { has_letters } else { has_checkpoint } {
             witness.restore(&backup.witness);
         }
@@ -300,7 +300,7 @@ impl World {
         let Repair { database, checkpoints, .. } = &self.servers;
         // The store in JetStream answers so if it finds nothing for a slot that was read.
         if let Some(before) = before.filter(|_| checkpoints.stored().is_none())
-            && self.mistake != Some(Mistake::TrustsWipedBroker)
+            && self.mistake != Some(Mistake::WipeIsFirstStart)
         {
             let slot = Confirmed { lsn: database.slot_confirmed(), ..before.confirmed };
             checkpoints.save(&after_lost_checkpoint(slot, Timestamp(0)), Replace::Anything).await.unwrap();
@@ -382,8 +382,8 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
 
 #[test]
 fn the_simulation_detects_each_trust_that_loses_events() {
-    use Mistake::{TrustsBucket, TrustsCheckpoint, TrustsPublishedLetters, TrustsWipedBroker};
-    for mistake in [TrustsPublishedLetters, TrustsBucket, TrustsWipedBroker, TrustsCheckpoint] {
+    use Mistake::{BlindCleanUp, PublishedCountsAsStored, UnwatchedBucket, WipeIsFirstStart};
+    for mistake in [PublishedCountsAsStored, UnwatchedBucket, WipeIsFirstStart, BlindCleanUp] {
         let loses = |seed, mistake| !run(seed, mistake).findings().lost.is_empty();
         assert!((0..500).any(|seed| loses(seed, Some(mistake)) && !loses(seed, None)), "{mistake:?} loses nothing");
     }

@@ -57,8 +57,10 @@ impl Loss<'_> {
     fn messages(&self) -> u64 {
         let Self { seen, now, .. } = self;
         let survived = match (now.event, seen.event) {
+            _ if seen.is_ahead_of(&now.created, now.last_sequence) => now.last_sequence,
+            // Only the dead letters went back.
+            (Some(last), Some(known)) if last == known => seen.last_sequence,
             (Some(last), Some(known)) if last.position.at_or_before(&known.position) => last.sequence,
-            (None, _) if now.created == seen.created && now.last_sequence < seen.last_sequence => now.last_sequence,
             _ => 0,
         };
         seen.last_sequence.saturating_sub(survived)

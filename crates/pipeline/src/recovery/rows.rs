@@ -150,8 +150,9 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows of {tables} are stored"
     );
     Err(Fault::new(CATCH_UP_BLIND, what).hint(
-        "find out since when consumers lack events, publish these with waljet replay --since TIME --yes, then continue \
-         with waljet run --accept-gap; if the slot is lost, waljet slot drop --yes and waljet slot create \
+        "find out since when consumers lack events, publish these with waljet replay --since TIME --yes (webhooks \
+         and the consumer crate take a replay only if you name its --run in deliver.replays or .replay() before), then \
+         continue with waljet run --accept-gap; if the slot is lost, waljet slot drop --yes and waljet slot create \
          come before that",
     ))
 }

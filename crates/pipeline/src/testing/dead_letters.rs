@@ -205,7 +205,7 @@ impl State {
         let Some(record) = self.dead_letters.get_mut(&number) else { return };
         match outcome {
             Outcome::Stored(sequence) => {
-                (record.state, record.open, record.sequence) = (DeadLetterState::Stored, false, *sequence)
+                (record.state, record.open, record.sequence) = (DeadLetterState::Stored, false, *sequence);
             }
             Outcome::Discarded => record.open = false,
             // A dead letter that the operator has discarded meanwhile stays discarded.

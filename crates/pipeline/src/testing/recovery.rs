@@ -89,7 +89,7 @@ impl Repair {
     ///
     /// The errors of the recovery.
     pub async fn run(&mut self, policy: Policy) -> Result<(), Fault> {
-        let Some(recovery) = Recovery::prepare(self, policy).await? else { return Ok(()) };
+        let Some(recovery) = Box::pin(Recovery::prepare(self, policy)).await? else { return Ok(()) };
         let mut passes = Publisher {
             database: self.database.clone(),
             broker: self.broker.clone(),
@@ -102,7 +102,7 @@ impl Repair {
             seed: self.seed,
             flaw: self.flaw,
         };
-        match recovery.run(self, &mut passes).await? {
+        match Box::pin(recovery.run(self, &mut passes)).await? {
             Recovered::Done => Ok(()),
             Recovered::Stopped => unreachable!("nobody stops it"),
         }

@@ -96,6 +96,10 @@ async fn stored(config: &Config, history: History, args: &Retention) -> Result<(
     let store = Store::new(config, SharedControl::default());
     let checkpoint =
         store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history).ok_or_else(missing)?;
+    if let Some(gap) = &checkpoint.gap {
+        let what = format!("no row is removed, since a catch-up may need it: {gap}");
+        return Err(halt(RETENTION, what).hint("close the gap first: waljet run --catch-up"));
+    }
     // A checkpoint in the database fits its rows after any restore or failover. Another one may show transaction ids that are used again.
     if args.yes && !store.in_database() {
         let connect = &config.source.connect;

@@ -57,14 +57,14 @@ pub(super) fn check(effective: &Effective) -> Vec<Fault> {
                     .hint("each of [[targets]] needs a name and a url"),
             );
         }
-        if let Some(name) = values.text_if(&path("name")) {
-            if !names.insert(name.clone()) || name.contains(char::is_control) {
-                faults.push(wrong(
-                    CONFIG_VALUE,
-                    "name",
-                    &format!("expected a printable name that no other target has, found {name:?}"),
-                ));
-            }
+        if let Some(name) = values.text_if(&path("name"))
+            && (!names.insert(name.clone()) || name.contains(char::is_control))
+        {
+            faults.push(wrong(
+                CONFIG_VALUE,
+                "name",
+                &format!("expected a printable name that no other target has, found {name:?}"),
+            ));
         }
         let access = target_access(&values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());

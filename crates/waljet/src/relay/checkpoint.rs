@@ -15,7 +15,7 @@ use crate::config::{CheckpointStore, Config};
 #[derive(Debug)]
 pub(crate) enum Store {
     /// A table of the source database.
-    Postgres(CheckpointTable),
+    Postgres(Box<CheckpointTable>),
     /// A JetStream bucket.
     Nats(Box<NatsStore>),
     /// The same table, for a polling relay while it has the lease.
@@ -30,7 +30,7 @@ impl Store {
         let source = &config.source;
         match config.checkpoint.store {
             CheckpointStore::Postgres => {
-                Self::Postgres(CheckpointTable::new(source.connect.clone(), &source.slot, control))
+                Self::Postgres(Box::new(CheckpointTable::new(source.connect.clone(), &source.slot, control)))
             }
             CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::of_slot(config))),
             CheckpointStore::None => Self::None(NoCheckpoints),
@@ -42,9 +42,11 @@ impl Store {
         // No slot has a slash in its name.
         let name = format!("{}/dead-letters", config.source.slot);
         match config.checkpoint.store {
-            CheckpointStore::Postgres => {
-                Self::Postgres(CheckpointTable::new(config.source.connect.clone(), name, SharedControl::default()))
-            }
+            CheckpointStore::Postgres => Self::Postgres(Box::new(CheckpointTable::new(
+                config.source.connect.clone(),
+                name,
+                SharedControl::default(),
+            ))),
             CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::named(config, &name))),
             CheckpointStore::None => Self::None(NoCheckpoints),
         }

@@ -21,7 +21,7 @@ use crate::relay::checkpoint::Store;
 #[derive(Debug)]
 pub(crate) enum RelayDeadLetters {
     /// Tables of the source database.
-    Postgres(DeadLetterTable),
+    Postgres(Box<DeadLetterTable>),
     /// A JetStream bucket.
     Nats(Box<Witnessed<DeadLetterBucket, Store>>),
     /// None: a replay leaves out what cannot be published.
@@ -33,7 +33,7 @@ impl RelayDeadLetters {
     pub(crate) fn new(config: &Config) -> Self {
         match config.dead_letter_store {
             DeadLetterStore::Postgres => {
-                Self::Postgres(DeadLetterTable::new(config.source.connect.clone(), &config.source.slot))
+                Self::Postgres(Box::new(DeadLetterTable::new(config.source.connect.clone(), &config.source.slot)))
             }
             DeadLetterStore::Nats => {
                 let (nats, stream) = (config.nats.clone(), &config.stream.stream);
