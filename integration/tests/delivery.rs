@@ -149,10 +149,13 @@ async fn payloads_pass_byte_for_byte() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_inserts_of_the_outbox_are_events_whatever_else_happens_to_it() -> Result<()> {
     let mut rig = newest().await?;
-    rig.up().await?;
     let client = connect(&rig.postgres.url()).await?;
-    let insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '{}')";
+    rig.init().await?;
+    // Before the start: a running relay would answer the change with a catch-up, which counts no ignored rows.
     client.batch_execute("ALTER PUBLICATION waljet SET (publish = 'insert, update, delete, truncate')").await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    let insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '{}')";
     client.batch_execute(&format!("BEGIN; {insert}; DELETE FROM outbox; COMMIT")).await?;
     client
         .batch_execute(&format!("{insert}; UPDATE outbox SET payload = '[]'; DELETE FROM outbox; TRUNCATE outbox"))

@@ -51,8 +51,12 @@ async fn a_clean_up_of_all_rows_at_once_holds_up_no_event() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_are_changed_or_rewritten_are_no_events() -> Result<()> {
     let mut rig = newest().await?;
-    rig.up().await?;
-    let long = "ALTER TABLE outbox ALTER payload SET STORAGE EXTERNAL; ALTER PUBLICATION waljet SET (publish = 'insert, update, delete');
+    rig.init().await?;
+    // Before the start: a running relay would answer the change with a catch-up, which counts no ignored rows.
+    sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, update, delete')").await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    let long = "ALTER TABLE outbox ALTER payload SET STORAGE EXTERNAL;
                 INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload)
                 VALUES ('00000000-0000-0000-0000-000000000001', 'a', '1', 'e', to_jsonb(repeat('x', 100000)))";
     sql_on(&rig, long).await?;
