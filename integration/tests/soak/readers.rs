@@ -91,6 +91,10 @@ impl Readers {
         if let Some(ended) = self.consumer.try_join_next() {
             let Err(error) = ended? else { bail!("the consumer has ended without an error") };
             let hint = error.fault().hint.as_deref().unwrap_or_default();
+            // A running consumer only stops. Its next start names the gap.
+            if hint.contains("start the consumer again") && self.gaps[0] > 0 {
+                return self.start_consumer(rig, None).await;
+            }
             let gap = hint.split_once("accept_gap(\"").and_then(|(_, rest)| rest.split_once('"'));
             let (gap, _) = gap.with_context(|| format!("the consumer has ended: {error}"))?;
             self.gaps[0] = self.gaps[0].checked_sub(1).with_context(|| format!("a false gap: {error}"))?;
