@@ -3,6 +3,8 @@
 //! The tests use the relay as its users do: through its commands, its configuration, its admin endpoint, and the two servers.
 
 mod browser;
+mod cli;
+mod database;
 mod earlier;
 pub mod formats;
 mod pace;
@@ -19,13 +21,22 @@ use tokio_postgres::Client;
 use waljet_testbed::{Pair, Rig, RigOptions, SLOT, connect, wait_for};
 
 pub use browser::Browser;
+pub use cli::{
+    CliOutput, PrintedFault, fails, follow_hint, found, found_warning, good, not_ready, remedy, run_cli, run_cli_with,
+    run_ends,
+};
+pub use database::{CONFIRMED, END, confirmed_at_most, confirmed_lsn, insert, position, sql_on, wal_end};
 pub use earlier::{copy, keep_database, keep_streams, take_database_back, take_streams_back};
 pub use pace::{nap, not_ready_for, pause, progress, seed, stored};
 pub use scrape::{Families, add_scrape, all_metrics, family, label_names};
 pub use standby::make_standby;
 pub use stream::{
     broker, change_creation_time, edit_stream, jetstream_at, leader_first, messages, messages_in, step_down,
+    stream_config,
 };
+
+/// How long a relay may take on a busy machine to reach an expected state.
+pub const LIMIT: Duration = Duration::from_secs(120);
 
 /// How long a server may take to notice that a relay is gone, on a busy machine.
 const SLOT_FREE: Duration = Duration::from_secs(60);
@@ -70,6 +81,19 @@ pub async fn newest() -> Result<Rig> {
 /// A server does not start.
 pub async fn oldest() -> Result<Rig> {
     Rig::start(options(&Pair::oldest()?)?).await
+}
+
+/// Starts servers with other options than the usual ones; the relay is not started yet.
+pub async fn rig(change: impl FnOnce(&mut RigOptions)) -> Result<Rig> {
+    let mut options = options(&Pair::newest()?)?;
+    change(&mut options);
+    Rig::start(options).await
+}
+
+/// Adds settings of PostgreSQL to the options.
+pub fn settings(options: &mut RigOptions, settings: &[(&str, &str)]) {
+    let owned = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    options.postgres.settings.extend(owned);
 }
 
 /// Asks the relay for its status.

@@ -130,3 +130,13 @@ pub async fn step_down(url: &str) -> Result<()> {
     })
     .await
 }
+
+/// A stream as `init` would not make it.
+pub fn stream_config(subject: &str) -> Config {
+    Config {
+        name: STREAM.to_owned(),
+        subjects: vec![subject.to_owned()],
+        duplicate_window: Duration::from_secs(120),
+        ..Config::default()
+    }
+}

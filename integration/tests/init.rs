@@ -3,11 +3,10 @@
 mod schema;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{broker, newest, oldest};
+use waljet_integration::{broker, fails, insert, newest, oldest, run_cli, sql_on};
 use waljet_testbed::{Rig, STREAM, connect};
 
 use crate::pages::{Terminal, blocks, run_sql, section};
-use crate::wrong_things::{fails, insert, run_cli, sql_on};
 
 const INSERT: &str =
     "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created') RETURNING id";

@@ -9,12 +9,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio::try_join;
-use waljet_integration::{broker, newest};
+use waljet_integration::{LIMIT, broker, insert, newest};
 use waljet_testbed::{Program, ProgramOptions, Rig, STREAM, connect, wait_for};
 
 use super::consumer_database;
 use super::provider::Provider;
-use crate::wrong_things::{LIMIT, insert};
 
 /// What the recipes write to.
 const TABLES: &str = "

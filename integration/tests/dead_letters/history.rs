@@ -2,12 +2,12 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{
-    broker, keep_database, keep_streams, newest, oldest, slot_free, take_database_back, take_streams_back,
+    LIMIT, broker, insert, keep_database, keep_streams, newest, oldest, run_ends, slot_free, sql_on,
+    take_database_back, take_streams_back,
 };
 use waljet_testbed::{Rig, STREAM};
 
 use super::{REFUSED, does, list, stored, wait_for_dead_letters};
-use crate::wrong_things::{LIMIT, insert, run_ends, sql_on};
 
 async fn stop(rig: &mut Rig) -> Result<()> {
     rig.relay()?.terminate(LIMIT)?;

@@ -6,10 +6,8 @@ mod poison;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{newest, oldest};
+use waljet_integration::{LIMIT, insert, newest, not_ready, oldest, run_cli, sql_on};
 use waljet_testbed::{Rig, wait_for};
-
-use crate::wrong_things::{LIMIT, insert, not_ready, run_cli, sql_on};
 
 /// Lists dead letters, in the order of their numbers.
 pub(crate) async fn list(rig: &Rig, args: &[&str]) -> Result<Vec<Value>> {
@@ -128,7 +126,7 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
         ("BEGIN; LOCK TABLE waljet.dead_letter", "[dead-letters-unavailable]", "COMMIT"),
     ] {
         let before = rig.stored().await?;
-        let confirmed = crate::wrong_things::wal_end(&rig).await?;
+        let confirmed = waljet_integration::wal_end(&rig).await?;
         locked.batch_execute(hide).await?;
         sql_on(&rig, REFUSED).await?;
         other(&rig, u32::try_from(before)?).await?;
@@ -141,7 +139,7 @@ async fn without_a_store_for_dead_letters_the_event_waits_and_readiness_says_why
                 "SELECT FROM outbox, waljet.checkpoint WHERE NOT pg_visible_in_snapshot(xid, snapshot::pg_snapshot)";
             ensure!(locked.query(waiting, &[]).await?.len() >= 2, "it was confirmed");
         } else {
-            ensure!(crate::wrong_things::confirmed_at_most(&rig, &confirmed).await?, "it was confirmed");
+            ensure!(waljet_integration::confirmed_at_most(&rig, &confirmed).await?, "it was confirmed");
         }
         locked.batch_execute(show).await?;
         rig.ready().await?;

@@ -2,11 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use waljet_integration::newest;
+use waljet_integration::{CliOutput, insert, newest, run_cli, sql_on};
 use waljet_testbed::connect;
 
 use super::{does, list, stored, wait_for_dead_letters};
-use crate::wrong_things::{CliOutput, insert, run_cli, sql_on};
 
 /// Clears the screen, overwrites the line, forges another one, begins an 8-bit sequence, and reverses the text.
 const ODD: &str = "7\u{1b}[2J\r\nforged\u{9b}\u{202e}";

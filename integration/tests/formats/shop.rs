@@ -3,11 +3,10 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waljet_integration::formats::{Format, Shop};
-use waljet_integration::{newest, oldest};
+use waljet_integration::{LIMIT, newest, oldest, run_cli};
 use waljet_testbed::Rig;
 
 use crate::dead_letters::{does, list};
-use crate::wrong_things::{LIMIT, run_cli};
 
 async fn succeeds(rig: &Rig, command: &str) -> Result<String> {
     let printed = run_cli(rig, &command.split(' ').collect::<Vec<_>>()).await?;

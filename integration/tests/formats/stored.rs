@@ -2,11 +2,10 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::formats::{Format, STORES, WAITING, commit, restore};
-use waljet_integration::{newest, oldest, slot_free};
+use waljet_integration::{LIMIT, insert, newest, oldest, slot_free};
 use waljet_testbed::{Rig, connect, stored_ids, wait_for};
 
 use crate::dead_letters::{does, list};
-use crate::wrong_things::{LIMIT, insert};
 
 /// Returns the numbers of the dead letters in a state.
 async fn letters(rig: &Rig, state: &str) -> Result<Vec<u64>> {

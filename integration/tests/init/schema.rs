@@ -1,11 +1,10 @@
 //! The versions of schema `waljet`, and what its SQL lets each role do.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{newest, oldest};
+use waljet_integration::{LIMIT, fails, newest, oldest, run_cli, sql_on};
 use waljet_testbed::{Rig, wait_for};
 
 use super::{as_role, is_true};
-use crate::wrong_things::{LIMIT, fails, run_cli, sql_on};
 
 /// Inbox, webhooks and consumers as format 2 has them. A released migration is never changed.
 const FORMAT_2: &str = concat!(

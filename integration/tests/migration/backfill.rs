@@ -1,11 +1,10 @@
 //! The page about a backfill from the service's own tables.
 
 use anyhow::Result;
-use waljet_integration::{messages, oldest};
+use waljet_integration::{LIMIT, messages, oldest};
 use waljet_testbed::{connect, wait_for};
 
 use super::page::Page;
-use crate::wrong_things::LIMIT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> Result<()> {

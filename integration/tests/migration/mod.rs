@@ -10,12 +10,11 @@ use std::collections::HashSet;
 
 use anyhow::{Result, ensure};
 use tokio_postgres::Client;
-use waljet_integration::{broker, newest};
+use waljet_integration::{LIMIT, broker, newest, sql_on, stream_config};
 use waljet_testbed::{Rig, STREAM, connect, stored_ids, wait_for};
 
 use self::page::Page;
 use self::service::{Producer, Service};
-use crate::wrong_things::{LIMIT, sql_on, stream_config};
 
 /// A service under load, and the page that its operator follows.
 struct Migration {

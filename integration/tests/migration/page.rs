@@ -1,12 +1,11 @@
 //! Runs the blocks of code of a page.
 
 use anyhow::{Context, Result, bail, ensure};
-use waljet_integration::server_time;
+use waljet_integration::{LIMIT, run_cli, server_time, sql_on};
 use waljet_testbed::{Rig, connect};
 
 use crate::metrics::tree;
 use crate::pages::blocks;
-use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 /// A page of the manual.
 pub(super) struct Page {

@@ -12,10 +12,8 @@ use futures_util::StreamExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_postgres::Client;
-use waljet_integration::broker;
+use waljet_integration::{LIMIT, broker};
 use waljet_testbed::{Rig, connect, wait_for};
-
-use crate::wrong_things::LIMIT;
 
 /// The number of instances of the service. Each has its own aggregates.
 const INSTANCES: usize = 3;

@@ -4,11 +4,10 @@ use anyhow::{Context, Result, ensure};
 use async_nats::Message;
 use cloudevents::{AttributesReader, Data, Event};
 use serde_json::{Value, json};
-use waljet_integration::newest;
+use waljet_integration::{newest, run_cli, sql_on};
 
 use super::{events, header};
 use crate::dead_letters::wait_for_dead_letters;
-use crate::wrong_things::{run_cli, sql_on};
 
 /// From the CloudEvents specification 1.0.2, formats/cloudevents.json (Apache-2.0).
 const SCHEMA: &str = include_str!("../fixtures/cloudevents.json");

@@ -1,10 +1,8 @@
 //! The tables of `waljet init` refuse what no stream can store.
 
 use anyhow::{Result, ensure};
-use waljet_integration::newest;
+use waljet_integration::{newest, run_cli};
 use waljet_testbed::connect;
-
-use crate::wrong_things::run_cli;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_of_more_than_64_mib_fails_in_the_transaction_of_its_producer() -> Result<()> {

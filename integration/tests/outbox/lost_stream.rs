@@ -1,11 +1,10 @@
 //! Clean-up and a broker that has lost events: the rows are their only copy.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{broker, newest, oldest, slot_free};
+use waljet_integration::{LIMIT, broker, fails, insert, newest, oldest, run_ends, slot_free, sql_on};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::events;
-use crate::wrong_things::{LIMIT, fails, insert, run_ends, sql_on};
 
 async fn rows(rig: &Rig) -> Result<i64> {
     Ok(connect(&rig.postgres.url()).await?.query_one("SELECT count(*) FROM outbox", &[]).await?.get(0))

@@ -2,11 +2,10 @@
 
 use anyhow::{Result, ensure};
 use async_nats::Message;
-use waljet_integration::{newest, oldest, slot_free};
+use waljet_integration::{fails, good, newest, oldest, run_cli, slot_free, sql_on};
 use waljet_testbed::Rig;
 
 use super::{events, header, subjects};
-use crate::wrong_things::{fails, good, run_cli, sql_on};
 
 /// As Debezium's documentation of its outbox event router has it.
 const DEBEZIUM: &str =
@@ -197,7 +196,7 @@ async fn a_lost_slot_is_made_up_for_from_each_table() -> Result<()> {
         sql_on(&rig, &insert(table, 1)).await?;
     }
     events(&rig, 2).await?;
-    rig.settle(crate::wrong_things::LIMIT).await?;
+    rig.settle(waljet_integration::LIMIT).await?;
     rig.relay()?.kill()?;
     for n in 2..=3 {
         for table in ["second", "outbox"] {

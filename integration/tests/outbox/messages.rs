@@ -1,11 +1,10 @@
 //! Events without a table: logical messages, alone and between rows.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{newest, oldest, slot_free, status};
+use waljet_integration::{LIMIT, fails, good, newest, oldest, run_cli, slot_free, sql_on, status};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{events, header, subjects};
-use crate::wrong_things::{LIMIT, fails, good, run_cli, sql_on};
 
 /// 10,000 transactions of one session, each with some rows and some messages between them, numbered as they are written.
 const MIXED: &str = "DO $$ DECLARE n bigint := 0; BEGIN

@@ -14,10 +14,8 @@ mod values;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::Message;
-use waljet_integration::messages;
+use waljet_integration::{LIMIT, messages};
 use waljet_testbed::{Rig, wait_for};
-
-use crate::wrong_things::LIMIT;
 
 /// Waits until this many events are stored, and returns them.
 async fn events(rig: &Rig, count: usize) -> Result<Vec<Message>> {

@@ -11,11 +11,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::newest;
+use waljet_integration::{newest, sql_on};
 use waljet_testbed::{Rig, connect};
 
 use super::{events, subjects};
-use crate::wrong_things::sql_on;
 
 fn folder() -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/producers")

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
-use waljet_integration::{messages, nap, newest, oldest};
+use waljet_integration::{LIMIT, messages, nap, newest, oldest, run_cli, sql_on};
 use waljet_testbed::{Pair, Rig, connect, wait_for};
 
 use super::header;
-use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 async fn rows(client: &Client, table: &str) -> Result<i64> {
     Ok(client.query_one(&format!("SELECT count(*) FROM {table}"), &[]).await?.get(0))

@@ -5,12 +5,11 @@ use std::collections::HashSet;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::{Config, Source, SubjectTransform};
 use serde_json::Value;
-use waljet_integration::{broker, messages_in, newest, oldest};
+use waljet_integration::{LIMIT, broker, messages_in, newest, oldest, run_cli, sql_on};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{events, header, subjects};
 use crate::dead_letters::wait_for_dead_letters;
-use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 async fn insert(rig: &Rig, kind: &str, what: &str, tenant: &str, headers: &str) -> Result<()> {
     let sql = format!(

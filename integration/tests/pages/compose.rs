@@ -2,11 +2,11 @@
 //! commands and variables. The images themselves are not tested.
 
 use anyhow::{Context, Result, bail, ensure};
+use waljet_integration::{rig, settings};
 use waljet_testbed::{Auth, Rig};
 
 use super::page::{blocks, commands, read, section};
 use super::terminal::{Terminal, interrupt, run_sql};
-use crate::wrong_things::{rig, settings};
 
 /// The lines of a service, without their indentation.
 struct Service(Vec<String>);

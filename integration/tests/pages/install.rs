@@ -2,12 +2,11 @@
 //! JetStream are replaced.
 
 use anyhow::{Context, Result, bail, ensure};
-use waljet_integration::slot_free;
+use waljet_integration::{rig, settings, slot_free};
 use waljet_testbed::{Auth, Program, Rig, connect};
 
 use super::page::{blocks, commands, read, root, section};
 use super::terminal::{Terminal, interrupt, only_test_servers, prints, run_sql};
-use crate::wrong_things::{rig, settings};
 
 const PAGE: &str = "docs/install.md";
 

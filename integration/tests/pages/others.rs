@@ -1,12 +1,11 @@
 //! The commands of waljet and the SQL of all other pages, one page after the other, beside one running relay.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{newest, server_time, slot_free, status};
+use waljet_integration::{LIMIT, newest, server_time, slot_free, sql_on, status, wal_end};
 use waljet_testbed::{Pair, Program, Rig, STREAM, connect, wait_for};
 
 use super::page::{blocks, commands, read, root};
 use super::terminal::{Terminal, interrupt, prints, run_sql};
-use crate::wrong_things::{LIMIT, sql_on, wal_end};
 
 /// Pages that have a test of their own, and its file.
 const OWN_TEST: &[(&str, &str)] = &[

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::SimpleQueryMessage;
+use waljet_integration::LIMIT;
 use waljet_testbed::{Program, ProgramOptions, Rig, connect, wait_for};
-
-use crate::wrong_things::LIMIT;
 
 /// A shell in the folder of a rig, where the program finds `waljet.toml`.
 #[derive(Clone)]

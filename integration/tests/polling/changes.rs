@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{not_ready_for, slot_free, stored};
+use waljet_integration::{LIMIT, insert, not_ready_for, rig, run_cli, run_ends, settings, slot_free, sql_on, stored};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{all_stored, count, done, events, polled, wait_for_count};
-use crate::wrong_things::{LIMIT, insert, rig, run_cli, run_ends, settings, sql_on};
 
 async fn with_logical_wal(source: &str) -> Result<Rig> {
     let mut rig = rig(|options| settings(options, &[("wal_level", "logical")])).await?;

@@ -1,11 +1,10 @@
 //! Each event once and in the order of its aggregate, whatever writers and servers do.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{messages, not_ready_for, pause, progress, seed, stored};
+use waljet_integration::{LIMIT, messages, not_ready_for, pause, progress, seed, sql_on, stored};
 use waljet_testbed::{Workload, WorkloadOptions, connect, wait_for};
 
 use super::{all_stored, count, done, events, init_for_role, polled, wait_for_count};
-use crate::wrong_things::{LIMIT, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_and_prepared_transactions_delay_nothing_and_lose_nothing() -> Result<()> {

@@ -1,11 +1,13 @@
 //! Databases whose transaction ids cannot be trusted, and changes of the source.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{copy, keep_database, slot_free, stored, take_database_back};
+use waljet_integration::{
+    LIMIT, copy, found, found_warning, insert, keep_database, rig, run_ends, settings, slot_free, sql_on, stored,
+    take_database_back,
+};
 use waljet_testbed::{Pair, Postgres, PostgresOptions, Rig, connect};
 
 use super::{all_stored, done, events, polled, wait_for_count};
-use crate::wrong_things::{LIMIT, found, found_warning, insert, rig, run_ends, settings, sql_on};
 
 /// Runs a catch-up, and then polls one more event. The stream has `undone` events that the database lost.
 async fn catch_up(rig: &mut Rig, undone: u64) -> Result<()> {

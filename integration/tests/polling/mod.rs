@@ -10,9 +10,8 @@ mod tables;
 mod without_wal;
 
 use anyhow::{Context, Result, ensure};
+use waljet_integration::{LIMIT, rig, run_cli, run_cli_with, settings, sql_on};
 use waljet_testbed::{Rig, connect, wait_for};
-
-use crate::wrong_things::{LIMIT, rig, run_cli, run_cli_with, settings, sql_on};
 
 /// Starts servers on which no slot is possible, for a polling relay.
 async fn polled() -> Result<Rig> {

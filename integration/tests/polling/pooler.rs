@@ -1,11 +1,10 @@
 //! All commands through PgBouncer in transaction mode.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{progress, stored};
+use waljet_integration::{LIMIT, fails, progress, sql_on, stored};
 use waljet_testbed::{Pooler, Workload, WorkloadOptions, connect};
 
 use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
-use crate::wrong_things::{LIMIT, fails, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PgBouncer"]

@@ -1,9 +1,9 @@
 //! Sequence columns whose values are not in the order of the inserts.
 
 use anyhow::{Result, ensure};
+use waljet_integration::{found, found_warning, good, run_cli, run_ends, sql_on};
 
 use super::{all_stored, count, done, events, polled};
-use crate::wrong_things::{found, found_warning, good, run_cli, run_ends, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_that_producers_bring_are_replaced() -> Result<()> {

@@ -1,10 +1,11 @@
 //! What `check` and `init` do for a polling relay.
 
 use anyhow::{Result, ensure};
-use waljet_integration::not_ready_for;
+use waljet_integration::{
+    LIMIT, fails, found, found_warning, good, not_ready_for, run_cli, run_cli_with, run_ends, sql_on,
+};
 
 use super::{all_stored, count, done, events, init_for_role, polled, url};
-use crate::wrong_things::{LIMIT, fails, found, found_warning, good, run_cli, run_cli_with, run_ends, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_suggests_polling_where_no_slot_can_be_read() -> Result<()> {

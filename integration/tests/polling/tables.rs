@@ -1,11 +1,10 @@
 //! Partitions that are added, and tables that are replaced, while they are polled.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{messages, stored};
+use waljet_integration::{LIMIT, found_warning, good, messages, run_ends, sql_on, stored};
 use waljet_testbed::connect;
 
 use super::{all_stored, count, done, events, polled, wait_for_count};
-use crate::wrong_things::{LIMIT, found_warning, good, run_ends, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_event_of_a_partition_that_its_transaction_attaches_is_published() -> Result<()> {

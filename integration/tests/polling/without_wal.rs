@@ -1,11 +1,10 @@
 //! A server that refuses the functions of the WAL, as Aurora does.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{copy, stored};
+use waljet_integration::{LIMIT, copy, run_ends, sql_on, stored};
 use waljet_testbed::Rig;
 
 use super::{all_stored, done, events, polled, url, wait_for_count};
-use crate::wrong_things::{LIMIT, run_ends, sql_on};
 
 async fn change_functions(rig: &Rig, statement: &str) -> Result<()> {
     let sql = format!(

@@ -4,14 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::pause;
+use waljet_integration::{pause, run_cli};
 use waljet_testbed::{Comparison, Pair, Rig, connect, wait_for};
 
 use super::bench::Bench;
 use super::fault::all;
 use super::schedule::Schedule;
 use super::{LIMIT, length, printed_seed, say, soak_lock};
-use crate::wrong_things::run_cli;
 
 /// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
 const WINDOW: Duration = Duration::from_secs(20);

@@ -7,12 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use waljet_integration::{messages, newest, stored};
+use waljet_integration::{messages, newest, sql_on, stored};
 use waljet_testbed::{Authority, Rig, Validity, wait_for};
 
 use self::collector::text;
 pub(crate) use self::collector::{Collector, Manner, acceptor};
-use crate::wrong_things::sql_on;
 
 const LIMIT: Duration = Duration::from_secs(60);
 

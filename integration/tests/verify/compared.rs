@@ -2,11 +2,10 @@
 
 use anyhow::{Result, ensure};
 use async_nats::HeaderMap;
-use waljet_integration::{broker, edit_stream, messages, newest};
+use waljet_integration::{LIMIT, broker, edit_stream, messages, newest, sql_on};
 use waljet_testbed::STREAM;
 
 use super::{commit, finds, holds, id, succeeds};
-use crate::wrong_things::{LIMIT, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_limit_for_each_subject_explains_only_older_events_of_a_full_subject() -> Result<()> {

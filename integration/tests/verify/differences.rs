@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use async_nats::{HeaderMap, Message};
-use waljet_integration::{broker, edit_stream, messages, newest, oldest, server_time, slot_free};
+use waljet_integration::{
+    LIMIT, broker, edit_stream, messages, newest, oldest, run_cli, server_time, slot_free, sql_on,
+};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::{commit, finds, holds, id, succeeds};
-use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 /// Stores a message again, as soon as the broker has forgotten its id.
 async fn store_again(rig: &Rig, message: &Message) -> Result<()> {

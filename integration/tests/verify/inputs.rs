@@ -8,11 +8,10 @@ use std::net::TcpListener;
 use anyhow::Result;
 use async_nats::HeaderMap;
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
-use waljet_integration::{broker, newest};
+use waljet_integration::{LIMIT, broker, fails, newest, sql_on, stream_config};
 use waljet_testbed::Rig;
 
 use super::{commit, finds, holds, id, succeeds};
-use crate::wrong_things::{LIMIT, fails, sql_on, stream_config};
 
 fn write(rig: &Rig, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
     let path = rig.config().with_file_name(name);

@@ -8,9 +8,8 @@ mod no_alarm;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use waljet_integration::{LIMIT, run_cli, sql_on};
 use waljet_testbed::{Rig, wait_for};
-
-use crate::wrong_things::{LIMIT, run_cli, sql_on};
 
 /// Returns the id of the event with this number.
 fn id(number: u32) -> String {

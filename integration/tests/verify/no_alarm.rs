@@ -3,11 +3,10 @@
 use anyhow::Result;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{broker, newest, oldest};
+use waljet_integration::{LIMIT, broker, newest, oldest, sql_on, stream_config};
 use waljet_testbed::{Direction, Mode, Proxy, STREAM, Workload, WorkloadOptions, connect, large_transaction, wait_for};
 
 use super::{commit, finds, holds, id, succeeds};
-use crate::wrong_things::{LIMIT, sql_on, stream_config};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_and_clean_up_may_run_meanwhile() -> Result<()> {

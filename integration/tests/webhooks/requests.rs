@@ -1,11 +1,10 @@
 //! The bytes of a request, and its signature.
 
 use anyhow::Result;
-use waljet_integration::newest;
+use waljet_integration::{newest, sql_on};
 use waljet_testbed::Reply;
 
 use super::world::{World, is_signed};
-use crate::wrong_things::sql_on;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hd46_hd47_hd49_the_payload_is_signed_and_sent_byte_for_byte_with_its_length() -> Result<()> {

@@ -8,7 +8,7 @@ use waljet_integration::{broker, edit_stream, options, stored};
 use waljet_testbed::{JetStream, Pair, Rig, STREAM};
 
 use super::world::{World, numbers};
-use crate::changed_servers::behind_leaf;
+use crate::nats::behind_leaf;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_event_behind_a_leaf_node_stops_nobody() -> Result<()> {

@@ -1,11 +1,10 @@
 //! Which events a target gets, while it is added, changed and removed.
 
 use anyhow::Result;
-use waljet_integration::{broker, edit_stream, newest, oldest};
+use waljet_integration::{broker, edit_stream, insert, newest, oldest, sql_on};
 use waljet_testbed::{Reply, STREAM, connect, wait_for};
 
 use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
-use crate::wrong_things::{insert, sql_on};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_target_gets_exactly_what_is_committed_after_its_row_even_while_nothing_runs() -> Result<()> {

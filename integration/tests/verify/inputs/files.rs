@@ -3,13 +3,12 @@
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
-use waljet_integration::newest;
+use waljet_integration::{newest, run_cli, sql_on};
 use waljet_testbed::Rig;
 
 use super::write;
 use crate::dead_letters::wait_for_dead_letters;
 use crate::verify::{commit, finds, id, succeeds};
-use crate::wrong_things::{run_cli, sql_on};
 
 fn utf16(text: &str) -> Vec<u8> {
     format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()

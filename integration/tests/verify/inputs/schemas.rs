@@ -2,12 +2,11 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use waljet_integration::newest;
+use waljet_integration::{fails, newest, sql_on};
 use waljet_testbed::Rig;
 
 use super::write;
 use crate::verify::{finds, holds, id};
-use crate::wrong_things::{fails, sql_on};
 
 const ARGS: [&str; 3] = ["verify", "--schemas", "schemas"];
 

@@ -1,0 +1,96 @@
+//! Three brokers: the way to the leader, a follower that hangs, a rolling restart, and no quorum.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use waljet_integration::{END, commit_singly, confirmed, insert, leader_first, options, position, progress};
+use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOptions, connect, http_get};
+
+/// Elections take their time.
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {
+    let pair = Pair::newest()?;
+    let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+    let mut rig = Rig::start(options(&pair)?).await?;
+    rig.use_broker(&cluster.url())?;
+    rig.set_raw("nats.replicas", "3")?;
+    rig.set("publisher.ack_timeout", "2s")?;
+    rig.up().await?;
+    let workload = WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) };
+    let workload = Workload::start(workload).await?;
+
+    // The others are a majority; the relay may have to leave a connection to the one that hangs.
+    let nodes = leader_first(&cluster).await?;
+    let follower = nodes.last().context("a follower")?;
+    follower.freeze().await?;
+    progress(&rig).await?;
+    follower.thaw().await?;
+
+    // As a rolling upgrade does: clients are sent away first.
+    for node in cluster.nodes() {
+        node.lame_duck().await?;
+        progress(&rig).await?;
+        node.stop().await?;
+        progress(&rig).await?;
+        node.start_again().await?;
+        cluster.wait_ready().await?;
+    }
+    workload.stop().await;
+    rig.settle(LIMIT).await?;
+    rig.compare().await?.check()?;
+
+    let nodes = leader_first(&cluster).await?;
+    for node in &nodes[1..] {
+        node.kill().await?;
+    }
+    let client = connect(&rig.postgres.url()).await?;
+    let versions = client.query_one("SELECT count(*) FROM outbox", &[]).await?.get::<_, i64>(0) as u32 + 1;
+    insert(&rig, versions..=versions).await?;
+    let pending = position(&rig, END).await?;
+    insert(&rig, versions + 1..=versions + 5).await?;
+    let reason = rig.not_ready(LIMIT).await?;
+    println!("without a quorum: {}", reason.trim());
+    ensure!(reason.starts_with("sink: "), "{reason}");
+    ensure!(confirmed(&client).await? < pending, "something was confirmed");
+    for node in &nodes[1..] {
+        node.start_again().await?;
+    }
+    cluster.wait_ready().await?;
+    rig.ready().await?;
+    rig.settle(LIMIT).await?;
+    // The consumer of the comparison may be placed on a server that has not caught up yet.
+    let comparison =
+        waljet_testbed::wait_for("the stream to be readable", LIMIT, async || rig.compare().await.map(Some)).await?;
+    println!("{comparison}");
+    comparison.check()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_go_directly_to_the_leader_of_the_stream() -> Result<()> {
+    const EVENTS: u32 = 300;
+    const STARTS: u32 = 8;
+    let pair = Pair::newest()?;
+    let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
+    let mut rig = Rig::start(options(&pair)?).await?;
+    rig.use_broker(&cluster.url())?;
+    rig.set_raw("nats.replicas", "3")?;
+    rig.init().await?;
+    let nodes = leader_first(&cluster).await?;
+    rig.set("nats.url", &nodes[1].url())?;
+    let (client, mut direct) = (connect(&rig.postgres.url()).await?, 0);
+    for _ in 0..STARTS {
+        commit_singly(&client, EVENTS).await?;
+        rig.start_relay()?;
+        rig.settle(LIMIT).await?;
+        let leader = leader_first(&cluster).await?[0];
+        let clients: serde_json::Value = serde_json::from_str(&http_get(leader.monitor_port(), "/connz")?.body)?;
+        let clients = clients["connections"].as_array().context("the leader's clients")?;
+        direct += u32::from(clients.iter().any(|client| client["in_msgs"].as_u64() >= Some(EVENTS.into())));
+        rig.relay()?.terminate(LIMIT)?;
+    }
+    // Chance would choose the leader at every third start. On a busy machine, the relay may give up the search.
+    ensure!(direct >= STARTS - 2, "{direct} of {STARTS} starts have used the leader");
+    rig.compare().await?.check()
+}

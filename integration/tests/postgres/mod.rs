@@ -1,0 +1,14 @@
+//! What people do to PostgreSQL: its logins, sessions, tables, publications and slots.
+
+mod login;
+mod pooler;
+mod publication;
+mod renames;
+mod sessions;
+mod slot;
+mod slot_changes;
+mod table_changes;
+mod transactions;
+mod values;
+
+pub(crate) use slot::start_another;

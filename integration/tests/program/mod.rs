@@ -1,0 +1,11 @@
+//! The program as a process: its configuration, signals, secrets and commands.
+
+mod commands;
+mod configuration;
+mod demo;
+mod large_configuration;
+mod operators;
+mod process;
+mod rotation;
+mod rows_unseen;
+mod tail;

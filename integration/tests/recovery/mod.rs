@@ -1,0 +1,6 @@
+//! Gaps: how the relay notices that a server has gone back, and what lets it continue.
+
+mod checkpoint;
+mod gap;
+mod history;
+mod reused_ids;
