@@ -2,9 +2,9 @@
 
 #![no_main]
 
-#[path = "../../crates/waljet/src/verify/dump/line.rs"]
+#[path = "../../crates/verify/src/dump/line.rs"]
 mod line;
-#[path = "../../crates/waljet/src/verify/dump/properties.rs"]
+#[path = "../../crates/verify/src/dump/properties.rs"]
 mod properties;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| properties::check(input));

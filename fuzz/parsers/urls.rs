@@ -3,10 +3,10 @@
 #![no_main]
 #![allow(dead_code, reason = "the crates use the rest")]
 
-#[path = "../../crates/waljet/src/spelling.rs"]
+#[path = "../../crates/config/src/spelling.rs"]
 mod spelling;
 
-#[path = "../../crates/waljet/src/secret"]
+#[path = "../../crates/config/src/secret"]
 mod printed {
     mod properties;
     mod url;

@@ -23,28 +23,14 @@ use prometheus::{Encoder, Registry, TextEncoder};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use waljet_fault::Fault;
+pub(crate) use waljet_relay::assemble::{Snapshot, SnapshotSource};
 
 use crate::consumers::monitor::ConsumerMonitor;
 use crate::deliver::monitor::TargetMonitor;
-use crate::error::{ADMIN_LISTEN, halt};
-use crate::relay::process_state::ProcessState;
+use crate::error::ADMIN_LISTEN;
 use crate::render::{json_text, plain_text};
-
-/// What the endpoint reports, taken for each request; taking it sets the gauges.
-#[derive(Clone, Debug)]
-pub(crate) struct Snapshot {
-    /// Why the process should be restarted, if it should.
-    pub(crate) dead: Option<String>,
-    /// Why the relay is not ready, if it is not.
-    pub(crate) not_ready: Option<String>,
-    /// Whether the reason is that another relay has the slot.
-    pub(crate) standby: bool,
-    /// The whole state.
-    pub(crate) status: Value,
-}
-
-/// Where snapshots come from.
-pub(crate) type SnapshotSource = Arc<dyn Fn() -> Snapshot + Send + Sync>;
+use waljet_job::halt;
+use waljet_relay::process_state::ProcessState;
 
 /// The endpoint, bound but not yet answering.
 pub(crate) struct Admin {
@@ -230,7 +216,7 @@ mod tests {
         let address = admin.address();
         let (sender, receiver) = oneshot::channel::<()>();
         let end = async move { drop(receiver.await) };
-        let (source, config) = (Arc::new(move || snapshot.clone()), crate::config::parsed(CONFIG));
+        let (source, config) = (Arc::new(move || snapshot.clone()), waljet_config::parsed(CONFIG));
         let answers = Answers {
             source,
             registry,

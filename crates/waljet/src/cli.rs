@@ -1,6 +1,7 @@
 //! The command line: all commands, and the function that runs each.
 
 mod check;
+mod checks;
 mod config;
 mod consumers;
 mod dead_letters;
@@ -31,12 +32,14 @@ use tokio::runtime::Runtime;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use crate::clock::now;
-use crate::config::units::parse_duration;
-use crate::config::{Config, Inputs, load};
-use crate::error::{CONFIRMATION, START, halt};
-use crate::render::{Exit, Failure, data};
+use crate::render::data;
 use crate::telemetry;
+use waljet_config::{Config, Inputs, load};
+use waljet_job::error::{CONFIRMATION, START};
+use waljet_job::halt;
+use waljet_job::now;
+use waljet_job::units::parse_duration;
+use waljet_job::{Exit, Failure};
 
 /// Publishes the events in a PostgreSQL outbox table to a NATS JetStream stream.
 ///

@@ -12,8 +12,9 @@ use waljet_jetstream::{Client, Gap, NatsOptions, StreamTimes};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 
-use crate::clock::now;
-use crate::error::{CONSUMER, halt};
+use crate::error::CONSUMER;
+use waljet_job::halt;
+use waljet_job::now;
 
 /// The state of a consumer. Other programs rely on the keys of its JSON.
 #[derive(Clone, Debug, Serialize)]

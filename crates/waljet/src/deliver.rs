@@ -9,7 +9,7 @@ pub(crate) mod target_metrics;
 use waljet_deliver::Source;
 use waljet_fault::Fault;
 
-use crate::config::Config;
+use waljet_config::Config;
 
 /// Connects to NATS.
 pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {

@@ -6,28 +6,23 @@
 
 mod admin;
 mod cli;
-mod clock;
-mod config;
-mod consumer_test;
 mod consumers;
 mod deliver;
 mod error;
 mod progress;
-mod relay;
 mod render;
-mod secret;
 mod signal;
-mod spelling;
 mod stderr;
 mod telemetry;
-mod verify;
 
 use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::error::{START, halt};
-use crate::render::{Exit, note, outcome, plain_text};
+use crate::render::{note, outcome, plain_text};
+use waljet_job::Exit;
+use waljet_job::error::START;
+use waljet_job::halt;
 
 fn main() -> ExitCode {
     let cli = match cli::Cli::try_parse() {

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use waljet_job::Reporter;
 
 use crate::render::note;
 use crate::stderr;
@@ -16,6 +17,20 @@ const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
 
 /// The layout of the bar. It has no colours, so `NO_COLOR` needs no handling.
 const BAR: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per_sec:0}, {eta} left";
+
+/// Reports to the person who has typed a command.
+#[derive(Debug)]
+pub(crate) struct Terminal;
+
+impl Reporter for Terminal {
+    fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
+        Box::new(Progress::new(step))
+    }
+
+    fn remark(&self, text: &str) {
+        note(text);
+    }
+}
 
 /// Shows the progress of one piece of work.
 #[derive(Debug)]
@@ -69,9 +84,10 @@ impl Progress {
         stderr::share_with(&bar);
         bar
     }
+}
 
-    /// Shows how much of it is done.
-    pub(crate) fn show(&mut self, done: u64, of: u64) {
+impl waljet_job::Progress for Progress {
+    fn show(&mut self, done: u64, of: u64) {
         // With a total of zero, the bar would look full.
         if of == 0 {
             return;
@@ -88,8 +104,7 @@ impl Progress {
         }
     }
 
-    /// Removes the bar, and reports how much was done.
-    pub(crate) fn finish(self, done: u64, of: u64) {
+    fn finish(self: Box<Self>, done: u64, of: u64) {
         let (write_line, what, logs) = (self.write_line, self.what, self.logs);
         drop(self);
         match of {
@@ -99,8 +114,7 @@ impl Progress {
         }
     }
 
-    /// Reports what it waits for, after a while; `None` if it does not wait.
-    pub(crate) fn waits_for(&mut self, reason: Option<String>) {
+    fn waits_for(&mut self, reason: Option<String>) {
         let Some(reason) = reason.filter(|_| !self.logs) else {
             self.waits = None;
             return;
@@ -127,6 +141,8 @@ impl Drop for Progress {
 
 #[cfg(test)]
 mod tests {
+    use waljet_job::Progress as _;
+
     use super::*;
 
     #[test]

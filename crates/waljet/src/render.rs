@@ -8,57 +8,15 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 pub(crate) use waljet_fault::plain_text;
-use waljet_fault::{Action, Fault, plain_output};
+use waljet_fault::{Fault, plain_output};
+use waljet_job::{Exit, Failure};
 
-use crate::error::{OUTPUT, halt};
+use crate::error::OUTPUT;
 use crate::stderr::Stderr;
+use waljet_job::halt;
 
 /// A longer cell moves the rest of its own row, instead of making all rows that long.
 const WIDEST_COLUMN: usize = 120;
-
-/// The exit code. Scripts rely on the numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
-    /// Done.
-    Done = 0,
-    /// Failed.
-    Failed = 1,
-    /// The command line or the configuration is wrong.
-    Usage = 2,
-    /// A check found a fault.
-    CheckFault = 3,
-    /// Events may be missing; the operator has to decide how to continue.
-    Gap = 4,
-}
-
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
-        Self::from(exit as u8)
-    }
-}
-
-/// Why a command failed.
-#[derive(Debug)]
-pub(crate) struct Failure {
-    /// How the process ends.
-    pub(crate) exit: Exit,
-    /// The errors to print; empty if the reader has closed the output.
-    pub(crate) faults: Vec<Fault>,
-}
-
-impl Failure {
-    /// The command line or the configuration is wrong.
-    pub(crate) fn usage(faults: impl Into<Vec<Fault>>) -> Self {
-        Self { exit: Exit::Usage, faults: faults.into() }
-    }
-}
-
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
-        let exit = if fault.action == Action::Gap { Exit::Gap } else { Exit::Failed };
-        Self { exit, faults: vec![fault] }
-    }
-}
 
 /// Writes data to standard output. A closed pipe counts as success.
 pub(crate) fn data(text: &str) -> Result<(), Failure> {
@@ -204,7 +162,7 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use waljet_fault::Code;
+    use waljet_fault::{Action, Code};
 
     use super::*;
 

@@ -4,79 +4,11 @@
 use std::io::{self, IsTerminal};
 
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use waljet_fault::Fault;
 
-use crate::error::{START, halt};
-
-/// The phase of the shutdown. It never goes back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
-    /// No shutdown was requested.
-    Running,
-    /// No new events are read. The relay waits for the events in flight, and confirms them.
-    Draining,
-    /// Nothing is waited for any more. Always safe: what is not acknowledged was not confirmed.
-    Aborting,
-}
-
-/// Lets tasks wait for a phase of the shutdown.
-#[derive(Clone, Debug)]
-pub(crate) struct Shutdown {
-    phase: watch::Receiver<Phase>,
-}
-
-impl Shutdown {
-    /// Waits until draining or aborting begins.
-    ///
-    /// # Cancel safety
-    ///
-    /// Can be cancelled and called again.
-    pub(crate) async fn draining(&mut self) {
-        self.reached(Phase::Draining).await;
-    }
-
-    /// Waits until aborting begins.
-    ///
-    /// # Cancel safety
-    ///
-    /// Can be cancelled and called again.
-    pub(crate) async fn aborting(&mut self) {
-        self.reached(Phase::Aborting).await;
-    }
-
-    async fn reached(&mut self, phase: Phase) {
-        if self.phase.wait_for(|reached| *reached >= phase).await.is_err() {
-            // The trigger was dropped, so no shutdown can be requested any more.
-            std::future::pending::<()>().await;
-        }
-    }
-}
-
-/// Advances a [`Shutdown`] to its next phase.
-#[derive(Debug)]
-pub(crate) struct Trigger {
-    phase: watch::Sender<Phase>,
-}
-
-impl Trigger {
-    /// Starts in [`Phase::Running`].
-    pub(crate) fn new() -> (Self, Shutdown) {
-        let (sender, receiver) = watch::channel(Phase::Running);
-        (Self { phase: sender }, Shutdown { phase: receiver })
-    }
-
-    /// Handles one request to stop, and returns the new phase.
-    pub(crate) fn advance(&self) -> Phase {
-        let next = match *self.phase.borrow() {
-            Phase::Running => Phase::Draining,
-            Phase::Draining | Phase::Aborting => Phase::Aborting,
-        };
-        self.phase.send_replace(next);
-        next
-    }
-}
+use waljet_job::error::START;
+use waljet_job::{Phase, Shutdown, Trigger, halt};
 
 /// Listens for signals from now on. The task runs as long as the runtime.
 ///
@@ -122,37 +54,4 @@ const NOTHING_TO_DO: &str = "signal ignored: certificates and files with secrets
 /// Returns whether the process is connected to a terminal that is still open.
 fn has_terminal() -> bool {
     io::stdin().is_terminal() || io::stdout().is_terminal() || io::stderr().is_terminal()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use tokio::time::timeout;
-
-    use super::*;
-
-    const SOON: Duration = Duration::from_millis(20);
-
-    #[tokio::test]
-    async fn the_first_request_drains_and_the_second_aborts() {
-        let (trigger, mut shutdown) = Trigger::new();
-        assert!(timeout(SOON, shutdown.draining()).await.is_err());
-
-        assert_eq!(trigger.advance(), Phase::Draining);
-        shutdown.draining().await;
-        assert!(timeout(SOON, shutdown.aborting()).await.is_err());
-
-        assert_eq!(trigger.advance(), Phase::Aborting);
-        shutdown.aborting().await;
-        shutdown.draining().await;
-        assert_eq!(trigger.advance(), Phase::Aborting);
-    }
-
-    #[tokio::test]
-    async fn nobody_to_ask_for_an_end_is_no_end() {
-        let (trigger, mut shutdown) = Trigger::new();
-        drop(trigger);
-        assert!(timeout(SOON, shutdown.draining()).await.is_err());
-    }
 }

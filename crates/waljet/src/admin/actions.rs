@@ -23,11 +23,12 @@ use waljet_pipeline::{DeadLetterState, Part, Paused};
 use super::guard::{self, Refused};
 use super::listener::Remote;
 use super::{Answers, answer};
-use crate::clock::now;
-use crate::config::Config;
-use crate::error::{ADMIN_TOKEN, halt};
-use crate::relay::dead_letters::{RelayDeadLetters, history_entry, summary};
-use crate::secret::Secret;
+use crate::error::ADMIN_TOKEN;
+use waljet_config::Config;
+use waljet_config::secret::Secret;
+use waljet_job::halt;
+use waljet_job::now;
+use waljet_relay::dead_letters::{RelayDeadLetters, history_entry, summary};
 
 /// The largest body: numbers of a thousand dead letters and a reason.
 const MAX_BODY: usize = 16 * 1024;

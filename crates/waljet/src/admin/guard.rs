@@ -15,8 +15,9 @@ use subtle::ConstantTimeEq;
 use waljet_fault::Fault;
 
 use super::answer;
-use crate::error::{ADMIN_REQUEST, ADMIN_TOKEN, halt};
-use crate::secret::Secret;
+use crate::error::{ADMIN_REQUEST, ADMIN_TOKEN};
+use waljet_config::secret::Secret;
+use waljet_job::halt;
 
 /// Why a request is refused.
 #[derive(Debug)]

@@ -10,8 +10,9 @@ use waljet_postgres::SharedControl;
 use super::{Global, runtime};
 use crate::admin::client;
 use crate::deliver::checks;
-use crate::relay::preflight::Preflight;
-use crate::render::{Exit, Failure, Style, data, verbatim};
+use crate::render::{Style, data, verbatim};
+use waljet_job::{Exit, Failure};
+use waljet_relay::preflight::Preflight;
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
@@ -44,7 +45,10 @@ pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     if args.json {
         data(&format!("{:#}\n", preflight.to_json()))?;
     } else {
-        verbatim(&(preflight.text(Style::of(&io::stdout())) + &preflight.summary(runs)))?;
+        verbatim(
+            &(super::checks::checks_text(&preflight.checks().collect::<Vec<_>>(), Style::of(&io::stdout()))
+                + &preflight.summary(runs)),
+        )?;
     }
     Ok(if preflight.has_fault() { Exit::CheckFault } else { Exit::Done })
 }

@@ -3,8 +3,9 @@
 use clap::Subcommand;
 
 use super::Global;
-use crate::config::{read, reference, show, show_json};
-use crate::render::{Exit, Failure, data, note};
+use crate::render::{data, note};
+use waljet_config::{read, reference, show, show_json};
+use waljet_job::{Exit, Failure};
 
 /// Show, check or explain the configuration.
 #[derive(Debug, Subcommand)]

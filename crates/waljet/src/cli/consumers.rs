@@ -6,10 +6,12 @@ use waljet_event::Timestamp;
 use waljet_postgres::ConnectOptions;
 
 use super::{Global, confirmed, load_quietly, runtime, time};
-use crate::config::{Config, typed_database};
 use crate::consumers::{Reader, Report, database_name, find, gap, stream_of};
-use crate::error::{CONSUMER, halt};
-use crate::render::{Exit, Failure, data, json_text, note, plain_text, table};
+use crate::error::CONSUMER;
+use crate::render::{data, json_text, note, plain_text, table};
+use waljet_config::{Config, typed_database};
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
 
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]

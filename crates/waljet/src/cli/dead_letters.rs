@@ -20,11 +20,13 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, HistoryEntry, Scope};
 
 use super::{Global, confirmed, consumers, runtime};
-use crate::config::units::parse_duration;
 use crate::consumers::find;
-use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{RelayDeadLetters, history_entry, summary};
-use crate::render::{Exit, Failure, data, note, plain_text};
+use crate::error::DEAD_LETTER;
+use crate::render::{data, note, plain_text};
+use waljet_job::halt;
+use waljet_job::units::parse_duration;
+use waljet_job::{Exit, Failure};
+use waljet_relay::dead_letters::{RelayDeadLetters, history_entry, summary};
 
 /// How often `--wait` reads the state of the dead letters.
 const POLL: Duration = Duration::from_millis(200);

@@ -15,14 +15,15 @@ use waljet_fault::{Action, Fault};
 
 use super::{Global, runtime};
 use crate::admin::{Admin, DelivererAnswers};
-use crate::config::Config;
 use crate::deliver::observer::ProcessObserver;
 use crate::deliver::{checks, reload, source};
-use crate::error::{ABORTED, START, halt};
-use crate::relay::spans::Traces;
-use crate::render::{Exit, Failure};
-use crate::signal::Shutdown;
 use crate::{signal, telemetry};
+use waljet_config::Config;
+use waljet_job::Shutdown;
+use waljet_job::error::{ABORTED, START};
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
+use waljet_relay::spans::Traces;
 
 /// The pause before a server is tried again at the start.
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::error::{DEMO, halt};
-use crate::render::{Exit, Failure};
+use crate::error::DEMO;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
 
 /// The demo's program, in the folder of this one.
 const PROGRAM: &str = "waljet-demo";

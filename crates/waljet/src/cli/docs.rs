@@ -9,8 +9,11 @@ use waljet_jetstream::error::ANSWERS;
 use waljet_pipeline::error::{CATCH_UP, NOT_DRAINED};
 
 use super::{Cli, EXIT_CODES};
-use crate::error::{CODES, CONFIG_VALUE, OUTPUT, codes, halt};
-use crate::render::{Exit, Failure, data};
+use crate::error::{OUTPUT, codes};
+use crate::render::data;
+use waljet_config::error::CONFIG_VALUE;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
 
 /// Print documentation.
 #[derive(Debug, Subcommand)]
@@ -52,8 +55,8 @@ fn meaning(name: &str) -> Result<String, Failure> {
     let known = codes().into_iter().flat_map(|(_, codes)| codes).find(|(code, _)| code.name() == name);
     let unknown =
         || halt(CONFIG_VALUE, format!("{name:?} is not an error code")).hint("waljet docs errors lists all codes");
-    let text = |(code, meaning): &(Code, &str)| {
-        let effect = effect(*code).map(|effect| format!("\n{effect}\n")).unwrap_or_default();
+    let text = |(code, meaning): (Code, &str)| {
+        let effect = effect(code).map(|effect| format!("\n{effect}\n")).unwrap_or_default();
         format!("{meaning}\n{effect}")
     };
     known.map(text).ok_or_else(|| Failure::usage([unknown()]))
@@ -110,7 +113,8 @@ fn errors_page() -> String {
 fn effect(code: Code) -> Option<String> {
     // Only the process that runs a catch-up repeats it. For the next one, it is a gap.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
-    if code == NOT_DRAINED || CODES.iter().chain(waljet_deliver::error::CODES).any(|(own, _)| *own == code) {
+    let [(_, of_commands), ..] = codes();
+    if code == NOT_DRAINED || of_commands.iter().chain(waljet_deliver::error::CODES).any(|(own, _)| *own == code) {
         return None;
     }
     let effect = match action {

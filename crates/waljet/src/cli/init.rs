@@ -17,18 +17,22 @@ use waljet_postgres::{
 
 use self::roles::Roles;
 use super::{Global, runtime};
-use crate::config::{CheckpointStore, Config, DeadLetterStore};
-use crate::error::{CONFIG_CONFLICT, OUTPUT, halt};
+use crate::error::OUTPUT;
 use crate::progress::Progress;
-use crate::relay::catch_up::Policy;
-use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::RelayDeadLetters;
-use crate::relay::drive::Ended;
-use crate::relay::new_slot::BeforeNewSlot;
-use crate::relay::process_state::ProcessState;
-use crate::relay::{catch_up, gap};
-use crate::render::{Exit, Failure, data, note, verbatim};
+use crate::render::{data, note, verbatim};
 use crate::signal;
+use waljet_config::Config;
+use waljet_config::error::CONFIG_CONFLICT;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
+use waljet_relay::catch_up::Policy;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_relay::drive::Ended;
+use waljet_relay::new_slot::BeforeNewSlot;
+use waljet_relay::process_state::ProcessState;
+use waljet_relay::{CheckpointStore, DeadLetterStore};
+use waljet_relay::{catch_up, gap};
 
 /// Create what is missing.
 #[derive(Debug, Args)]
@@ -269,7 +273,7 @@ async fn create_all(
         if had_bucket && options.create_slot { Some(Box::pin(BeforeNewSlot::read(config)).await) } else { None };
     let created = Box::pin(waljet_postgres::init(options, each)).await;
     if let Some(before) = before.filter(|_| *new_slot && created.is_ok()) {
-        Box::pin(before.compare(config)).await;
+        Box::pin(before.compare(config, &crate::progress::Terminal)).await;
     }
     written?;
     created?;
@@ -308,7 +312,7 @@ async fn backfill(config: &Config, failover: Failover) -> Result<Exit, Failure> 
     let progress = Progress::with_writer("backfill", |what, settled, rows| {
         note(&format!("{what}: {settled} of {rows} rows are in the stream"));
     });
-    Ok(match Box::pin(prepared.run(&mut shutdown, progress)).await? {
+    Ok(match Box::pin(prepared.run(&mut shutdown, Box::new(progress))).await? {
         Ended::Done => {
             print_step(true, &format!("{} {name}", if config.polls() { "checkpoint" } else { "slot" }))?;
             Exit::Done
@@ -355,7 +359,7 @@ fn printed(config: &Config, options: &ProvisionOptions, roles: &Roles) -> Result
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
     use super::*;
-    use crate::config::parsed;
+    use waljet_config::parsed;
 
     #[test]
     fn what_is_printed_is_sql_with_the_stream_in_comments() {

@@ -9,13 +9,15 @@ use waljet_event::{Lsn, Timestamp, headers};
 use waljet_pipeline::Survey;
 
 use super::{Global, confirmed, runtime, time};
-use crate::config::units::human_bytes;
 use crate::progress::Progress;
-use crate::relay::drive::Ended;
-use crate::relay::replay;
-use crate::relay::replay::{Asked, From, Prepared};
-use crate::render::{Exit, Failure, data, note, table};
+use crate::render::{data, note, table};
 use crate::signal;
+use waljet_job::Progress as _;
+use waljet_job::units::human_bytes;
+use waljet_job::{Exit, Failure};
+use waljet_relay::drive::Ended;
+use waljet_relay::replay;
+use waljet_relay::replay::{Asked, From, Prepared};
 
 /// Publish events of a range once more, as copies.
 #[derive(Debug, Args)]
@@ -42,7 +44,7 @@ pub(crate) struct Replay {
     aggregates: Vec<(String, String)>,
     /// Read from the WAL that the slot holds, or from the outbox table
     #[arg(long, value_enum, default_value = "auto", value_name = "SOURCE")]
-    from: From,
+    from: Origin,
     /// Publish to subjects of this template instead of `route.subject`
     #[arg(long, value_name = "TEMPLATE")]
     subject: Option<String>,
@@ -69,6 +71,17 @@ fn aggregate(text: &str) -> Result<(String, String), String> {
     Ok((kind.to_owned(), id.to_owned()))
 }
 
+/// The values of `--from`.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Origin {
+    /// The WAL if it has the whole range, otherwise the table
+    Auto,
+    /// The WAL that the slot holds
+    Wal,
+    /// The outbox table
+    Table,
+}
+
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
@@ -79,7 +92,11 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         until: args.until,
         ids: args.ids.clone(),
         aggregates: args.aggregates.clone(),
-        from: args.from,
+        from: match args.from {
+            Origin::Auto => From::Auto,
+            Origin::Wal => From::Wal,
+            Origin::Table => From::Table,
+        },
         subject: args.subject.clone(),
         stream: args.stream.clone(),
         rate: args.rate,
@@ -124,7 +141,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
             data(&text(&prepared))?;
         }
         let (run, again, began) = (prepared.run().to_owned(), prepared.again(), Instant::now());
-        let mut progress = Progress::new("replay");
+        let mut progress = Box::new(Progress::new("replay"));
         let published = Box::pin(prepared.publish(&mut shutdown, |views| {
             progress.show(views.settled().min(events), events);
             progress.waits_for(views.reason());

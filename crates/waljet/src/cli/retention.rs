@@ -10,13 +10,16 @@ use waljet_pipeline::{Checkpoint, Checkpoints};
 use waljet_postgres::{Cleaner, SharedControl, slot, timeline_start};
 
 use super::{Global, runtime};
-use crate::config::units::human_bytes;
-use crate::config::{Config, RetentionMode};
-use crate::error::{RETENTION, halt};
-use crate::relay::checkpoint::Store;
-use crate::relay::retention::{Stored, check_broker, clean_up, dead_letter_ids, old_partitions};
-use crate::relay::source::is_read;
-use crate::render::{Exit, Failure, data, note, table};
+use crate::render::{data, note, table};
+use waljet_config::Config;
+use waljet_job::halt;
+use waljet_job::units::human_bytes;
+use waljet_job::{Exit, Failure};
+use waljet_relay::RetentionMode;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::error::RETENTION;
+use waljet_relay::retention::{Stored, check_broker, clean_up, dead_letter_ids, old_partitions};
+use waljet_relay::source::is_read;
 
 /// Show what the clean-up of the outbox would remove, or do it once.
 #[derive(Debug, Args)]
@@ -33,7 +36,7 @@ pub(crate) struct Retention {
 pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     runtime()?.block_on(async {
-        let config = config.fitted().await?;
+        let config = Config { relay: config.fitted().await?, ..config.clone() };
         let busy = || {
             halt(RETENTION, "the running relay cleans up by itself (retention.mode)")
                 .hint("waljet retention, without --yes, shows the remaining rows")

@@ -8,8 +8,9 @@ use waljet_pipeline::{Found, Selection, survey};
 use waljet_postgres::{ReplayRows, TableSource};
 
 use super::{Global, runtime};
-use crate::relay::replay::replay_tables;
-use crate::render::{Exit, Failure, data, note, table};
+use crate::render::{data, note, table};
+use waljet_job::{Exit, Failure};
+use waljet_relay::replay::replay_tables;
 
 /// Show which subjects the last events would get, and which stream takes each.
 #[derive(Debug, Args)]

@@ -19,24 +19,25 @@ use waljet_postgres::{Failover, SharedControl};
 
 use super::{Global, runtime};
 use crate::admin::{Actions, Admin, Answers, Snapshot};
-use crate::config::Config;
 use crate::consumers::monitor::ConsumerMonitor;
 use crate::deliver::monitor::TargetMonitor;
-use crate::error::{ABORTED, halt};
 use crate::progress::Progress;
-use crate::relay::assemble::{CatchingUp, Gap, Views, assemble};
-use crate::relay::catch_up::Policy;
-use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::RelayDeadLetters;
-use crate::relay::drive::Ended;
-use crate::relay::preflight::Preflight;
-use crate::relay::process_state::ProcessState;
-use crate::relay::source::RelaySource;
-use crate::relay::spans::Traces;
-use crate::relay::{catch_up, notify, process_state, retention};
-use crate::render::{Exit, Failure};
-use crate::signal::Shutdown;
 use crate::{signal, telemetry};
+use waljet_config::Config;
+use waljet_job::Shutdown;
+use waljet_job::error::ABORTED;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
+use waljet_relay::assemble::{CatchingUp, Gap, Views, assemble};
+use waljet_relay::catch_up::Policy;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_relay::drive::Ended;
+use waljet_relay::preflight::Preflight;
+use waljet_relay::process_state::ProcessState;
+use waljet_relay::source::RelaySource;
+use waljet_relay::spans::Traces;
+use waljet_relay::{catch_up, notify, process_state, retention};
 
 /// How long requests to the admin endpoint may still take once the relay has ended.
 const ADMIN_GRACE: Duration = Duration::from_millis(500);
@@ -192,7 +193,7 @@ async fn caught_up(
                 Err(Some(fault)) => return Err(fault.into()),
             };
             let admin = serve_views(config, prepared.views()).await?;
-            let progress = Progress::logged("catching up");
+            let progress = Box::new(Progress::logged("catching up"));
             let ended = Box::pin(prepared.run(shutdown, progress)).await;
             end_admin(admin).await;
             ended

@@ -6,7 +6,8 @@ use waljet_event::{Lsn, Timestamp, headers};
 use waljet_jetstream::{Found, SeekTarget};
 
 use super::{Global, confirmed, runtime, time};
-use crate::render::{Exit, Failure, data, table};
+use crate::render::{data, table};
+use waljet_job::{Exit, Failure};
 
 /// Find the first event at or after an LSN or a time.
 #[derive(Debug, Args)]

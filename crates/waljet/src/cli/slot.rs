@@ -12,11 +12,12 @@ use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{ConnectOptions, Failover, SharedControl, SlotState, WalHolder, identify};
 
 use super::{Global, confirmed, runtime};
-use crate::config::units::{format_duration, human_bytes, parse_duration};
-use crate::error::halt;
-use crate::relay::checkpoint::Store;
-use crate::relay::new_slot::BeforeNewSlot;
-use crate::render::{Exit, Failure, data, note, table};
+use crate::render::{data, note, table};
+use waljet_job::halt;
+use waljet_job::units::{format_duration, human_bytes, parse_duration};
+use waljet_job::{Exit, Failure};
+use waljet_relay::checkpoint::Store;
+use waljet_relay::new_slot::BeforeNewSlot;
 
 /// Show, create, drop or advance the replication slot.
 #[derive(Debug, Subcommand)]
@@ -91,7 +92,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
                 let failover = if *failover { Failover::On } else { Failover::Off };
                 let before = Box::pin(BeforeNewSlot::read(&config)).await;
                 let state = slot::create(connect, name, failover, DEFAULT_CREATE_WAIT).await?;
-                Box::pin(before.compare(&config)).await;
+                Box::pin(before.compare(&config, &crate::progress::Terminal)).await;
                 print(&[state], Form::of(*json))?;
             }
             Command::Drop { yes, json } => {

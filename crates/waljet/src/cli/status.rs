@@ -13,9 +13,10 @@ use waljet_postgres::{PolledDatabase, slot};
 
 use super::{Global, runtime};
 use crate::admin::{STANDBY_TOO, client};
-use crate::config::Config;
-use crate::config::units::{human_bytes, parse_duration};
-use crate::render::{Exit, Failure, Style, data, json_text, table, verbatim};
+use crate::render::{Style, data, json_text, table, verbatim};
+use waljet_config::Config;
+use waljet_job::units::{human_bytes, parse_duration};
+use waljet_job::{Exit, Failure};
 
 /// Show what the relay is doing.
 #[derive(Debug, Args)]

@@ -16,9 +16,10 @@ use waljet_jetstream::{Arrived, Begin, Follower};
 
 use self::fields::{Fields, Templates, header};
 use super::{Global, runtime, time};
-use crate::config::units::human_bytes;
-use crate::render::{Exit, Failure, data, note, plain_text};
+use crate::render::{data, note, plain_text};
 use crate::signal;
+use waljet_job::units::human_bytes;
+use waljet_job::{Exit, Failure};
 
 /// How many characters of a payload are shown; `--json` has all of it.
 const SHOWN: usize = 1000;

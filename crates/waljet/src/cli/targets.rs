@@ -10,9 +10,10 @@ use waljet_event::Timestamp;
 use waljet_jetstream::StreamTimes;
 
 use super::{Global, confirmed, runtime, time};
-use crate::config::Config;
-use crate::error::halt;
-use crate::render::{Exit, Failure, data, json_text, note, plain_text};
+use crate::render::{data, json_text, note, plain_text};
+use waljet_config::Config;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
 
 /// Lists targets, unless a command follows.
 #[derive(Debug, Args)]

@@ -11,11 +11,14 @@ use waljet_jetstream::trial::TrialStream;
 use waljet_postgres::{ConnectOptions, SqlSession};
 
 use super::{Global, consumers, runtime};
-use crate::config::Config;
-use crate::consumer_test::{Events, Kind, Report, Test};
-use crate::error::{ABORTED, CONSUMER_TEST, halt};
-use crate::render::{Exit, Failure, data, json_text, note, table};
+use crate::render::{data, json_text, note, table};
 use crate::signal;
+use waljet_config::Config;
+use waljet_consumer_test::error::CONSUMER_TEST;
+use waljet_consumer_test::{Events, Kind, Report, Test};
+use waljet_job::error::ABORTED;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
 
 /// Test a consumer.
 #[derive(Debug, Args)]
@@ -95,6 +98,7 @@ async fn test(config: &Config, connect: &ConnectOptions, args: &TestConsumer, se
     database.first_column("run the query of --effects", &args.effects).await?;
     let stream = TrialStream::create(&config.nats, &config.stream.stream, &config.stream.subject_space).await?;
     let test = Test {
+        reporter: &crate::progress::Terminal,
         command: &args.command,
         environment: environment(connect)?,
         stream: &stream,
@@ -192,7 +196,7 @@ mod tests {
 
     use super::*;
     use crate::cli::{Cli, Command};
-    use crate::consumer_test::{Differences, Finding};
+    use waljet_consumer_test::{Differences, Finding};
 
     fn typed(line: &str) -> TestConsumer {
         match Cli::try_parse_from(line.split(' ')).unwrap().command {

@@ -14,11 +14,12 @@ use waljet_postgres::{EventRow, RowOptions, ServerError, SharedControl, event_ro
 
 use super::{Global, runtime, time};
 use crate::admin::client;
-use crate::clock::now;
-use crate::config::Config;
-use crate::relay::checkpoint::Store;
-use crate::relay::dead_letters::RelayDeadLetters;
-use crate::render::{Exit, Failure, data, table};
+use crate::render::{data, table};
+use waljet_config::Config;
+use waljet_job::now;
+use waljet_job::{Exit, Failure};
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
 
 /// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be adjusted.
 const MARGIN: Duration = Duration::from_secs(60);
@@ -75,7 +76,7 @@ impl State {
 pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     runtime()?.block_on(async {
-        let config = config.fitted().await?;
+        let config = Config { relay: config.fitted().await?, ..config.clone() };
         // Without the privilege to read the table, the stream can still be searched.
         let (found, unread) = match Box::pin(look_up(&config, &args.id)).await {
             Ok(found) => (found, None),

@@ -8,13 +8,17 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::{Global, runtime, time};
-use crate::clock::now;
-use crate::config::units::parse_duration;
-use crate::error::{VERIFY, halt};
-use crate::render::{Exit, Failure, data, json_text};
-use crate::verify::dump::Dump;
-use crate::verify::run::{Against, Options, verify};
-use crate::verify::schemas::Schemas;
+use crate::progress::Terminal;
+use crate::render::{data, json_text, plain_text, table};
+use waljet_job::halt;
+use waljet_job::now;
+use waljet_job::units::parse_duration;
+use waljet_job::{Exit, Failure};
+use waljet_verify::dump::Dump;
+use waljet_verify::error::VERIFY;
+use waljet_verify::report::{Finding, Report};
+use waljet_verify::run::{Against, Options, verify};
+use waljet_verify::schemas::Schemas;
 
 /// Compare the outbox tables with the stream.
 #[derive(Debug, Args)]
@@ -57,8 +61,8 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     let against = against(args.against.as_deref(), &config.stream.stream).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
     let options = Options { since, until, wait, max_lag, limit };
-    let report = runtime()?.block_on(async { verify(&config.fitted().await?, against, schemas, options).await })?;
-    match data(&if args.json { json_text(&report.json()) } else { report.text() }) {
+    let report = runtime()?.block_on(verify(&config, against, schemas, options, &Terminal))?;
+    match data(&if args.json { json_text(&report.json()) } else { text(&report) }) {
         Err(failure) if failure.exit != Exit::Done => Err(failure),
         // A closed pipe must not hide a difference.
         _ => Ok(if report.is_ok() { Exit::Done } else { Exit::CheckFault }),
@@ -81,4 +85,23 @@ fn against(typed: Option<&str>, own: &str) -> Result<Against, Fault> {
 
 fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
+}
+
+/// Returns the report for people.
+fn text(report: &Report) -> String {
+    let lines = report.summary().into_iter().filter(|(_, value)| !value.is_empty());
+    let mut text = table(&lines.map(|(name, value)| vec![name.to_owned(), plain_text(&value)]).collect::<Vec<_>>());
+    let listed = report.listed();
+    if !listed.is_empty() {
+        let mut lines = vec![["difference", "event", "at", ""].map(str::to_owned).to_vec()];
+        for Finding { kind, id, sequence, detail } in &listed {
+            let at = sequence.map_or_else(|| "-".to_owned(), |sequence| sequence.to_string());
+            lines.push(vec![(*kind).to_owned(), plain_text(id), at, plain_text(detail)]);
+        }
+        text = format!("{text}\n{}", table(&lines));
+    }
+    if let more @ 1.. = report.differences() - listed.len() as u64 {
+        text.push_str(&format!("{more} more are not listed; --limit sets how many are\n"));
+    }
+    report.hints().fold(text, |text, hint| format!("{text}hint: {hint}\n"))
 }

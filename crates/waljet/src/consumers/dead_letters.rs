@@ -9,7 +9,8 @@ use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, Edit, HistoryEntry}
 use waljet_pipeline::{DeadLetter, RawEvent};
 use waljet_postgres::consumers::WaitingEvent;
 
-use crate::error::{DEAD_LETTER, halt};
+use crate::error::DEAD_LETTER;
+use waljet_job::halt;
 
 /// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so they stay.
 const EDITABLE: [(&str, &str); 3] = [

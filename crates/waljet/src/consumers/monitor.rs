@@ -16,7 +16,7 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::ConsumerTables;
 
 use super::{Reader, Report, database_name};
-use crate::config::Config;
+use waljet_config::Config;
 
 /// The pause between two readings of a database.
 const INTERVAL: Duration = Duration::from_secs(5);

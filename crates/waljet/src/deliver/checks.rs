@@ -8,8 +8,8 @@ use waljet_pipeline::FromColumn;
 use waljet_postgres::error::PRIVILEGE;
 
 use super::source;
-use crate::config::Config;
-use crate::config::units::format_duration;
+use waljet_config::Config;
+use waljet_job::units::format_duration;
 
 pub(crate) async fn check(config: &Config) -> Vec<Check> {
     let mut checks = vec![match Prepared::new(config.deliver.options.clone()) {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use waljet_deliver::Targets;
 use waljet_fault::Fault;
 
-use crate::config::Config;
+use waljet_config::Config;
 
 /// The most targets on the page. `waljet targets` lists all.
 const SHOWN: usize = 200;

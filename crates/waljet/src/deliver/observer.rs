@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 use waljet_deliver::{Ended, Observer, State};
 
-use crate::relay::spans::Recorder;
+use waljet_relay::spans::{Recorder, Request};
 
 pub(crate) struct ProcessObserver {
     pub(crate) registry: Registry,
@@ -69,8 +69,20 @@ impl Observer for ProcessObserver {
                 tracing::debug!(name = request.target.name, %reason, status = request.attempt.status, "a request has failed");
             }
         }
-        if let Some(traces) = &self.traces {
-            traces.end_request(request);
+        if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {
+            let Ended { target, attempt, .. } = request;
+            traces.end_request(Request {
+                parent,
+                traceparent,
+                target: &target.name,
+                host: target.host(),
+                event_id: &attempt.event_id,
+                attempt: attempt.attempt.into(),
+                at: waljet_event::Timestamp(attempt.at.0),
+                latency_ms: attempt.latency_ms,
+                status: attempt.status.map(Into::into),
+                failure: attempt.reason.map(|reason| (reason.to_string(), reason.explain(attempt.status))),
+            });
         }
     }
 }

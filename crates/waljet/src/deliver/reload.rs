@@ -10,7 +10,7 @@ use tracing::{info, warn};
 use waljet_deliver::Prepared;
 use waljet_fault::Fault;
 
-use crate::config::{DEFAULT_FILE, Deliver, Inputs, load};
+use waljet_config::{DEFAULT_FILE, Deliver, Inputs, load};
 
 /// A file is read when it has been the same twice, so that half of a file is not taken for the whole.
 const EVERY: Duration = Duration::from_millis(200);

@@ -10,9 +10,11 @@ use waljet_pipeline::dead_letter::{Edit, TEXT_FIELDS};
 
 use super::store::Store;
 use super::{Who, show};
-use crate::config::Config;
-use crate::error::{DEAD_LETTER, halt};
-use crate::render::{Exit, Failure, data, note};
+use crate::error::DEAD_LETTER;
+use crate::render::{data, note};
+use waljet_config::Config;
+use waljet_job::halt;
+use waljet_job::{Exit, Failure};
 
 /// More than the headers that the relay adds to a message, in bytes.
 const OWN_HEADERS: usize = 1024;

@@ -9,8 +9,9 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 
 use super::store::Store;
 use crate::cli::time;
-use crate::error::{DEAD_LETTER, halt};
-use crate::render::Failure;
+use crate::error::DEAD_LETTER;
+use waljet_job::Failure;
+use waljet_job::halt;
 
 /// Conditions that select dead letters.
 #[derive(Debug, Default, Args)]

@@ -10,11 +10,13 @@ use waljet_pipeline::dead_letter::DeadLetterRecord;
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview as compose};
 
 use super::store::Store;
-use crate::config::Config;
-use crate::config::units::human_bytes;
-use crate::error::{DEAD_LETTER, halt};
-use crate::relay::dead_letters::{summary, text_of};
-use crate::render::{Exit, Failure, data, note, table};
+use crate::error::DEAD_LETTER;
+use crate::render::{data, note, table};
+use waljet_config::Config;
+use waljet_job::halt;
+use waljet_job::units::human_bytes;
+use waljet_job::{Exit, Failure};
+use waljet_relay::dead_letters::{summary, text_of};
 
 /// What is printed instead of a value.
 const HIDDEN: &str = "[hidden]";

@@ -9,8 +9,9 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntr
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
 
 use crate::consumers::dead_letters::{edited_head, record};
-use crate::error::{CONSUMER_HANDLER, DEAD_LETTER, halt};
-use crate::relay::dead_letters::{RelayDeadLetters, why_not};
+use crate::error::{CONSUMER_HANDLER, DEAD_LETTER};
+use waljet_job::halt;
+use waljet_relay::dead_letters::{RelayDeadLetters, why_not};
 
 /// Where the dead letters are.
 #[allow(clippy::large_enum_variant, reason = "a command has one")]

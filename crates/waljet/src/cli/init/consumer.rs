@@ -5,8 +5,9 @@ use waljet_postgres::{CONSUMER_SQL, Grantee, RoleKind, consumer_grants, init_con
 
 use super::roles::{grant_missing, statements};
 use crate::cli::{Global, runtime};
-use crate::config::typed_database;
-use crate::render::{Exit, Failure, data, note};
+use crate::render::{data, note};
+use waljet_config::typed_database;
+use waljet_job::{Exit, Failure};
 
 /// The options for the database of a consumer.
 #[derive(Clone, Debug, Default, Args)]
@@ -33,7 +34,7 @@ impl Consumer {
         }
         let connect = match &self.database {
             Some(url) => typed_database(url).map_err(|fault| Failure::usage([fault]))?,
-            None => global.load_quietly()?.source.connect,
+            None => global.load_quietly()?.relay.source.connect,
         };
         let runtime = runtime()?;
         for done in runtime.block_on(Box::pin(init_consumer(&connect, grantee.as_slice())))? {

@@ -6,8 +6,9 @@ use waljet_postgres::{
 };
 
 use super::roles::{Roles, grant_missing, statements};
-use crate::config::Config;
-use crate::render::{Failure, note};
+use crate::render::note;
+use waljet_config::Config;
+use waljet_job::Failure;
 
 fn grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     let wanted = [(&roles.grant_to, deliverer_grants()), (&roles.producer, target_grants())];

@@ -8,9 +8,10 @@ use waljet_postgres::{
     producer_grants, relay_grants,
 };
 
-use crate::config::Config;
-use crate::relay::retention::cleans_up;
-use crate::render::{Failure, data, note};
+use crate::render::{data, note};
+use waljet_config::Config;
+use waljet_job::Failure;
+use waljet_relay::retention::cleans_up;
 
 /// The roles that get privileges.
 #[derive(Debug, Default, Args)]

@@ -7,10 +7,11 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 
 use super::{bytes, gather, plain, text};
-use crate::config::Config;
-use crate::config::units::format_duration;
-use crate::render::{Exit, Failure, Style, data, fault_text};
+use crate::render::{Style, data, fault_text};
 use crate::signal;
+use waljet_config::Config;
+use waljet_job::units::format_duration;
+use waljet_job::{Exit, Failure};
 
 /// The shortest pause if no relay answers, because then each refresh opens new connections to the servers.
 const PAUSE_WITHOUT_RELAY: Duration = Duration::from_secs(5);

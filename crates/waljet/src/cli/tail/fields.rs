@@ -4,7 +4,7 @@ use percent_encoding::percent_decode_str;
 use waljet_event::headers;
 use waljet_jetstream::Arrived;
 
-use crate::config::Config;
+use waljet_config::Config;
 
 /// The templates of subjects, each as its tokens.
 pub(super) struct Templates(Vec<Vec<String>>);

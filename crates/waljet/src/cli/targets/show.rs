@@ -6,7 +6,8 @@ use waljet_fault::Fault;
 
 use super::{Context, Named};
 use crate::deliver::source;
-use crate::render::{Failure, note, plain_text, table};
+use crate::render::{note, plain_text, table};
+use waljet_job::Failure;
 
 /// How many characters of a response fit in a table.
 const RESPONSE_IN_TABLE: usize = 60;

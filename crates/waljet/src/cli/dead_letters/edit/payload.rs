@@ -9,8 +9,9 @@ use serde::de::IgnoredAny;
 use waljet_fault::Fault;
 use waljet_tls::{as_text, read_limited};
 
-use crate::error::{DEAD_LETTER, halt};
+use crate::error::DEAD_LETTER;
 use crate::render::note;
+use waljet_job::halt;
 
 /// The largest payload of an edit, in bytes. No stream in files stores a larger message.
 const MAX_EDITED_PAYLOAD_BYTES: usize = 32 << 20;

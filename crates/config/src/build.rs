@@ -1,0 +1,355 @@
+//! Builds the options from checked values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use http::HeaderMap;
+use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
+use waljet_pipeline::poll::PollOptions;
+use waljet_pipeline::{
+    CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
+    HeaderOptions, LabelOptions, OutboxOptions, OutboxTable, ReplayWindow, RetryOptions, Route, WindowOptions,
+    constant,
+};
+use waljet_postgres::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
+use waljet_relay::{
+    CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TracingOptions,
+};
+
+use super::opentelemetry::{self, Ignored};
+use super::origin::ValueOrigin;
+use super::resolve::{Effective, Entry};
+use super::value::{Table, Value};
+use super::values::Values;
+use super::{Config, Log, check, deliver, libpq, otlp};
+
+/// Builds the result from values that have been checked.
+pub(super) fn build(effective: &Effective) -> Config {
+    let values = Values(effective);
+    let route = check::route(effective).expect("the templates were checked");
+    let (mut headers, deliver) = (build_headers(&values), deliver::build(effective));
+    // This header decides which customer gets the event. A service may copy a row's headers from a request.
+    if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
+        headers.tenant_id = FromColumn::Always;
+    }
+    let outbox = build_outbox(&values, &route, &headers);
+    let assumed = assumed(effective);
+    let tracing = build_tracing(&values);
+    let matters = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
+    let ignored = effective.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
+    let relay = RelayOptions {
+        source: build_source(effective, &values, (&outbox, &assumed), &route),
+        poll: PollOptions {
+            interval: values.duration("poll.interval"),
+            idle_interval: values.duration("poll.idle_interval"),
+            ..PollOptions::default()
+        },
+        nats: build_nats(&values),
+        stream: StreamOptions {
+            stream: values.text("nats.stream"),
+            subject_space: route.subject_space(),
+            replicas: values.size("nats.replicas"),
+            duplicate_window: values.duration("nats.duplicate_window"),
+            max_age: Some(values.duration("nats.max_age")).filter(|age| !age.is_zero()),
+            max_bytes: Some(values.number("nats.max_bytes")).filter(|bytes| *bytes > 0),
+            row_headers: outbox.message_prefix.is_some()
+                || outbox.tables.iter().any(|table| table.columns.headers.is_some()),
+            atomic: values.text("publisher.mode") == "atomic",
+            ..StreamOptions::default()
+        },
+        lane: LaneOptions {
+            mode: match values.text("publisher.mode").as_str() {
+                "atomic" => ModeChoice::Atomic,
+                "fast" => ModeChoice::Fast,
+                "chain" => ModeChoice::Chain,
+                "lanes" => ModeChoice::Lanes,
+                "serial" => ModeChoice::Serial,
+                _ => ModeChoice::Auto,
+            },
+            window: values.size("window.max_events"),
+            ack_timeout: values.duration("publisher.ack_timeout"),
+            ..LaneOptions::default()
+        },
+        window: WindowOptions {
+            max_events: values.size("window.max_events"),
+            max_bytes: values.size("window.max_bytes"),
+        },
+        checkpoint: CheckpointOptions {
+            store: match values.text("checkpoint.store").as_str() {
+                "nats" => CheckpointStore::Nats,
+                "none" => CheckpointStore::None,
+                _ => CheckpointStore::Postgres,
+            },
+            interval: values.duration("checkpoint.interval"),
+        },
+        catches_up: values.text("postgres.on_gap") == "catch-up",
+        replay_window: ReplayWindow {
+            age: values.duration("replay.window"),
+            max_bytes: Some(values.number("replay.max_bytes")).filter(|bytes| *bytes > 0),
+        },
+        dead_letters: DeadLetterOptions {
+            order: match values.text("dead_letter.order").as_str() {
+                "halt" => DeadLetterOrder::Halt,
+                "pass" => DeadLetterOrder::Pass,
+                _ => DeadLetterOrder::Park,
+            },
+            max_events: values.size("dead_letter.max_events"),
+            keep: values.duration("dead_letter.keep"),
+            keep_payload: values.duration("dead_letter.keep_payload"),
+            by_id: false,
+        },
+        dead_letter_store: match values.text("dead_letter.store").as_str() {
+            "nats" => DeadLetterStore::Nats,
+            _ => DeadLetterStore::Postgres,
+        },
+        retention: Retention {
+            mode: match values.text("retention.mode").as_str() {
+                "delete" => Some(RetentionMode::Delete),
+                "partitions" => Some(RetentionMode::Partitions),
+                _ => None,
+            },
+            keep: values.duration("retention.keep"),
+            interval: values.duration("retention.interval"),
+            partition: values.duration("retention.partition"),
+            detach: values.bool("retention.detach"),
+        },
+        retry: RetryOptions { min: values.duration("retry.initial"), max: values.duration("retry.max") },
+        outbox,
+        route,
+        headers,
+        assumed,
+        tracing,
+        ignored,
+        labels: LabelOptions {
+            event_type: values.bool("metrics.event_type"),
+            tenant: values.bool("metrics.tenant"),
+            max_series: values.size("metrics.max_series"),
+        },
+        drain_timeout: values.duration("shutdown.drain_timeout"),
+    };
+    Config {
+        relay,
+        redact: values.list("dead_letter.redact"),
+        consumer_databases: values.urls("consumers.databases").iter().flat_map(|url| libpq::typed(url)).collect(),
+        deliver,
+        admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),
+        admin_token: match effective.value("admin.token") {
+            Some(Value::Secret(token)) => Some(token.clone()),
+            _ => None,
+        },
+        log: Log { format: values.text("log.format"), level: values.text("log.level") },
+    }
+}
+
+/// Returns the optional columns of each table that only its preset names.
+fn assumed(effective: &Effective) -> Vec<Vec<String>> {
+    let of_preset = |path: String| match effective.entry(&path)? {
+        Entry { origin: ValueOrigin::Preset(_), value: Some(Value::Text(column)), .. } => Some(column.clone()),
+        _ => None,
+    };
+    let names = ["headers", "tenant_id", "schema_version", "sequence", "xid", "created_at"];
+    let columns = |(section, _): (String, Table)| {
+        names.iter().filter_map(|name| of_preset(format!("{section}.columns.{name}"))).collect()
+    };
+    check::tables(effective).into_iter().map(columns).collect()
+}
+
+/// Builds `[postgres]`.
+fn build_source(
+    effective: &Effective,
+    values: &Values<'_>,
+    (outbox, assumed): (&OutboxOptions, &[Vec<String>]),
+    route: &Route,
+) -> SourceOptions {
+    let connect = libpq::connect(effective).expect("the connection options were checked");
+    let table = |(table, assumed): (&OutboxTable, &Vec<String>)| {
+        let columns = &table.columns;
+        let optional = [&columns.headers, &columns.tenant_id, &columns.schema_version].into_iter().flatten();
+        let optional = optional.map(String::as_str).filter(|name| constant(name).is_none());
+        let (presumed, named): (Vec<&str>, Vec<&str>) =
+            optional.partition(|name| assumed.iter().any(|one| one == name));
+        let of_subject = route.template_of(&table.to_string()).columns();
+        let mut all: Vec<String> = Vec::new();
+        for name in columns.required().chain(named).chain(of_subject) {
+            if !all.iter().any(|known| known == name) {
+                all.push(name.to_owned());
+            }
+        }
+        let assumed = presumed.into_iter().map(str::to_owned).filter(|name| !all.contains(name)).collect();
+        SourceTable {
+            name: TableName::new(&table.schema, &table.name),
+            columns: all,
+            assumed,
+            further: columns.further.clone(),
+            plain_ids: outbox.event_ids(table) == EventIds::Plain,
+        }
+    };
+    let tables = outbox.tables.iter().zip(assumed).map(table).collect();
+    let source = SourceOptions {
+        messages: if outbox.message_prefix.is_some() { Messages::On } else { Messages::Off },
+        heartbeat: values.duration("postgres.heartbeat"),
+        ..SourceOptions::new(connect, values.text("postgres.slot"), values.text("postgres.publication"), tables)
+    };
+    let polled = |table: &OutboxTable| PolledTable {
+        name: TableName::new(&table.schema, &table.name),
+        xid: table.columns.xid.clone().unwrap_or_default(),
+        sequence: table.columns.sequence.clone().unwrap_or_default(),
+        columns: table.columns.clone(),
+    };
+    if values.text("postgres.source") == "poll" {
+        source.polling(outbox.tables.iter().map(polled).collect())
+    } else {
+        source
+    }
+}
+
+/// Builds `[headers]` and `[cloudevents]`.
+fn build_headers(values: &Values<'_>) -> HeaderOptions {
+    let named = |path: &str| values.list(path).iter().map(|item| check::column_and_name(item)).collect();
+    let mode = match values.text("cloudevents.mode").as_str() {
+        "binary" => Some(CloudEventMode::Binary),
+        "structured" => Some(CloudEventMode::Structured),
+        _ => None,
+    };
+    HeaderOptions {
+        aggregate_type: values.header("headers.aggregate_type"),
+        event_type: values.header("headers.event_type"),
+        schema_version: values.header("headers.schema_version"),
+        tenant_id: values.header("headers.tenant_id"),
+        content_type: values.text_if("headers.content_type"),
+        columns: named("headers.columns"),
+        cloud_events: mode.map(|mode| CloudEventOptions {
+            mode,
+            source: values.text("cloudevents.source"),
+            type_prefix: values.text_if("cloudevents.type_prefix").unwrap_or_default(),
+            extensions: named("cloudevents.extensions"),
+        }),
+    }
+}
+
+/// The keys of the columns that events are made of.
+const COLUMN_KEYS: [&str; 9] =
+    ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "headers", "tenant_id", "schema_version", "xid"];
+
+/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each earlier name.
+fn names(column: &str) -> (String, Vec<(String, String)>) {
+    if constant(column).is_some() || !column.contains('|') {
+        return (column.to_owned(), Vec::new());
+    }
+    let mut names = column.split('|').map(|name| name.trim().to_owned());
+    let now = names.next().unwrap_or_default();
+    let earlier = names.map(|earlier| (now.clone(), earlier)).collect();
+    (now, earlier)
+}
+
+/// Builds `[outbox]` and `[[outbox.tables]]`; the presets have filled in the columns.
+fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
+    let extensions = headers.cloud_events.iter().flat_map(|options| &options.extensions);
+    let of_headers: Vec<&str> = headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str()).collect();
+    let further = |table: &str| {
+        let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(of_headers.iter().copied()).collect();
+        all.into_iter().map(str::to_owned).collect::<Vec<_>>()
+    };
+    let table = |(prefix, table): (String, Table)| {
+        let Table { schema, name } = table;
+        let text = |column: &str| names(&values.text(&format!("{prefix}.columns.{column}"))).0;
+        let text_if = |column: &str| Some(names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
+        let earlier = |key: &&str| Some(names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
+        let renamed = values.list(&format!("{prefix}.columns.renamed"));
+        let renamed = renamed.iter().flat_map(|column| names(column).1);
+        let columns = Columns {
+            id: text("id"),
+            aggregate_type: text("aggregate_type"),
+            aggregate_id: text("aggregate_id"),
+            event_type: text("event_type"),
+            payload: text("payload"),
+            headers: text_if("headers"),
+            tenant_id: text_if("tenant_id"),
+            schema_version: text_if("schema_version"),
+            sequence: text_if("sequence"),
+            xid: text_if("xid"),
+            created_at: text_if("created_at"),
+            further: further(&format!("{schema}.{name}")),
+            earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
+        };
+        let json_only = values.text(&format!("{prefix}.payload_format")) == "json";
+        let id_prefix = match values.0.value(&format!("{prefix}.id_prefix")) {
+            Some(Value::Text(text)) => Some(text.clone()),
+            _ => None,
+        };
+        OutboxTable { schema, name, columns, json_only, id_prefix }
+    };
+    let message_prefix = values.text_if("outbox.message_prefix");
+    OutboxOptions {
+        tables: check::tables(values.0).into_iter().map(table).collect(),
+        message_members: message_prefix
+            .as_ref()
+            .map(|prefix| further(&format!("message:{prefix}")))
+            .unwrap_or_default(),
+        message_prefix,
+    }
+}
+
+/// Builds `[tracing]`.
+fn build_tracing(values: &Values<'_>) -> Option<TracingOptions> {
+    let mut resource: BTreeMap<String, String> = BTreeMap::new();
+    for item in values.list("tracing.resource_attributes") {
+        resource.extend(otlp::pair(&item).map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+    match values.text_if("tracing.service_name") {
+        Some(name) => drop(resource.insert(SERVICE_NAME.to_owned(), name)),
+        None => drop(resource.entry(SERVICE_NAME.to_owned()).or_insert_with(|| "waljet".to_owned())),
+    }
+    let headers = match values.0.value("tracing.headers") {
+        Some(Value::Secret(text)) => otlp::headers(text.expose()).unwrap_or_default(),
+        _ => HeaderMap::new(),
+    };
+    Some(TracingOptions {
+        endpoint: otlp::endpoint(&values.text("tracing.endpoint"))?,
+        headers,
+        resource,
+        sample_ratio: values.share("tracing.sample_ratio"),
+        timeout: values.duration("tracing.timeout"),
+        ca_file: values.path("tracing.ca"),
+        stream: values.text("nats.stream"),
+    })
+}
+
+/// The attribute that names a service.
+const SERVICE_NAME: &str = "service.name";
+
+/// Builds `[nats]`.
+fn build_nats(values: &Values<'_>) -> NatsOptions {
+    NatsOptions {
+        servers: values.urls("nats.url"),
+        servers_file: values.file("nats.url"),
+        auth: build_auth(values),
+        tls: TlsOptions {
+            required: values.bool("nats.tls.required"),
+            first: values.bool("nats.tls.first"),
+            ca_file: values.path("nats.tls.ca"),
+            cert_file: values.path("nats.tls.cert"),
+            key_file: values.path("nats.tls.key"),
+        },
+        domain: values.text_if("nats.domain"),
+        api_prefix: values.text_if("nats.api_prefix"),
+        inbox_prefix: values.text_if("nats.inbox_prefix"),
+        ..NatsOptions::default()
+    }
+}
+
+/// Takes the one way to log in that is set.
+fn build_auth(values: &Values<'_>) -> Auth {
+    let secret = |path| values.secret(path);
+    if let Some(file) = values.path("nats.credentials") {
+        return Auth::Credentials(file);
+    }
+    if let Some(token) = secret("nats.token") {
+        return Auth::Token(token);
+    }
+    match (values.text_if("nats.user"), secret("nats.password"), secret("nats.nkey"), secret("nats.jwt")) {
+        (Some(user), Some(password), _, _) => Auth::UserPassword { user, password },
+        (_, _, Some(seed), Some(jwt)) => Auth::Jwt { jwt, seed },
+        (_, _, Some(seed), None) => Auth::NKey(seed),
+        _ => Auth::None,
+    }
+}

@@ -1,0 +1,672 @@
+//! Checks combinations of keys, and values that have a syntax of their own.
+
+mod polling;
+
+use std::collections::HashSet;
+
+use waljet_fault::Fault;
+use waljet_pipeline::cloud_event::is_extension;
+use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
+
+use super::key::variable;
+use super::libpq;
+use super::origin::ValueOrigin;
+use super::resolve::{Effective, File, TABLES};
+use super::value::{Table, Value};
+use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
+use crate::secret::{Printable, has_split_url, printable_urls};
+use waljet_job::halt;
+use waljet_job::units::format_duration;
+
+/// Ways to log in to NATS, of which one can be used.
+const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
+
+/// The minimum length of the admin token: longer than the passwords that people invent.
+const MIN_TOKEN_LENGTH: usize = 16;
+
+/// Adds all faults in combinations of keys. A key with an invalid value counts as set.
+pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
+    let rules = Rules { effective };
+    let postgres = rules.postgres();
+    let mut invalid = effective.faulty.iter().chain(&effective.misspelt);
+    if postgres.is_empty() && !invalid.any(|path| path.starts_with("postgres.")) {
+        faults.extend(libpq::connect(effective).err());
+    }
+    faults.extend(postgres);
+    faults.extend(rules.outbox());
+    faults.extend(rules.route());
+    faults.extend(rules.cloud_events());
+    faults.extend(rules.polling());
+    faults.extend(rules.retention());
+    faults.extend(rules.nats());
+    faults.extend(rules.order("retry.initial", "retry.max"));
+    if rules.duration("nats.max_age").is_some_and(|age| !age.is_zero()) {
+        faults.extend(rules.order("nats.duplicate_window", "nats.max_age"));
+    }
+    faults.extend(rules.consumer_databases());
+    faults.extend(rules.order("deliver.retry_initial", "deliver.retry_max"));
+    faults.extend(super::deliver::check(effective));
+    faults.extend(rules.admin_token());
+    faults.extend(rules.log_level());
+}
+
+/// Reads the templates of the subjects, and the rules.
+pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
+    let text = |path: &str| effective.plain(path);
+    let refuse = text("route.unsafe_token").as_deref() == Some("refuse");
+    let unsafe_token = if refuse { UnsafeToken::Refuse } else { UnsafeToken::Escape };
+    let route = Route::new(&text("route.subject").unwrap_or_default(), unsafe_token)?;
+    let mut own = Vec::new();
+    for (prefix, table) in tables(effective) {
+        if let Some(template) = text(&format!("{prefix}.subject")) {
+            own.push((format!("{}.{}", table.schema, table.name), template.parse()?));
+        }
+    }
+    let mut rules = Vec::new();
+    for number in 0..effective.count(RULES) {
+        let path = |name: &str| format!("{RULES}.{number}.{name}");
+        let list = |name: &str| match effective.value(&path(name)) {
+            Some(Value::List(items)) => items.clone(),
+            _ => Vec::new(),
+        };
+        let events = Pattern {
+            table: list("table"),
+            aggregate_type: list("aggregate_type"),
+            event_type: list("event_type"),
+            tenant_id: list("tenant_id"),
+            column: text(&path("column")).map(|column| (column, list("values"))),
+        };
+        rules.push(Rule { events, subject: text(&path("subject")).map(|template| template.parse()).transpose()? });
+    }
+    route.with(own, rules)
+}
+
+/// The array of rules.
+const RULES: &str = "route.rules";
+
+/// Returns the outbox tables, each with the path of the section that it is in.
+pub(crate) fn tables(effective: &Effective) -> Vec<(String, Table)> {
+    let further = (0..effective.count(TABLES)).map(|number| format!("{TABLES}.{number}"));
+    let table = |section: String| match effective.value(&format!("{section}.table")) {
+        Some(Value::Table(table)) => Some((section, table.clone())),
+        _ => None,
+    };
+    std::iter::once("outbox".to_owned()).chain(further).filter_map(table).collect()
+}
+
+/// Reads `column` or `column:name`; the column's own name is the default.
+pub(crate) fn column_and_name(text: &str) -> (String, String) {
+    let (column, name) = text.rsplit_once(':').unwrap_or((text, text));
+    (column.trim().to_owned(), name.trim().to_owned())
+}
+
+/// The rules, each giving the faults that it finds.
+struct Rules<'a> {
+    effective: &'a Effective,
+}
+
+impl Rules<'_> {
+    /// The database is given completely, either as a URL or in separate keys.
+    fn postgres(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let of_libpq =
+            |part: &str| self.effective.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
+        let parts: Vec<&str> = libpq::parts().filter(|part| self.set(part)).collect();
+        match (self.set("postgres.url"), parts.iter().find(|part| !of_libpq(part))) {
+            (true, Some(part)) => faults.push(self.conflict("postgres.url", part)),
+            (true, None) => {}
+            (false, _) if parts.is_empty() => {
+                // A misspelt key such as `hosts` also shows that the user did not want a URL.
+                if !libpq::parts().any(|part| self.effective.misspelt.contains(part)) {
+                    faults.extend(self.missing("postgres.url", "where the database is"));
+                }
+            }
+            (false, _) => {
+                let needed = [("postgres.host", "where the database is"), ("postgres.user", "the role to log in as")];
+                faults.extend(
+                    needed
+                        .iter()
+                        .filter(|(path, _)| !self.set(path))
+                        .filter_map(|(path, what)| self.missing(path, what)),
+                );
+            }
+        }
+        for part in ["postgres.host", "postgres.user", "postgres.dbname"] {
+            if self.effective.plain(part).is_some_and(|text| text.contains("://") || text.contains("password=")) {
+                let what = "expected a name, found a URL or a connection string";
+                faults.push(self.wrong(part, what).hint("set postgres.url to it"));
+            }
+        }
+        faults.extend(self.needs("postgres.sslcert", "postgres.sslkey"));
+        faults.extend(self.needs("postgres.sslkey", "postgres.sslcert"));
+        if let (Some(Value::List(hosts)), Some(Value::List(ports))) =
+            (self.value("postgres.host"), self.value("postgres.port"))
+            && ports.len() > 1
+            && ports.len() != hosts.len()
+        {
+            let what = format!("expected one port or one for each of {} hosts, found {}", hosts.len(), ports.len());
+            faults.push(self.wrong("postgres.port", &what));
+        }
+        if let Some(Value::Urls(urls)) = self.value("postgres.url") {
+            let url = urls.concat();
+            let known = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
+            let place = url.rsplit('@').next().unwrap_or_default();
+            if known && place.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
+                let what = "expected a URL, found a comment after it";
+                faults.push(
+                    self.wrong("postgres.url", what)
+                        .hint("remove the comment: in a file of environment variables, it needs a line of its own"),
+                );
+            }
+            if !known && (url.contains("://") || !url.contains('=')) {
+                let found = Printable::new(&url).shown;
+                let what = format!("expected postgres://user@host:5432/database or key=value pairs, found {found:?}");
+                faults.push(self.wrong("postgres.url", &what));
+            }
+        }
+        faults
+    }
+
+    /// There is a source of events, and the columns exist that headers and subjects need.
+    fn outbox(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let (tables, messages) = (tables(self.effective), self.value("outbox.message_prefix"));
+        for number in 0..self.effective.count(TABLES) {
+            let path = format!("{TABLES}.{number}.table");
+            if !self.set(&path) {
+                faults.extend(self.missing(&path, "which table it is"));
+            }
+        }
+        let mut named = HashSet::new();
+        for (section, table) in &tables {
+            if !named.insert((&table.schema, &table.name)) {
+                faults.push(self.conflict_text(&format!("{section}.table"), &format!("{table} is named twice")));
+            }
+        }
+        if tables.is_empty() && messages.is_none() && !self.effective.faulty.iter().any(|path| path.ends_with(".table"))
+        {
+            faults.push(self.conflict_text(
+                "outbox.table",
+                "without a table, outbox.message_prefix has to say which messages are events",
+            ));
+        }
+        if messages == Some(&Value::Text("waljet".to_owned())) {
+            faults.push(
+                self.wrong(
+                    "outbox.message_prefix",
+                    "expected another prefix than \"waljet\", which is the relay's own",
+                ),
+            );
+        }
+        for (section, _) in &tables {
+            let path = format!("{section}.columns.renamed");
+            if matches!(self.value(&path), Some(Value::List(items)) if items.iter().any(|item| !item.contains('|'))) {
+                faults.push(self.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
+            }
+        }
+        if tables.len() != 1 || messages.is_some() {
+            return faults;
+        }
+        let subject = self.effective.plain("route.subject").unwrap_or_default();
+        for name in ["schema_version", "tenant_id"] {
+            let (header, column) = (format!("headers.{name}"), format!("{}.columns.{name}", tables[0].0));
+            if self.value(&column).is_none_or(|value| *value != Value::Text(String::new())) {
+                continue;
+            }
+            let absent = format!("{column} is \"\": there is no such column");
+            if self.value(&header) == Some(&Value::Bool(true)) {
+                faults.push(self.conflict_text(&header, &absent));
+            }
+            if subject.contains(&format!("{{{name}}}")) {
+                faults.push(self.conflict_text("route.subject", &absent));
+            }
+        }
+        faults
+    }
+
+    /// The subject templates are valid, and so are the headers that every event gets.
+    fn route(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let templates: Vec<&str> = self.effective.entries.iter().map(|entry| entry.path.as_str()).collect();
+        for path in templates.into_iter().filter(|path| path.ends_with(".subject")) {
+            let template = self.effective.plain(path).unwrap_or_default();
+            if let Some(error) = (!template.is_empty()).then(|| template.parse::<Template>().err()).flatten() {
+                let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
+                faults.push(self.wrong(path, &what).cause(error));
+            }
+        }
+        if faults.is_empty()
+            && let Err(error) = route(self.effective)
+        {
+            faults.push(self.wrong("route.subject", "expected subjects that one stream can take").cause(error));
+        }
+        for number in 0..self.effective.count(RULES) {
+            let (subject, drop) = (format!("{RULES}.{number}.subject"), format!("{RULES}.{number}.drop"));
+            let drops = self.value(&drop) == Some(&Value::Bool(true));
+            if drops && self.set(&subject) {
+                faults.push(self.conflict(&subject, &drop));
+            } else if !drops && !self.set(&subject) {
+                faults.extend(self.missing(&subject, "where these events go, unless drop = true"));
+            }
+            let (column, values) = (format!("{RULES}.{number}.column"), format!("{RULES}.{number}.values"));
+            let has_values = matches!(self.value(&values), Some(Value::List(items)) if !items.is_empty());
+            if self.set(&column) && !has_values {
+                faults.extend(self.missing(&values, "the values of the column that the rule applies to"));
+            } else if self.set(&values) && !self.set(&column) {
+                faults.extend(self.missing(&column, "the column that has these values"));
+            }
+        }
+        let content_type = self.effective.plain("headers.content_type");
+        if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
+            faults.push(self.wrong("headers.content_type", "expected a text without control characters"));
+        }
+        for (column, name) in self.named("headers.columns") {
+            if let Err(error) = row_headers::check_name(&name) {
+                faults.push(
+                    self.wrong("headers.columns", &format!("column {column:?} cannot be header {name:?}")).cause(error),
+                );
+            }
+        }
+        faults
+    }
+
+    /// CloudEvents need a source, and valid attribute names.
+    fn cloud_events(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        if self.value("cloudevents.mode") == Some(&Value::Text("off".to_owned())) {
+            return faults;
+        }
+        match self.effective.plain("cloudevents.source") {
+            None if !self.set("cloudevents.source") => {
+                faults.extend(self.missing("cloudevents.source", "where the events come from, such as /shop/orders"));
+            }
+            Some(source) if !source.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte)) => {
+                faults.push(self.wrong("cloudevents.source", &format!("expected a URI reference, found {source:?}")));
+            }
+            _ => {}
+        }
+        for (column, name) in self.named("cloudevents.extensions") {
+            if !is_extension(&name) {
+                let what = format!(
+                    "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \
+                     found {name:?} for column {column:?}"
+                );
+                faults.push(self.wrong("cloudevents.extensions", &what));
+            }
+        }
+        faults
+    }
+
+    /// Returns the items of a list, each as a column and the name under which it is sent.
+    fn named(&self, path: &str) -> Vec<(String, String)> {
+        match self.value(path) {
+            Some(Value::List(items)) => items.iter().map(|item| column_and_name(item)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Clean-up needs a checkpoint, and a partition covers whole hours because its name contains the hour.
+    fn retention(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let is = |path: &str, word: &str| self.value(path) == Some(&Value::Text(word.to_owned()));
+        if !is("retention.mode", "off") && is("checkpoint.store", "none") {
+            let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \"none\"";
+            faults.push(self.conflict_text("retention.mode", what));
+        }
+        if self.value("retention.detach") == Some(&Value::Bool(true)) && !is("retention.mode", "partitions") {
+            faults.push(self.conflict_text("retention.detach", "it needs retention.mode = \"partitions\""));
+        }
+        let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
+        if let Some(period) = self.duration("retention.partition").filter(|period| !hours(period)) {
+            let what = format!("expected whole hours, found {}", format_duration(period));
+            faults.push(self.wrong("retention.partition", &what));
+        }
+        faults
+    }
+
+    /// There is at most one login method, it is complete, and URLs and names are valid for NATS.
+    fn nats(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let logins: Vec<&str> = LOGINS.into_iter().filter(|login| self.set(login)).collect();
+        faults.extend(logins.windows(2).map(|pair| self.conflict(pair[0], pair[1])));
+        for (key, other) in [
+            ("nats.password", "nats.user"),
+            ("nats.user", "nats.password"),
+            ("nats.jwt", "nats.nkey"),
+            ("nats.tls.cert", "nats.tls.key"),
+            ("nats.tls.key", "nats.tls.cert"),
+        ] {
+            faults.extend(self.needs(key, other));
+        }
+        if self.set("nats.domain") && self.set("nats.api_prefix") {
+            faults.push(self.conflict("nats.domain", "nats.api_prefix"));
+        }
+        if let Some(Value::Urls(urls)) = self.value("nats.url") {
+            let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
+            if has_split_url(urls) {
+                faults.push(self.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
+            } else {
+                for url in urls.iter().filter(|url| !is_nats_url(url)) {
+                    let found = printable_urls(std::slice::from_ref(url)).concat();
+                    let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
+                    let fault = self.wrong("nats.url", &what);
+                    faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
+                }
+            }
+        }
+        if let Some(Value::Text(stream)) = self.value("nats.stream")
+            && stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c))
+        {
+            let what = format!("expected a name without white space and without . * > / \\, found {stream:?}");
+            faults.push(self.wrong("nats.stream", &what));
+        }
+        for path in ["nats.inbox_prefix", "nats.api_prefix", "nats.domain"] {
+            if let Some(Value::Text(subject)) = self.value(path)
+                && !is_subject_prefix(subject)
+            {
+                faults.push(
+                    self.wrong(
+                        path,
+                        &format!("expected tokens separated by dots, without wildcards, found {subject:?}"),
+                    ),
+                );
+            }
+        }
+        faults
+    }
+
+    /// The duration of `short` is not longer than that of `long`.
+    fn order(&self, short: &str, long: &str) -> Option<Fault> {
+        let (shorter, longer) = (self.duration(short)?, self.duration(long)?);
+        let [a, b] = [shorter, longer].map(format_duration);
+        (shorter > longer).then(|| self.conflict_text(short, &format!("{a} is longer than {long}, which is {b}")))
+    }
+
+    /// The token cannot be guessed, and fits into a header.
+    fn admin_token(&self) -> Option<Fault> {
+        let Some(Value::Secret(token)) = self.value("admin.token") else { return None };
+        let token = token.expose();
+        let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
+        let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
+        (!fits).then(|| self.wrong("admin.token", &what).hint("create a token with: openssl rand -hex 16"))
+    }
+
+    /// Each database of consumers has a valid URL.
+    fn consumer_databases(&self) -> Option<Fault> {
+        let path = "consumers.databases";
+        let Some(Value::Urls(urls)) = self.value(path) else { return None };
+        // Not shown: what follows a comma may be the rest of a password.
+        if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {
+            let fault = self.wrong(path, "expected URLs that begin with postgres://");
+            return Some(fault.hint("if a URL contains a comma, write the list as an array"));
+        }
+        let fault = urls.iter().find_map(|url| libpq::typed(url).err())?;
+        Some(self.wrong(path, &fault.summary()))
+    }
+
+    /// The filter of the log can be read.
+    fn log_level(&self) -> Option<Fault> {
+        let Some(Value::Text(level)) = self.value("log.level") else { return None };
+        let error = tracing_subscriber::EnvFilter::try_new(level).err()?;
+        Some(self.wrong("log.level", &format!("expected a level or a filter, found {level:?}")).cause(error))
+    }
+
+    fn value(&self, path: &str) -> Option<&Value> {
+        self.effective.value(path)
+    }
+
+    fn set(&self, path: &str) -> bool {
+        self.effective.is_set(path)
+    }
+
+    fn duration(&self, path: &str) -> Option<std::time::Duration> {
+        if self.effective.faulty.contains(path) {
+            return None;
+        }
+        if let Some(Value::Duration(duration)) = self.value(path) { Some(*duration) } else { None }
+    }
+
+    /// `key (origin)`.
+    fn place(&self, path: &str) -> String {
+        let origin = self.effective.entry(path).map(|entry| entry.origin.to_string());
+        format!("{path} ({})", origin.unwrap_or_default())
+    }
+
+    /// Returns the fault of a key that is not set; none if it is misspelt, which was reported already.
+    fn missing(&self, path: &str, what: &str) -> Option<Fault> {
+        if self.effective.misspelt.contains(path) {
+            return None;
+        }
+        let (fault, variable) = (halt(CONFIG_MISSING, format!("{path} is not set: {what}")), variable(path));
+        Some(match &self.effective.file {
+            File::Absent { expected } => fault.hint(format!(
+                "there is no file {expected}: name yours with --config, or set the environment variable {variable}"
+            )),
+            _ => fault.hint(format!("set {path} in the configuration file, or the environment variable {variable}")),
+        })
+    }
+
+    fn conflict(&self, one: &str, other: &str) -> Fault {
+        halt(CONFIG_CONFLICT, format!("{} and {} exclude each other", self.place(one), self.place(other)))
+            .hint("remove one of them")
+    }
+
+    fn conflict_text(&self, path: &str, what: &str) -> Fault {
+        halt(CONFIG_CONFLICT, format!("{}: {what}", self.place(path)))
+    }
+
+    fn needs(&self, path: &str, other: &str) -> Option<Fault> {
+        let lacking = self.set(path) && !self.set(other) && !self.effective.misspelt.contains(other);
+        lacking.then(|| {
+            halt(CONFIG_MISSING, format!("{} needs {other}, which is not set", self.place(path)))
+                .hint(format!("set {other} in the configuration file, or the environment variable {}", variable(other)))
+        })
+    }
+
+    fn wrong(&self, path: &str, what: &str) -> Fault {
+        halt(CONFIG_VALUE, format!("{}: {what}", self.place(path)))
+    }
+}
+
+/// Returns whether NATS can be reached by `url`: over TCP, by scheme or without one.
+fn is_nats_url(url: &str) -> bool {
+    let rest = match url.split_once("://") {
+        None => url,
+        Some(("nats" | "tls", rest)) => rest,
+        Some(_) => return false,
+    };
+    let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
+    // The client would read the text after one of these characters as a path.
+    !user.contains(['/', '?', '#']) && !host.is_empty() && !host.contains(char::is_whitespace) && has_port(host)
+}
+
+/// Returns whether what follows the colon of a host is a port.
+fn has_port(host: &str) -> bool {
+    let host = host.split(['/', '?', '#']).next().unwrap_or_default();
+    let port = host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':').map_or("", |(_, port)| port);
+    port.is_empty() || port.parse::<u16>().is_ok()
+}
+
+/// Returns whether a text is a valid prefix of a subject.
+fn is_subject_prefix(text: &str) -> bool {
+    text.split('.').all(|token| !token.is_empty() && !token.contains(|c: char| c.is_whitespace() || "*>".contains(c)))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use std::path::Path;
+
+    use super::super::file;
+    use super::super::resolve::resolve;
+    use super::*;
+
+    fn effective(text: &str) -> (Effective, Vec<Fault>) {
+        let given = file::read("w.toml", text).unwrap();
+        let mut faults = Vec::new();
+        let no_file = |_: &Path| Err(std::io::Error::from(std::io::ErrorKind::NotFound));
+        let effective = resolve(&given, &no_file, &mut faults);
+        (effective, faults)
+    }
+
+    fn faults(text: &str) -> Vec<String> {
+        let (effective, mut faults) = effective(text);
+        check(&effective, &mut faults);
+        faults.into_iter().map(|fault| fault.message).collect()
+    }
+
+    #[test]
+    fn one_url_is_all_that_must_be_set() {
+        assert_eq!(faults("[postgres]\nurl = \"postgres://a@b/c\"\n"), Vec::<String>::new());
+        assert_eq!(faults(""), ["postgres.url is not set: where the database is"]);
+    }
+
+    #[test]
+    fn keys_that_exclude_or_need_each_other_are_named_all_at_once() {
+        let text = "[postgres]\nurl = \"postgres://a@b/c\"\nhost = \"h\"\nsslcert = \"x\"\n[nats]\npassword = \"p\"\ntoken = \"t\"\njwt = \"j\"\n\
+                    credentials = \"c\"\ndomain = \"d\"\napi_prefix = \"e\"\nmax_age = \"1m\"\n[retry]\ninitial = \"10s\"\n[headers]\ntenant_id = true\n\
+                    [outbox]\npreset = \"debezium\"\n[log]\nlevel = \"a=b=c\"\n";
+        assert_eq!(
+            faults(text),
+            [
+                "postgres.url (w.toml:2) and postgres.host (w.toml:3) exclude each other",
+                "postgres.sslcert (w.toml:4) needs postgres.sslkey, which is not set",
+                "headers.tenant_id (w.toml:16): outbox.columns.tenant_id is \"\": there is no such column",
+                "nats.credentials (w.toml:9) and nats.token (w.toml:7) exclude each other",
+                "nats.password (w.toml:6) needs nats.user, which is not set",
+                "nats.jwt (w.toml:8) needs nats.nkey, which is not set",
+                "nats.domain (w.toml:10) and nats.api_prefix (w.toml:11) exclude each other",
+                "retry.initial (w.toml:14): 10s is longer than retry.max, which is 5s",
+                "nats.duplicate_window (default): 2m is longer than nats.max_age, which is 1m",
+                "log.level (w.toml:20): expected a level or a filter, found \"a=b=c\"",
+            ]
+        );
+    }
+
+    #[test]
+    fn urls_of_another_kind_are_refused_without_their_passwords() {
+        let text = "[postgres]\nurl = \"mysql://u:hunter2@b/c\"\n[nats]\nurl = [\"nats://h\", \"ws://u:hunter2@h\"]\nstream = \"a.b\"\ninbox_prefix = \"a..b\"\n";
+        let found = faults(text).join("\n");
+        assert_eq!(found.lines().count(), 4, "{found}");
+        assert!(!found.contains("hunter2"), "{found}");
+    }
+
+    #[test]
+    fn a_template_that_makes_no_subject_or_needs_a_missing_column_is_refused() {
+        let with = |subject: &str| {
+            faults(&format!(
+                "[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\npreset = \"debezium\"\n[route]\nsubject = \"{subject}\"\n"
+            ))
+        };
+        assert_eq!(
+            with("events.{tenant_id}"),
+            ["route.subject (w.toml:6): outbox.columns.tenant_id is \"\": there is no such column"]
+        );
+        assert_eq!(with("{event_type}").len(), 1);
+        assert_eq!(with("events.{event_type}"), Vec::<String>::new());
+    }
+
+    #[test]
+    fn rules_tables_and_attributes_are_whole() {
+        let with = |more: &str| faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n{more}"));
+        assert_eq!(
+            with(
+                "[[route.rules]]\nevent_type = \"a\"\n[[route.rules]]\ndrop = true\nsubject = \"outbox.x\"\n[[outbox.tables]]\npreset = \"marten\"\n"
+            ),
+            [
+                "outbox.tables.0.table is not set: which table it is",
+                "route.rules.0.subject is not set: where these events go, unless drop = true",
+                "route.rules.1.subject (w.toml:7) and route.rules.1.drop (w.toml:6) exclude each other",
+            ]
+        );
+        assert_eq!(
+            with(
+                "[outbox]\ntable = \"\"\n[[route.rules]]\nsubject = \"other.{id}\"\n[headers]\ncolumns = [\"a b\", \"x:Nats-X\"]\n"
+            ),
+            [
+                "outbox.table (w.toml:4): without a table, outbox.message_prefix has to say which messages are events",
+                "route.subject (default): expected subjects that one stream can take",
+                "headers.columns (w.toml:8): column \"a b\" cannot be header \"a b\"",
+                "headers.columns (w.toml:8): column \"x\" cannot be header \"Nats-X\"",
+            ]
+        );
+        assert_eq!(
+            with("[cloudevents]\nmode = \"binary\"\nextensions = \"Region\"\n"),
+            [
+                "cloudevents.source is not set: where the events come from, such as /shop/orders",
+                "cloudevents.extensions (w.toml:5): expected up to 20 lower-case letters and digits, and not the \
+                 name of a built-in attribute, found \"Region\" for column \"Region\"",
+            ]
+        );
+        let good = "[outbox]\ntable = \"\"\nmessage_prefix = \"m\"\n[[outbox.tables]]\ntable = \"a.b\"\nsubject = \"outbox.b.{column.c}\"\n";
+        assert_eq!(with(good), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_token_that_can_be_guessed_or_sent_by_no_client_is_refused_without_being_shown() {
+        let with =
+            |token: &str| faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n[admin]\ntoken = \"{token}\"\n"));
+        for token in ["hunter2", "sixteen letters and blanks", "sechzehn-zeichen-ä"] {
+            let expected = "admin.token (w.toml:4): expected at least 16 visible ASCII characters, without spaces";
+            assert_eq!(with(token), [expected]);
+        }
+        assert_eq!(with("0123456789abcdef"), Vec::<String>::new());
+    }
+
+    #[test]
+    fn one_mistake_is_one_fault() {
+        for (text, fault) in [
+            ("[postgres]\nurl = 5\n", "postgres.url (w.toml:2): expected a URL, found 5"),
+            ("[postgres]\nulr = \"postgres://a@b/c\"\n", "postgres.ulr (w.toml:2): no such key"),
+            ("[postgres]\nhosts = \"a\"\nuser = \"b\"\n", "postgres.hosts (w.toml:2): no such key"),
+            ("[Postgres]\nurl = \"postgres://a@b/c\"\n", "Postgres (w.toml:1): no such key"),
+            ("[nats]\nurl = \"postgres://a@b/c\"\npublication = \"x\"\n[postgres]\nurl = \"postgres://a@b/c\"\n", ""),
+        ] {
+            let found = faults(text);
+            if fault.is_empty() {
+                assert_eq!(found.len(), 2, "{found:?}");
+            } else {
+                assert_eq!(found, [fault]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_comment_after_a_url_is_no_part_of_the_database() {
+        let found = faults("[postgres]\nurl = \"postgres://a@b/c  # d\"\n");
+        assert_eq!(found, ["postgres.url (w.toml:2): expected a URL, found a comment after it"]);
+    }
+
+    #[test]
+    fn a_url_in_the_place_of_a_name_is_refused_and_not_shown() {
+        let found = faults("[postgres]\nhost = \"postgres://a:hunter2@b/c\"\nuser = \"a\"\n");
+        assert_eq!(found, ["postgres.host (w.toml:2): expected a name, found a URL or a connection string"]);
+    }
+
+    #[test]
+    fn a_password_that_breaks_the_url_of_a_broker_is_reported_once_and_not_shown() {
+        for url in ["nats://u:hunter,2@h", "nats://u:12,hunter2@h", "nats://u:hunter/2@h:4222", "nats://h:hunter2"] {
+            let found = faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n[nats]\nurl = \"{url}\"\n"));
+            assert_eq!(found.len(), 1, "{found:?}");
+            assert!(!found[0].contains("hunter") && !found[0].contains("12"), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_read_of_a_connection_string_is_reported_without_its_secrets() {
+        for (url, expected) in [
+            ("postgres://u:hunter@x?y=1@h/d", "cannot be read"),
+            ("postgres://u:hunter@x?y=%zz@h/d", "cannot be read"),
+            ("host=h user=u password='hunter'y=1", "cannot be read"),
+            ("postgres://u:hunter@h/d?sslmod=require", "\"sslmod\""),
+            ("host=h user=u password=hunter sslmode=no", "\"no\""),
+        ] {
+            let found = faults(&format!("[postgres]\nurl = \"{url}\"\n"));
+            assert_eq!(found.len(), 1, "{found:?}");
+            assert!(
+                found[0].contains(expected) && !found[0].contains("hunter") && !found[0].contains("\"y\""),
+                "{found:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! `[deliver]` and `[[targets]]`: checks them, and builds the deliverer's options.
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+
+use waljet_deliver::{
+    Access, AfterDeadLetter, BodyForm, ConfiguredTarget, IpNet, Limits, Options, Ordering, Signature, TargetOptions,
+    check_proxy, check_url,
+};
+use waljet_fault::Fault;
+
+use super::origin::ValueOrigin;
+use super::resolve::Effective;
+use super::value::{Value, network};
+use super::values::Values;
+use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
+use waljet_job::halt;
+
+const TARGETS: &str = "targets";
+
+/// The settings of `waljet deliver`.
+#[derive(Clone, Debug)]
+pub struct Deliver {
+    /// What the deliverer reads.
+    pub options: Options,
+    /// `None` if it is off.
+    pub listen: Option<Listen>,
+    /// The files that keys of targets were read from.
+    pub secret_files: Vec<PathBuf>,
+}
+
+/// The address of the deliverer's admin endpoint.
+#[derive(Clone, Debug)]
+pub struct Listen {
+    pub address: String,
+    pub is_default: bool,
+}
+
+impl Deliver {
+    /// Returns whether this installation has webhooks.
+    pub fn is_used(&self) -> bool {
+        self.options.master_key_file.is_some() || !self.options.targets.is_empty()
+    }
+}
+
+/// Returns the faults in combinations of a target's keys.
+pub(super) fn check(effective: &Effective) -> Vec<Fault> {
+    let (values, mut faults, mut names) = (Values(effective), Vec::new(), HashSet::new());
+    for number in 0..effective.count(TARGETS) {
+        let path = |key: &str| format!("{TARGETS}.{number}.{key}");
+        let wrong = |code, key: &str, what: &str| {
+            let origin = effective.entry(&path(key)).map(|entry| entry.origin.to_string()).unwrap_or_default();
+            halt(code, format!("{} ({origin}): {what}", path(key)))
+        };
+        let is_missing = |key: &&str| !effective.is_set(&path(key)) && !effective.misspelt.contains(&path(key));
+        for key in ["name", "url"].into_iter().filter(is_missing) {
+            faults.push(
+                halt(CONFIG_MISSING, format!("{} is not set", path(key)))
+                    .hint("each of [[targets]] needs a name and a url"),
+            );
+        }
+        if let Some(name) = values.text_if(&path("name"))
+            && (!names.insert(name.clone()) || name.contains(char::is_control))
+        {
+            faults.push(wrong(
+                CONFIG_VALUE,
+                "name",
+                &format!("expected a printable name that no other target has, found {name:?}"),
+            ));
+        }
+        let access = target_access(&values, &path);
+        let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
+        faults.extend(url.map(|expected| wrong(CONFIG_VALUE, "url", expected)));
+        faults.extend(
+            access
+                .proxy
+                .and_then(|proxy| check_proxy(&proxy).err())
+                .map(|expected| wrong(CONFIG_VALUE, "proxy", expected)),
+        );
+        for (set, missing) in [("cert", "key"), ("key", "cert")] {
+            if effective.is_set(&path(set)) && is_missing(&missing) {
+                faults.push(wrong(CONFIG_CONFLICT, set, &format!("expected {}, too", path(missing))));
+            }
+        }
+    }
+    faults
+}
+
+pub(super) fn build(effective: &Effective) -> Deliver {
+    let values = Values(effective);
+    let options = Options {
+        master_key_file: values.path("deliver.master_key_file"),
+        access: row_access(&values),
+        max_concurrency: values.number("deliver.max_concurrency") as u32,
+        max_rate: values.text_if("deliver.max_rate").and_then(|rate| rate.parse().ok()),
+        replays: values.list("deliver.replays"),
+        limits: Limits {
+            requests: values.size("deliver.max_requests"),
+            first_pause: values.duration("deliver.retry_initial"),
+            longest_pause: values.duration("deliver.retry_max"),
+            longest_outage: values.duration("deliver.max_outage"),
+            // `halt` would let one customer stop the deliveries to all others.
+            after_dead_letter: if values.text("dead_letter.order") == "pass" {
+                AfterDeadLetter::Pass
+            } else {
+                AfterDeadLetter::Park
+            },
+            failed_events: values.size("dead_letter.max_events"),
+            ..Limits::default()
+        },
+        keep_discarded: values.duration("dead_letter.keep"),
+        targets: (0..effective.count(TARGETS)).map(|number| target(&values, number)).collect(),
+    };
+    let address = values.text("deliver.listen");
+    let is_default = effective.entry("deliver.listen").is_none_or(|entry| entry.origin == ValueOrigin::Default);
+    let is_off = address == "off" || is_default && values.text("admin.listen") == "off";
+    let of_targets = effective.entries.iter().filter(|entry| entry.path.starts_with(TARGETS));
+    let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
+    Deliver { options, listen: (!is_off).then_some(Listen { address, is_default }), secret_files }
+}
+
+fn target(values: &Values<'_>, number: usize) -> ConfiguredTarget {
+    let path = |key: &str| format!("{TARGETS}.{number}.{key}");
+    let is = |key, word| values.text(&path(key)) == word;
+    let options = TargetOptions {
+        url: values.exposed(&path("url")),
+        events: values.list(&path("events")),
+        tenant_id: values.text_if(&path("tenant_id")),
+        order: if is("order", "none") { Ordering::None } else { Ordering::Aggregate },
+        rate: values.text_if(&path("rate")).and_then(|rate| rate.parse().ok()),
+        concurrency: values.number(&path("concurrency")) as u32,
+        body: if is("body", "raw") { BodyForm::Raw } else { BodyForm::Envelope },
+        signature: if is("signature", "ed25519") { Signature::Ed25519 } else { Signature::Hmac },
+    };
+    ConfiguredTarget { name: values.text(&path("name")), options, access: target_access(values, &path) }
+}
+
+fn row_access(values: &Values<'_>) -> Access {
+    Access {
+        allow_networks: networks(values, "deliver.allow_networks"),
+        allow_http: values.bool("deliver.allow_http"),
+        timeout: values.duration("deliver.timeout"),
+        authorities: values.path("deliver.ca"),
+        ..Access::default()
+    }
+}
+
+/// A target of the configuration may do everything that a row may.
+fn target_access(values: &Values<'_>, path: &dyn Fn(&str) -> String) -> Access {
+    let of_rows = row_access(values);
+    Access {
+        allow_networks: [of_rows.allow_networks, networks(values, &path("allow_networks"))].concat(),
+        allow_http: of_rows.allow_http || values.bool(&path("allow_http")),
+        allow_low_ports: true,
+        timeout: if let Some(Value::Duration(own)) = values.0.value(&path("timeout")) { *own } else { of_rows.timeout },
+        authorities: values.path(&path("ca")).or(of_rows.authorities),
+        identity: values.path(&path("cert")).zip(values.path(&path("key"))),
+        proxy: values.exposed(&path("proxy")),
+        title_case_headers: values.bool(&path("title_case_headers")),
+        headers: if let Some(Value::Headers(headers)) = values.0.value(&path("headers")) {
+            headers.clone()
+        } else {
+            Vec::new()
+        },
+    }
+}
+
+fn networks(values: &Values<'_>, path: &str) -> Vec<IpNet> {
+    values.list(path).iter().filter_map(|text| network(text)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_deliver::HeaderSource;
+
+    use super::*;
+    use crate::{file, parsed, resolve, show};
+
+    const FILE: &str = r#"
+        postgres.url = "postgres://u@localhost/d"
+        deliver = { master_key_file = "key", allow_networks = [] }
+        [[targets]]
+        name = "billing"
+        url = "http://billing.internal:8080/s3cret"
+        rate = "300/s"
+        allow_networks = ["10.0.0.0/8", "::1"]
+        allow_http = true
+        headers = { Authorization = { file = "token" }, X-Key = "s3cret" }
+    "#;
+
+    fn read(text: &str) -> (String, Vec<String>) {
+        let mut faults = Vec::new();
+        let effective = resolve::resolve(
+            &file::read("w.toml", text).unwrap(),
+            &|_| Ok("https://a.example".to_owned()),
+            &mut faults,
+        );
+        (show(&effective), faults.into_iter().chain(check(&effective)).map(|fault| fault.message).collect())
+    }
+
+    #[test]
+    fn only_the_target_gets_its_permissions_and_its_secrets_are_not_printed() {
+        let options = parsed(FILE).deliver.options;
+        let access = &options.targets[0].access;
+        assert_eq!((access.allow_networks.len(), access.allow_http), (2, true));
+        assert_eq!((options.access.allow_networks.len(), options.access.allow_http), (0, false));
+        assert_eq!(access.headers[0].1, HeaderSource::File("token".into()));
+        assert!(!format!("{}{options:?}", read(FILE).0).contains("s3cret"));
+        assert_eq!(read(&FILE.replace(" url =", " url_file =")).1, [""; 0]);
+    }
+
+    #[test]
+    fn each_mistake_gives_one_message_that_names_its_key() {
+        for (right, wrong, key) in [
+            ("allow_http = true", "", "url"),
+            ("name =", "nme =", "nme"),
+            ("300/s", "fast", "rate"),
+            ("/8", "/33", "allow_networks"),
+            ("X-Key", "Content-Length", "headers"),
+            ("{ file", "{ path", "headers"),
+            ("rate =", "cert =", "cert"),
+            ("rate =", "proxy =", "proxy"),
+        ] {
+            let (_, faults) = read(&FILE.replace(right, wrong));
+            assert!(
+                matches!(&*faults, [one] if one.starts_with(&format!("targets.0.{key} ")) && !one.contains("s3cret")),
+                "{faults:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Configuration: reads the file, the environment and the flags, and builds checked options from them.
+//!
+//! `keys` is the one table of keys. [`mod@file`] and [`environment`] give values, [`resolve`] chooses and parses one value for each key,
+//! [`check`] checks combinations of keys, and [`Config`] is the result. Nothing here connects to anything; the only files read are the
+//! configuration and those that hold secrets.
+
+mod build;
+mod check;
+mod deliver;
+mod environment;
+pub mod error;
+mod file;
+mod key;
+pub mod keys;
+mod libpq;
+mod lookup;
+mod opentelemetry;
+mod origin;
+mod otlp;
+mod reference;
+mod resolve;
+pub mod secret;
+mod show;
+pub mod spelling;
+mod typed;
+mod value;
+mod values;
+
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub use deliver::Deliver;
+pub use libpq::typed as typed_database;
+use origin::{Given, ValueOrigin};
+pub use reference::reference;
+pub use resolve::Effective;
+use resolve::File;
+pub use show::{show, show_json};
+use value::Raw;
+use waljet_fault::Fault;
+use waljet_postgres::{ConnectOptions, read_text};
+use waljet_relay::RelayOptions;
+
+use crate::error::CONFIG_FILE;
+use crate::secret::Secret;
+use waljet_job::halt;
+
+/// The file that is read where no other is named.
+pub const DEFAULT_FILE: &str = "waljet.toml";
+
+/// What the command line says about the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Inputs {
+    /// The file that `--config` names.
+    pub file: Option<PathBuf>,
+    /// Keys that flags set: path, flag, value.
+    pub flags: Vec<(&'static str, &'static str, String)>,
+}
+
+/// The whole configuration, checked.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// All sections that the relay reads.
+    pub relay: RelayOptions,
+    /// `[dead_letter]`: the names whose values are never shown.
+    pub redact: Vec<String>,
+    /// `consumers.databases`.
+    pub consumer_databases: Vec<ConnectOptions>,
+    /// `[deliver]` and `[[targets]]`.
+    pub deliver: Deliver,
+    /// `admin.listen`; `None` if it is off.
+    pub admin_listen: Option<String>,
+    /// `admin.token`; without it, the admin endpoint allows no actions.
+    pub admin_token: Option<Secret>,
+    /// `[log]`.
+    pub log: Log,
+}
+
+impl std::ops::Deref for Config {
+    type Target = RelayOptions;
+
+    fn deref(&self) -> &RelayOptions {
+        &self.relay
+    }
+}
+
+/// How the log is written.
+#[derive(Clone, Debug)]
+pub struct Log {
+    /// `auto`, `text` or `json`.
+    pub format: String,
+    /// A level or a filter.
+    pub level: String,
+}
+
+/// Reads file and environment and checks all of it.
+///
+/// # Errors
+///
+/// All faults that were found.
+pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
+    let (effective, mut faults) = read(inputs);
+    if effective.file == File::Unread {
+        // Keys that seem to be missing may be in the unreadable file.
+        return Err(faults);
+    }
+    check::check(&effective, &mut faults);
+    if faults.is_empty() { Ok(build::build(&effective)) } else { Err(faults) }
+}
+
+/// Reads the file and the environment. Returns one value for each key, and all faults that concern a single key.
+pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
+    let mut faults = Vec::new();
+    let (mut given, file) = read_file(inputs.file.as_deref()).unwrap_or_else(|fault| {
+        faults.push(fault);
+        (Vec::new(), File::Unread)
+    });
+    let variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
+    let (from_environment, unreadable) = environment::read(&variables);
+    given.extend(from_environment);
+    let (common, ignored) = opentelemetry::read(&variables);
+    given.extend(common);
+    faults.extend(unreadable);
+    let flag = |(path, flag, value): &(&str, &'static str, String)| Given {
+        path: (*path).to_owned(),
+        raw: Raw::Untyped(value.clone()),
+        origin: ValueOrigin::Flag(flag),
+    };
+    given.extend(inputs.flags.iter().map(flag));
+    typed::tidy(&mut given, std::env::home_dir().as_deref());
+    let mut effective = resolve::resolve(&given, &read_text, &mut faults);
+    (effective.file, effective.ignored) = (file, ignored);
+    libpq::outrank(&mut effective);
+    libpq::fill(&mut effective, &variables, &mut faults);
+    (effective, faults)
+}
+
+/// Reads the file. The default file may be missing, because the environment can set everything.
+fn read_file(named: Option<&Path>) -> Result<(Vec<Given>, File), Fault> {
+    let path = named.unwrap_or(Path::new(DEFAULT_FILE));
+    match read_text(path) {
+        Ok(text) => Ok((file::read(&path.display().to_string(), &text)?, File::Read)),
+        Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
+            let expected = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+            Ok((Vec::new(), File::Absent { expected }))
+        }
+        Err(error) => {
+            let hint = match (error.kind(), named) {
+                (io::ErrorKind::InvalidData, _) => "save it as plain text in UTF-8",
+                (_, Some(_)) => "check the path that --config names",
+                (_, None) => "let the user of this process read it, or name another one with --config",
+            };
+            Err(halt(CONFIG_FILE, format!("configuration file {path:?} cannot be read")).cause(error).hint(hint))
+        }
+    }
+}
+
+/// Reads a configuration that has no fault.
+///
+/// # Panics
+///
+/// It has one. This is for tests.
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+pub fn parsed(text: &str) -> Config {
+    let given = file::read("w.toml", text).unwrap();
+    let mut faults = Vec::new();
+    let effective = resolve::resolve(&given, &|_| Ok("from a file\n".to_owned()), &mut faults);
+    check::check(&effective, &mut faults);
+    assert!(faults.is_empty(), "{faults:?}");
+    build::build(&effective)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use std::time::Duration;
+
+    use waljet_jetstream::{Auth, LaneOptions, NatsOptions, Secret, StreamOptions};
+    use waljet_pipeline::{CloudEventMode, Columns, FromColumn, HeaderOptions, RetryOptions, WindowOptions};
+
+    use super::*;
+
+    #[test]
+    fn a_database_is_all_that_a_configuration_needs() {
+        let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
+        assert_eq!(config.source.slot, "waljet");
+        let [table] = config.outbox.tables.as_slice() else { panic!("one table") };
+        assert_eq!((table.to_string().as_str(), &table.columns), ("public.outbox", &Columns::waljet()));
+        let columns = &config.source.tables[0];
+        assert_eq!((columns.columns.len(), columns.assumed.len()), (5, 3));
+        assert_eq!(config.nats, NatsOptions::default());
+        assert_eq!(config.stream, StreamOptions::default());
+        assert_eq!(config.lane, LaneOptions::default());
+        assert_eq!(config.window, WindowOptions::default());
+        assert_eq!(config.retry, RetryOptions::default());
+        let sent = FromColumn::Unclaimed;
+        let headers =
+            HeaderOptions { aggregate_type: sent, event_type: sent, tenant_id: sent, ..HeaderOptions::default() };
+        assert_eq!(config.headers, headers);
+        assert_eq!(config.drain_timeout, waljet_pipeline::DEFAULT_DRAIN_TIMEOUT);
+        assert_eq!(config.route.subject_space(), "outbox.>");
+        assert_eq!(config.admin_listen.as_deref(), Some("127.0.0.1:9464"));
+    }
+
+    #[test]
+    fn what_is_written_is_what_is_meant() {
+        let text = "[postgres]\nurl = \"postgres://a@b/c\"\npassword_file = \"/run/pw\"\n[outbox]\npreset = \"debezium\"\n\
+                    [nats]\nurl = [\"nats://a:1\", \"nats://b:2\"]\ntoken_file = \"/run/token\"\nmax_age = \"7d\"\n[nats.tls]\nfirst = true\n\
+                    [admin]\nlisten = \"off\"\n";
+        let config = parsed(text);
+        assert_eq!(config.source.connect.describe(), "a@b:5432/c");
+        assert_eq!(config.source.connect.password_file.as_deref(), Some(Path::new("/run/pw")));
+        assert_eq!(config.outbox.tables[0].columns, Columns::debezium());
+        assert_eq!(config.nats.servers, ["nats://a:1", "nats://b:2"]);
+        assert_eq!(config.nats.auth, Auth::Token(Secret::in_file("/run/token")));
+        assert!(config.nats.tls.first && !config.nats.tls.required);
+        assert_eq!(config.stream.max_age, Some(Duration::from_secs(7 * 86_400)));
+        assert_eq!(config.admin_listen, None);
+        assert!(!format!("{:?}", parsed(text)).contains("from a file"));
+    }
+
+    #[test]
+    fn each_table_has_the_columns_that_its_subjects_and_all_headers_are_made_of() {
+        let text = "[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\nmessage_prefix = \"m\"\n\
+                    [[outbox.tables]]\ntable = \"a.b\"\npreset = \"marten\"\nsubject = \"outbox.b.{column.region}\"\ncolumns.aggregate_type = \"=order\"\n\
+                    [[route.rules]]\ntable = \"public.*\"\nevent_type = \"x\"\nsubject = \"outbox.x.{column.colour}\"\n\
+                    [headers]\ncolumns = [\"trace\", \"size:X-Size\"]\n\
+                    [cloudevents]\nmode = \"structured\"\nsource = \"/s\"\nextensions = [\"Zone:zone\"]\n";
+        let config = parsed(text);
+        let further: Vec<_> = config.outbox.tables.iter().map(|table| table.columns.further.join(" ")).collect();
+        assert_eq!(further, ["Zone colour size trace", "Zone region size trace"]);
+        assert_eq!(config.outbox.message_members, ["Zone", "size", "trace"]);
+        let wanted = &config.source.tables[1];
+        assert_eq!(wanted.columns, ["id", "stream_id", "type", "data", "region"]);
+        assert_eq!(wanted.assumed, ["tenant_id"]);
+        assert_eq!(config.headers.columns[1], ("size".to_owned(), "X-Size".to_owned()));
+        assert_eq!(config.headers.cloud_events.as_ref().map(|options| options.mode), Some(CloudEventMode::Structured));
+        assert_eq!(config.stream.subject_space, "outbox.>");
+    }
+
+    #[test]
+    fn only_the_default_file_may_be_missing() {
+        let (given, file) = read_file(None).unwrap();
+        assert!(given.is_empty());
+        assert!(matches!(file, File::Absent { expected } if expected.ends_with("/waljet.toml")));
+        let fault = read_file(Some(Path::new("/nowhere/w.toml"))).err().unwrap();
+        assert_eq!(fault.code, CONFIG_FILE);
+        assert_eq!(fault.message, "configuration file \"/nowhere/w.toml\" cannot be read");
+    }
+}

@@ -1,0 +1,274 @@
+//! The address of the database and the login, with the option names of libpq.
+//!
+//! An option that neither `postgres.url` nor its own key sets is taken from the environment variables of libpq.
+
+use std::ffi::OsString;
+
+use waljet_fault::Fault;
+use waljet_postgres::{ConnectOptions, Conninfo};
+
+use super::key::Key;
+use super::origin::ValueOrigin;
+use super::resolve::{Effective, Entry};
+use super::value::{Raw, Value};
+use crate::error::CONFIG_VALUE;
+use crate::secret::Printable;
+use waljet_job::halt;
+
+/// A key of `[postgres]` that is an option of libpq.
+pub(super) struct Known {
+    /// The path of the key.
+    pub(super) path: &'static str,
+    /// The option.
+    name: &'static str,
+    /// The variable.
+    pub(super) variable: &'static str,
+}
+
+const fn known(path: &'static str, name: &'static str, variable: &'static str) -> Known {
+    Known { path, name, variable }
+}
+
+/// All such keys. The first four are the alternative to `postgres.url`.
+pub(super) const OPTIONS: [Known; 15] = [
+    known("postgres.host", "host", "PGHOST"),
+    known("postgres.port", "port", "PGPORT"),
+    known("postgres.user", "user", "PGUSER"),
+    known("postgres.dbname", "dbname", "PGDATABASE"),
+    known("postgres.password", "password", "PGPASSWORD"),
+    known("postgres.passfile", "passfile", "PGPASSFILE"),
+    known("postgres.sslmode", "sslmode", "PGSSLMODE"),
+    known("postgres.sslnegotiation", "sslnegotiation", "PGSSLNEGOTIATION"),
+    known("postgres.sslrootcert", "sslrootcert", "PGSSLROOTCERT"),
+    known("postgres.sslcert", "sslcert", "PGSSLCERT"),
+    known("postgres.sslkey", "sslkey", "PGSSLKEY"),
+    known("postgres.channel_binding", "channel_binding", "PGCHANNELBINDING"),
+    known("postgres.target_session_attrs", "target_session_attrs", "PGTARGETSESSIONATTRS"),
+    known("postgres.connect_timeout", "connect_timeout", "PGCONNECT_TIMEOUT"),
+    known("postgres.application_name", "application_name", "PGAPPNAME"),
+];
+
+/// The keys that exclude `postgres.url`.
+pub(super) fn parts() -> impl Iterator<Item = &'static str> {
+    OPTIONS[..4].iter().map(|option| option.path)
+}
+
+/// Lets `postgres.url` override keys from a source with lower priority. For instance, a password in a URL from the environment overrides
+/// the password in the file. Keys from the same source override the URL.
+pub(super) fn outrank(effective: &mut Effective) {
+    let Ok(url) = url(effective) else { return };
+    let Some(origin) = effective.entry("postgres.url").map(|entry| entry.origin.clone()) else { return };
+    for Known { path, name, .. } in &OPTIONS[4..] {
+        let counts_less = |entry: &Entry| {
+            entry.path == *path
+                && entry.origin != ValueOrigin::Default
+                && entry.origin < origin
+                && !entry.origin.same_layer(&origin)
+        };
+        if let Some(entry) = effective.entries.iter_mut().find(|entry| counts_less(entry) && url.get(name).is_some()) {
+            (entry.value, entry.origin, entry.secret_file) = (None, ValueOrigin::Default, None);
+        }
+    }
+}
+
+/// Takes options that the configuration does not set from the variables of libpq.
+pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)], faults: &mut Vec<Fault>) {
+    // A URL that cannot be read is reported later.
+    let Ok(url) = url(effective) else { return };
+    let names_passfile = effective.is_set("postgres.passfile") || url.get("passfile").is_some();
+    for Known { path, name, variable } in &OPTIONS {
+        let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
+        let is_open = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !names_passfile);
+        let (Some((_, value)), true, Some(key)) = (given, is_open, Key::find(path)) else { continue };
+        let mut text = value.to_string_lossy().into_owned();
+        if *name == "password" {
+            text.truncate(text.trim_end_matches(['\r', '\n']).len());
+        }
+        if *name == "connect_timeout" {
+            text.push('s');
+        }
+        let raw = Raw::Untyped(text);
+        let Some(value) = Value::parse(key.kind, &raw) else {
+            let found = raw.shown(key.kind);
+            let what = format!("{path} (environment {variable}): expected {}, found {found}", key.kind.expects());
+            faults.push(halt(CONFIG_VALUE, what));
+            effective.faulty.insert((*path).to_owned());
+            continue;
+        };
+        if let Some(entry) = effective.entries.iter_mut().find(|entry| entry.path == *path) {
+            (entry.value, entry.origin) = (Some(value), ValueOrigin::Libpq(variable));
+        }
+    }
+}
+
+/// Reads where the database is and how to log in there. Files with secrets are read again at each connection.
+pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
+    let mut conninfo = url(effective)?;
+    for Known { path, name, .. } in &OPTIONS {
+        if let Some(value) = effective.plain(path) {
+            conninfo.set(name, &value);
+        }
+    }
+    let mut options = ConnectOptions::new(&conninfo).map_err(|fault| discreet(effective, fault))?;
+    let file = |path: &str| effective.entry(path).and_then(|entry| entry.secret_file.as_ref()).map(Into::into);
+    options.password_file = file("postgres.password");
+    options.conninfo_file = file("postgres.url").filter(|_| !effective.is_set("postgres.password"));
+    if let Some(Value::Duration(timeout)) = effective.value("postgres.connect_timeout") {
+        options.connect_timeout = *timeout;
+    }
+    Ok(options)
+}
+
+/// Reads `postgres.url`, which may be unset.
+fn url(effective: &Effective) -> Result<Conninfo, Fault> {
+    match effective.value("postgres.url") {
+        Some(Value::Urls(urls)) => Conninfo::parse(&urls.concat()).map_err(|fault| discreet(effective, fault)),
+        _ => Ok(Conninfo::default()),
+    }
+}
+
+/// Reads a connection string that was given instead of `[postgres]`. Options that it does not set come from the variables of libpq.
+///
+/// # Errors
+///
+/// It cannot be read; the fault never shows a password.
+pub fn typed(text: &str) -> Result<ConnectOptions, Fault> {
+    with_variables(text, &|variable| std::env::var(variable).ok())
+}
+
+fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<ConnectOptions, Fault> {
+    let mut conninfo = Conninfo::parse(text)?;
+    let names_passfile = conninfo.get("passfile").is_some();
+    for Known { name, variable: known, .. } in &OPTIONS {
+        if conninfo.get(name).is_none() && (*name != "password" || !names_passfile) {
+            conninfo.set(name, variable(known).unwrap_or_default().trim_end_matches(['\r', '\n']));
+        }
+    }
+    ConnectOptions::new(&conninfo).map_err(|fault| without_password(text, "the URL of the database", fault))
+}
+
+/// As [`without_password`], for `postgres.url`.
+fn discreet(effective: &Effective, fault: Fault) -> Fault {
+    let Some(Value::Urls(urls)) = effective.value("postgres.url") else { return fault };
+    without_password(&urls.concat(), "postgres.url", fault)
+}
+
+/// Prevents an error from showing a password that was read as something else, because it was not percent-encoded or quoted.
+fn without_password(url: &str, name: &str, fault: Fault) -> Fault {
+    if !Printable::new(url).is_revealed_by(&fault.summary()) {
+        return fault;
+    }
+    halt(fault.code, format!("{name} cannot be read: a user or password in it has special characters that must be escaped")).hint(
+        "in a URL, write @ as %40, / as %2F, ? as %3F, & as %26, % as %25; in key=value pairs, put it in single quotes, with a \\ before ' and \\",
+    )
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::super::file;
+    use super::super::resolve::resolve;
+    use super::*;
+
+    fn filled(text: &str, variables: &[(&str, &str)]) -> (Effective, Vec<String>) {
+        let (given, mut faults) = (file::read("w.toml", text).unwrap(), Vec::new());
+        let mut effective = resolve(&given, &|_| Ok("from a file\n".to_owned()), &mut faults);
+        let variables: Vec<_> = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        fill(&mut effective, &variables, &mut faults);
+        super::super::check::check(&effective, &mut faults);
+        (effective, faults.into_iter().map(|fault| fault.message).collect())
+    }
+
+    #[test]
+    fn a_typed_url_leaves_the_rest_to_the_variables() {
+        let variables = |name: &str| match name {
+            "PGUSER" => Some("billing".to_owned()),
+            "PGHOST" => Some("other".to_owned()),
+            "PGPASSWORD" => Some("secret\n".to_owned()),
+            _ => None,
+        };
+        let options = with_variables("postgres://db.example/shop", &variables).unwrap();
+        assert_eq!(options.describe(), "billing@db.example:5432/shop");
+        assert!(options.environment().unwrap().contains(&("PGPASSWORD", "secret".to_owned())));
+        let fault = with_variables("postgres://u:pa/ss@db.example/shop", &variables).unwrap_err();
+        assert!(!fault.summary().contains("ss@"), "{}", fault.summary());
+    }
+
+    /// Where the relay connects to, and with which password.
+    fn described(text: &str, variables: &[(&str, &str)]) -> String {
+        let (effective, faults) = filled(text, variables);
+        assert_eq!(faults, Vec::<String>::new());
+        let password = match effective.value("postgres.password") {
+            Some(Value::Secret(secret)) => secret.expose().to_owned(),
+            _ => "none".to_owned(),
+        };
+        format!("{} {password}", connect(&effective).unwrap().describe())
+    }
+
+    #[test]
+    fn variables_of_libpq_fill_what_is_open_and_nothing_else() {
+        let all = [("PGHOST", "h"), ("PGPORT", "7"), ("PGUSER", "u"), ("PGDATABASE", "d"), ("PGPASSWORD", "p")];
+        assert_eq!(described("", &all), "u@h:7/d p");
+        assert_eq!(described("[postgres]\nurl = \"postgres://a:b@c/e\"\n", &all), "a@c:7/e none");
+        assert_eq!(described("[postgres]\nurl = \"postgres:///e\"\n", &all), "u@h:7/e p");
+        assert_eq!(described("[postgres]\nhost = \"x\"\nuser = \"y\"\n", &all), "y@x:7/d p");
+        assert_eq!(described("[postgres]\npassword_file = \"/f\"\n", &all), "u@h:7/d from a file");
+        assert_eq!(described("[postgres]\npassfile = \"/f\"\n", &all), "u@h:7/d none");
+    }
+
+    #[test]
+    fn a_variable_of_libpq_is_shown_as_the_origin_and_checked_as_the_key() {
+        let variables = [("PGSSLMODE", "verify-ca"), ("PGCONNECT_TIMEOUT", "3"), ("PGCHANNELBINDING", "maybe")];
+        let (effective, faults) = filled("[postgres]\nurl = \"postgres://a@b/c\"\n", &variables);
+        assert_eq!(
+            faults,
+            [
+                "postgres.channel_binding (environment PGCHANNELBINDING): expected \"disable\" or \"prefer\" or \"require\", found \"maybe\""
+            ]
+        );
+        let entry = effective.entry("postgres.sslmode").unwrap();
+        assert_eq!(entry.origin.to_string(), "environment PGSSLMODE");
+        assert_eq!(connect(&effective).unwrap().connect_timeout, std::time::Duration::from_secs(3));
+    }
+
+    #[test]
+    fn a_key_beside_a_url_overrides_what_the_url_says() {
+        let beside = "password = \"p&w\"\nsslmode = \"require\"\n";
+        for url in ["postgres://a:x@b/c?sslmode=disable", "host=b user=a password=x dbname=c"] {
+            let (effective, _) = filled(&format!("[postgres]\nurl = \"{url}\"\n{beside}"), &[]);
+            let options = connect(&effective).unwrap();
+            assert_eq!(
+                (options.describe().as_str(), options.ssl_mode),
+                ("a@b:5432/c", waljet_postgres::SslMode::Require)
+            );
+        }
+    }
+
+    #[test]
+    fn a_url_overrides_keys_of_a_source_with_lower_priority() {
+        let text = "[postgres]\nurl = \"postgres://a@b/c\"\npassword_file = \"/f\"\nsslmode = \"require\"\n";
+        let of = |url: &str| {
+            let (mut given, mut faults) = (file::read("w.toml", text).unwrap(), Vec::new());
+            let (path, origin) =
+                ("postgres.url".to_owned(), ValueOrigin::Environment("WALJET_POSTGRES__URL".to_owned()));
+            given.push(super::super::origin::Given { path, raw: Raw::Untyped(url.to_owned()), origin });
+            let mut effective = resolve(&given, &|_| Ok("from a file\n".to_owned()), &mut faults);
+            outrank(&mut effective);
+            fill(&mut effective, &[], &mut faults);
+            assert!(faults.is_empty(), "{faults:?}");
+            let options = connect(&effective).unwrap();
+            (options.describe(), options.password_file.is_some(), options.ssl_mode)
+        };
+        let require = waljet_postgres::SslMode::Require;
+        assert_eq!(of("postgres://admin:x@b/c"), ("admin@b:5432/c".to_owned(), false, require));
+        // Options that the URL does not set still come from the file.
+        assert_eq!(of("postgres://admin@b/c"), ("admin@b:5432/c".to_owned(), true, require));
+    }
+
+    #[test]
+    fn parts_become_one_address() {
+        let text = "[postgres]\nhost = [\"a\", \"b\"]\nport = [1, 2]\nuser = \"o'x\"\ndbname = \"d\"\npassword = \"p w\\\\\"\n";
+        assert_eq!(described(text, &[]), "o'x@a:1,b:2/d p w\\");
+        assert_eq!(filled(&text.replace("[1, 2]", "[1, 2, 3]"), &[]).1.len(), 1);
+    }
+}

@@ -1,0 +1,131 @@
+//! Finds keys by their paths, and suggests keys for mistyped paths.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
+
+use super::key::Key;
+use super::keys::KEYS;
+use crate::spelling::distance;
+
+impl Key {
+    /// Finds a key by its path.
+    pub fn find(path: &str) -> Option<&'static Self> {
+        static BY_PATH: LazyLock<HashMap<&str, &Key>> =
+            LazyLock::new(|| KEYS.iter().map(|key| (key.path, key)).collect());
+        BY_PATH.get(pattern(path).as_str()).copied()
+    }
+}
+
+/// Returns a path with `*` instead of numbers.
+fn pattern(path: &str) -> String {
+    let part = |part: &str| if part.parse::<usize>().is_ok() { "*".to_owned() } else { part.to_owned() };
+    path.split('.').map(part).collect::<Vec<_>>().join(".")
+}
+
+/// Returns whether `path` is an array of tables that keys are in: `route.rules`.
+pub(crate) fn is_list(path: &str) -> bool {
+    static LISTS: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYS.iter().filter_map(Key::list).collect());
+    LISTS.contains(path)
+}
+
+/// Returns whether `path` is a table that keys are in: `outbox`, `outbox.columns`.
+pub(crate) fn is_section(path: &str) -> bool {
+    let path = pattern(path);
+    let path = path.as_str();
+    KEYS.iter().any(|key| key.path.strip_prefix(path).is_some_and(|rest| rest.starts_with('.')))
+}
+
+/// Returns the section, or the array of tables, that `path` was probably meant to be.
+pub(crate) fn nearest_section(path: &str) -> Option<&'static str> {
+    static SECTIONS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+        let sections = KEYS.iter().flat_map(|key| [key.list(), key.path.rsplit_once('.').map(|(section, _)| section)]);
+        let mut seen = HashSet::new();
+        sections.flatten().filter(|section| !section.contains('*') && seen.insert(*section)).collect()
+    });
+    closest(&folded(path), SECTIONS.iter().copied(), 1 + path.len() / 5)
+}
+
+/// Returns the known path with the fewest differences, if these are at most `most`.
+fn closest<'a>(path: &str, known: impl Iterator<Item = &'a str>, most: usize) -> Option<&'a str> {
+    let length = path.chars().count();
+    // The distance is expensive, and never less than the difference in length.
+    let possible = known.filter(|known| known.len().abs_diff(length) <= most);
+    let near = possible.map(|known| (distance(path, known), known)).min_by_key(|(distance, _)| *distance);
+    near.filter(|(distance, _)| *distance <= most).map(|(_, known)| known)
+}
+
+/// Returns a path in the spelling of all keys, whose words are lower-case and joined by underscores.
+fn folded(path: &str) -> String {
+    path.to_ascii_lowercase().replace('-', "_")
+}
+
+/// Returns the known path that `path` was probably meant to be.
+pub(crate) fn nearest(path: &str) -> Option<String> {
+    let twins = KEYS.iter().filter(|key| key.has_file_twin()).map(|key| format!("{}_file", key.path));
+    let known: Vec<String> = KEYS.iter().map(|key| key.path.to_owned()).chain(twins).collect();
+    let path = &folded(path);
+    let known = || known.iter().map(String::as_str);
+    let name = path.rsplit('.').next();
+    let in_other_section = || known().find(|known| known.rsplit('.').next() == name);
+    let found = closest(&pattern(path), known(), 1 + path.len() / 6).or_else(in_other_section)?;
+    let number = path.split('.').find(|part| part.parse::<usize>().is_ok()).unwrap_or("0");
+    Some(found.replace('*', number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::key::variable;
+    use super::*;
+
+    #[test]
+    fn a_misspelt_or_misplaced_key_is_recognised() {
+        assert_eq!(nearest("postgres.slto").as_deref(), Some("postgres.slot"));
+        assert_eq!(nearest("window.max_event").as_deref(), Some("window.max_events"));
+        assert_eq!(nearest("nats.password_fil").as_deref(), Some("nats.password_file"));
+        assert_eq!(nearest("publication").as_deref(), Some("postgres.publication"));
+        assert_eq!(nearest("postgres.stream").as_deref(), Some("nats.stream"));
+        assert_eq!(nearest("kafka.brokers"), None);
+        assert_eq!(nearest("route.rules.1.subjcet").as_deref(), Some("route.rules.1.subject"));
+        assert_eq!(nearest("NATS.MAX-AGE").as_deref(), Some("nats.max_age"));
+        assert_eq!(nearest("window.maxEvents").as_deref(), Some("window.max_events"));
+    }
+
+    #[test]
+    fn a_misspelt_section_is_recognised() {
+        for (typed, section) in [
+            ("Postgres", "postgres"),
+            ("postgresql", "postgres"),
+            ("nats.TLS", "nats.tls"),
+            ("dead-letters", "dead_letter"),
+            ("route.rule", "route.rules"),
+        ] {
+            assert_eq!(nearest_section(typed), Some(section), "{typed}");
+        }
+        assert_eq!(nearest_section("kafka"), None);
+    }
+
+    #[test]
+    fn variables_nest_by_two_underscores() {
+        assert_eq!(variable("outbox.columns.aggregate_id"), "WALJET_OUTBOX__COLUMNS__AGGREGATE_ID");
+    }
+
+    #[test]
+    fn keys_of_a_section_are_listed_together() {
+        let mut sections: Vec<&str> =
+            KEYS.iter().filter_map(|key| key.path.rsplit_once('.')).map(|(table, _)| table).collect();
+        sections.dedup();
+        let count = sections.len();
+        sections.sort_unstable();
+        sections.dedup();
+        assert_eq!(sections.len(), count);
+    }
+
+    #[test]
+    fn every_key_has_one_path_and_a_sentence() {
+        for (at, key) in KEYS.iter().enumerate() {
+            assert!(KEYS[at + 1..].iter().all(|other| other.path != key.path), "{}", key.path);
+            assert!(key.doc.ends_with('.') && key.doc.len() > 10, "{}", key.path);
+            assert!(!is_section(key.path), "{}", key.path);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Reads the standard environment variables of OpenTelemetry as keys of `[tracing]`.
+//!
+//! Many programs share these variables. So waljet ignores one that it cannot use, logs a warning, and still publishes events.
+//! (OpenTelemetry specification, "Environment Variable Specification" and "OpenTelemetry Protocol Exporter".)
+
+use std::ffi::OsString;
+
+use percent_encoding::percent_decode_str;
+
+use super::key::Key;
+use super::origin::{Given, ValueOrigin};
+use super::otlp::PATH;
+use super::value::{Raw, Value};
+
+/// The key that says whether there are traces at all.
+pub(super) const ENDPOINT: &str = "tracing.endpoint";
+
+/// Variables with the collector's URL. The first is used unchanged. The second is a base URL, which gets the path for traces.
+const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+
+/// Reads a variable as its key would be written in the file.
+type Read = fn(&str) -> Option<Raw>;
+
+/// Each key with the variables that set it. The first variable that is set wins.
+const KEYS: [(&str, &[&str], Read); 5] = [
+    ("tracing.headers", &["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"], |text| {
+        Some(Raw::Text(text.to_owned()))
+    }),
+    ("tracing.timeout", &["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"], |millis| {
+        Some(Raw::Text(format!("{millis}ms")))
+    }),
+    ("tracing.ca", &["OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "OTEL_EXPORTER_OTLP_CERTIFICATE"], |path| {
+        Some(Raw::Text(path.to_owned()))
+    }),
+    ("tracing.service_name", &["OTEL_SERVICE_NAME"], |text| Some(Raw::Text(text.to_owned()))),
+    ("tracing.resource_attributes", &["OTEL_RESOURCE_ATTRIBUTES"], |text| {
+        let decoded = |item: &str| Some(percent_decode_str(item.trim()).decode_utf8().ok()?.into_owned());
+        text.split(',').map(decoded).collect::<Option<_>>().map(Raw::List)
+    }),
+];
+
+/// A variable that waljet cannot use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Ignored {
+    /// The key that it would set.
+    pub(super) path: &'static str,
+    /// Which one, and why.
+    pub(super) why: String,
+}
+
+/// Reads these variables.
+pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Ignored>) {
+    let all = Variables(variables);
+    let (mut given, mut ignored) = (Vec::new(), Vec::new());
+    let mut take = |path: &'static str, name: &'static str, raw: Option<Raw>| {
+        let fits = |raw: &Raw| Key::find(path).is_some_and(|key| Value::parse(key.kind, raw).is_some());
+        match raw.filter(fits) {
+            Some(raw) => given.push(Given { path: path.to_owned(), raw, origin: ValueOrigin::Common(name) }),
+            None => {
+                ignored.push(Ignored { path, why: format!("{name} is ignored: its value is not valid for {path}") });
+            }
+        }
+    };
+    if let Some(name) = all.off() {
+        take(ENDPOINT, name, Some(Raw::Text("off".to_owned())));
+    } else if let Some((name, url)) = all.first(&ENDPOINTS).filter(|_| !all.wants_grpc()) {
+        let path = if name == ENDPOINTS[0] { "" } else { PATH };
+        take(ENDPOINT, name, Some(Raw::Text(format!("{}{path}", url.trim_end_matches('/')))));
+    }
+    for (path, names, read) in KEYS {
+        if let Some((name, text)) = all.first(names) {
+            take(path, name, read(text));
+        }
+    }
+    if let Some((name, share)) = all.sampler() {
+        take("tracing.sample_ratio", name, share.map(|share| Raw::Untyped(share.to_owned())));
+    }
+    if let Some((name, _)) = all.first(&ENDPOINTS).filter(|_| all.wants_grpc() && all.off().is_none()) {
+        let why = format!(
+            "{name} is ignored: OTEL_EXPORTER_OTLP_PROTOCOL says that it is for gRPC, but traces are sent over \
+             HTTP; set tracing.endpoint"
+        );
+        ignored.push(Ignored { path: ENDPOINT, why });
+    }
+    (given, ignored)
+}
+
+/// The environment.
+struct Variables<'a>(&'a [(OsString, OsString)]);
+
+impl<'a> Variables<'a> {
+    /// Returns a variable that is set; the empty text counts as none.
+    fn get(&self, name: &str) -> Option<&'a str> {
+        let (_, value) = self.0.iter().find(|(known, _)| known == name)?;
+        value.to_str().map(str::trim).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the first of some variables that is set.
+    fn first(&self, names: &[&'static str]) -> Option<(&'static str, &'a str)> {
+        names.iter().find_map(|name| Some((*name, self.get(name)?)))
+    }
+
+    /// Returns the variable that disables traces, or their export to a collector.
+    fn off(&self) -> Option<&'static str> {
+        let says = |name: &'static str, off: fn(&str) -> bool| self.get(name).filter(|value| off(value)).map(|_| name);
+        says("OTEL_SDK_DISABLED", |value| value.eq_ignore_ascii_case("true"))
+            .or_else(|| says("OTEL_TRACES_EXPORTER", |value| !value.split(',').any(|name| name.trim() == "otlp")))
+            .or_else(|| says("OTEL_TRACES_SAMPLER", |value| value == "always_off"))
+    }
+
+    /// Returns whether the endpoint that variables name is for gRPC.
+    fn wants_grpc(&self) -> bool {
+        let protocol = self.first(&["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
+        protocol.is_some_and(|(_, protocol)| protocol == "grpc")
+    }
+
+    /// Returns the sample ratio for events without a trace context, if the sampler follows the context for all other events.
+    fn sampler(&self) -> Option<(&'static str, Option<&'a str>)> {
+        let name = "OTEL_TRACES_SAMPLER";
+        let share = match self.get(name)? {
+            "parentbased_always_on" => Some("1"),
+            "parentbased_always_off" | "always_off" => Some("0"),
+            "parentbased_traceidratio" => Some(self.get("OTEL_TRACES_SAMPLER_ARG").unwrap_or("1")),
+            _ => None,
+        };
+        Some((name, share))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+    use crate::otlp::{endpoint, headers};
+
+    /// Returns what the variables set, and what is ignored.
+    fn taken(variables: &[(&str, &str)]) -> (Vec<String>, Vec<&'static str>) {
+        let variables: Vec<_> = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let (given, ignored) = read(&variables);
+        let shown = |given: &Given| {
+            let value = Value::parse(Key::find(&given.path).unwrap().kind, &given.raw).unwrap();
+            format!("{} = {value}", given.path.strip_prefix("tracing.").unwrap())
+        };
+        (given.iter().map(shown).collect(), ignored.iter().map(|ignored| ignored.path).collect())
+    }
+
+    #[test]
+    fn the_common_variables_set_the_keys_and_the_one_for_traces_goes_first() {
+        let (given, ignored) = taken(&[
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4318/otlp/"),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "api-key=a%20b,x=y"),
+            ("OTEL_EXPORTER_OTLP_TIMEOUT", "2500"),
+            ("OTEL_SERVICE_NAME", "relay"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "deployment.environment.name=prod,team=a%2Cb"),
+            ("OTEL_TRACES_SAMPLER", "parentbased_traceidratio"),
+            ("OTEL_TRACES_SAMPLER_ARG", "0.25"),
+        ]);
+        assert_eq!(
+            given,
+            [
+                "endpoint = \"http://collector:4318/otlp/v1/traces\"",
+                "headers = <hidden>",
+                "timeout = \"2s500ms\"",
+                "service_name = \"relay\"",
+                "resource_attributes = [\"deployment.environment.name=prod\", \"team=a,b\"]",
+                "sample_ratio = 0.25",
+            ]
+        );
+        assert!(ignored.is_empty());
+        let both =
+            [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:1"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://b:2/x")];
+        assert_eq!(taken(&both).0, ["endpoint = \"http://b:2/x\""]);
+    }
+
+    #[test]
+    fn traces_are_off_where_a_variable_says_so() {
+        let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:1");
+        for off in
+            [("OTEL_SDK_DISABLED", "TRUE"), ("OTEL_TRACES_EXPORTER", "none"), ("OTEL_TRACES_SAMPLER", "always_off")]
+        {
+            assert_eq!(taken(&[endpoint, off]).0[0], "endpoint = \"off\"", "{off:?}");
+        }
+        assert_eq!(
+            taken(&[endpoint, ("OTEL_TRACES_EXPORTER", "console,otlp")]).0[0],
+            "endpoint = \"http://a:1/v1/traces\""
+        );
+    }
+
+    #[test]
+    fn a_variable_that_cannot_be_used_is_ignored_with_a_warning() {
+        let unusable = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317"),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "key"),
+            ("OTEL_EXPORTER_OTLP_TIMEOUT", "soon"),
+            ("OTEL_TRACES_SAMPLER", "always_on"),
+        ];
+        let paths = [ENDPOINT, "tracing.headers", "tracing.timeout", "tracing.sample_ratio"];
+        assert_eq!(taken(&unusable), (Vec::new(), paths.to_vec()));
+        let grpc = [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:4317"), ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")];
+        assert_eq!(taken(&grpc), (Vec::new(), vec![ENDPOINT]));
+        assert_eq!(
+            taken(&[("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"), ("OTEL_SERVICE_NAME", "")]),
+            (Vec::new(), Vec::new())
+        );
+    }
+
+    #[test]
+    fn an_endpoint_without_a_path_gets_that_of_traces() {
+        let shown = |text: &str| endpoint(text).map(|uri| uri.to_string());
+        assert_eq!(shown("http://a:4318").as_deref(), Some("http://a:4318/v1/traces"));
+        assert_eq!(shown("https://a/").as_deref(), Some("https://a/v1/traces"));
+        assert_eq!(shown("https://a/otlp").as_deref(), Some("https://a/otlp"));
+        for text in ["off", "a:4318", "ftp://a", "http://", "http://u:p@a", "http://a b"] {
+            assert_eq!(shown(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn headers_are_read_and_never_printed() {
+        let all = headers("Authorization=Basic%20hunter2==, x-scope=a").unwrap();
+        assert_eq!(all.get("authorization").unwrap().to_str().unwrap(), "Basic hunter2==");
+        assert!(!format!("{all:?}").contains("hunter2"));
+        for text in ["a", "=b", "a b=c", "a=%0Ab"] {
+            assert!(headers(text).is_none(), "{text}");
+        }
+    }
+}

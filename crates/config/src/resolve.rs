@@ -1,0 +1,460 @@
+//! Chooses one value for each key from the layers: flag, environment, file, preset, default.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::path::Path;
+
+use waljet_fault::Fault;
+use waljet_pipeline::Columns;
+
+use super::key::{Key, Kind, variable};
+use super::keys::KEYS;
+use super::lookup::{nearest, nearest_section};
+use super::opentelemetry::Ignored;
+use super::origin::{Given, ValueOrigin};
+use super::value::{Raw, Value};
+use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE};
+use waljet_job::halt;
+
+/// The most tables of an array. Each number up to the highest one takes memory, and a variable can name any number.
+const MAX_TABLES: usize = 10_000;
+
+/// The most unknown keys that are named. Finding a suggestion takes a millisecond for each.
+const MAX_UNKNOWN_KEYS: usize = 100;
+
+/// The given values of each path.
+type GivenByPath<'a> = HashMap<&'a str, Vec<&'a Given>>;
+
+/// Reads the file of a secret.
+pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
+
+/// The effective value of every key.
+#[derive(Debug)]
+pub struct Effective {
+    /// In the order of the table of keys.
+    pub entries: Vec<Entry>,
+    /// The place of each path in `entries`.
+    places: HashMap<String, usize>,
+    /// Paths whose value is invalid.
+    pub faulty: BTreeSet<String>,
+    /// Keys that are not set, but were probably meant by an unknown key.
+    pub(super) misspelt: BTreeSet<String>,
+    /// The result of reading the configuration file.
+    pub(super) file: File,
+    /// OpenTelemetry variables that waljet cannot use.
+    pub(super) ignored: Vec<Ignored>,
+}
+
+/// The result of reading the configuration file.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum File {
+    /// It was read.
+    Read,
+    /// No file was named, and the default file does not exist.
+    Absent {
+        /// The path of the default file.
+        expected: String,
+    },
+    /// It cannot be read, so that nobody knows what it sets.
+    Unread,
+}
+
+/// One key with its effective value.
+#[derive(Debug)]
+pub struct Entry {
+    /// The path of the key, with the number of the table where there may be several.
+    pub path: String,
+    /// The value; `None` if the key is unset.
+    pub value: Option<Value>,
+    /// Where the value comes from.
+    pub origin: ValueOrigin,
+    /// The file that a secret was read from.
+    pub secret_file: Option<String>,
+}
+
+impl Effective {
+    /// Returns the entry of a key.
+    pub fn entry(&self, path: &str) -> Option<&Entry> {
+        self.entries.get(*self.places.get(path)?)
+    }
+
+    /// Returns the value of a key.
+    pub fn value(&self, path: &str) -> Option<&Value> {
+        self.entry(path).and_then(|entry| entry.value.as_ref())
+    }
+
+    /// Returns the value of a key as plain text, secret or not.
+    pub(super) fn plain(&self, path: &str) -> Option<String> {
+        let entry = self.entry(path)?;
+        match entry.value.as_ref().filter(|_| entry.secret_file.is_none())? {
+            Value::Text(text) => Some(text.clone()),
+            Value::Secret(secret) => Some(secret.expose().to_owned()),
+            Value::List(items) => Some(items.join(",")),
+            Value::Bool(_)
+            | Value::Integer(_)
+            | Value::Duration(_)
+            | Value::Bytes(_)
+            | Value::Share(_)
+            | Value::Urls(_)
+            | Value::Headers(_)
+            | Value::Table(_) => None,
+        }
+    }
+
+    /// Returns how many tables an array has.
+    pub fn count(&self, list: &str) -> usize {
+        let number = |entry: &Entry| number_in(&entry.path, list);
+        self.entries.iter().filter_map(number).max().map_or(0, |last| last + 1)
+    }
+
+    /// Returns whether a value was given for a key, even an invalid one.
+    pub fn is_set(&self, path: &str) -> bool {
+        self.faulty.contains(path) || self.value(path).is_some()
+    }
+}
+
+/// Chooses and reads the value of every key, and adds all faults to `faults`.
+pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Fault>) -> Effective {
+    let mut by_path = GivenByPath::new();
+    for one in given {
+        by_path.entry(&one.path).or_default().push(one);
+    }
+    let unknown: Vec<&Given> = given.iter().filter(|given| !is_known(&given.path)).collect();
+    let (named, further) = unknown.split_at(unknown.len().min(MAX_UNKNOWN_KEYS));
+    faults.extend(named.iter().copied().map(unknown_key));
+    if !further.is_empty() {
+        let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", further.len()));
+        faults.push(fault.hint("correct those above, then: waljet config validate"));
+    }
+    let mut effective = Effective {
+        entries: Vec::new(),
+        places: HashMap::new(),
+        faulty: BTreeSet::new(),
+        misspelt: named.iter().filter_map(|unknown| meant(unknown, &by_path)).collect(),
+        file: File::Read,
+        ignored: Vec::new(),
+    };
+    for (key, path) in paths(given, faults) {
+        let entry = choose(key, &path, &by_path, read).unwrap_or_else(|fault| {
+            faults.push(fault);
+            effective.faulty.insert(path.clone());
+            None
+        });
+        effective.places.insert(path.clone(), effective.entries.len());
+        effective.entries.push(entry.unwrap_or_else(|| default(key, path)));
+    }
+    apply_preset(&mut effective, "outbox");
+    for number in 0..effective.count(TABLES) {
+        apply_preset(&mut effective, &format!("{TABLES}.{number}"));
+    }
+    effective
+}
+
+/// The array of further outbox tables.
+pub(crate) const TABLES: &str = "outbox.tables";
+
+/// Returns the number of the table of an array that a path is in.
+fn number_in(path: &str, list: &str) -> Option<usize> {
+    path.strip_prefix(list)?.strip_prefix('.')?.split('.').next()?.parse().ok()
+}
+
+/// Returns every key with its path, those of an array once for each of its tables.
+fn paths(given: &[Given], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)> {
+    let mut all = Vec::new();
+    for keys in KEYS.chunk_by(|a, b| a.list() == b.list()) {
+        let Some(list) = keys[0].list() else {
+            all.extend(keys.iter().map(|key| (key, key.path.to_owned())));
+            continue;
+        };
+        let numbered = given.iter().filter_map(|given| Some((number_in(&given.path, list)?, given)));
+        let Some((last, Given { path, origin, .. })) = numbered.max_by_key(|(number, _)| *number) else { continue };
+        if last >= MAX_TABLES {
+            let what = format!("{path} ({origin}): expected at most {MAX_TABLES} of [[{list}]], numbered from 0");
+            faults.push(halt(CONFIG_VALUE, what));
+            continue;
+        }
+        for number in 0..=last {
+            all.extend(keys.iter().map(|key| (key, key.path.replace('*', &number.to_string()))));
+        }
+    }
+    all
+}
+
+/// Returns whether a path is a key, or the `_file` twin of one.
+fn is_known(path: &str) -> bool {
+    Key::find(path).is_some() || twin_of(path).is_some()
+}
+
+/// Returns the key whose value is read from the file that `path` names.
+fn twin_of(path: &str) -> Option<&'static Key> {
+    path.strip_suffix("_file").and_then(Key::find).filter(|key| key.has_file_twin())
+}
+
+/// Returns the key that an unknown key was probably meant to be, unless that key is set, too.
+fn meant(unknown: &Given, given: &GivenByPath<'_>) -> Option<String> {
+    let near = nearest(&unknown.path)?;
+    let key = near.strip_suffix("_file").filter(|_| Key::find(&near).is_none()).unwrap_or(&near).to_owned();
+    let is_set = given.contains_key(key.as_str()) || given.contains_key(format!("{key}_file").as_str());
+    (!is_set).then_some(key)
+}
+
+/// Returns the error for an unknown key, with a suggestion.
+fn unknown_key(given: &Given) -> Fault {
+    let named = |path: &str| match given.origin {
+        ValueOrigin::Environment(_) => variable(path),
+        _ => path.to_owned(),
+    };
+    let shown = match &given.origin {
+        ValueOrigin::Environment(name) => format!("environment variable {name}"),
+        origin => format!("{} ({origin})", given.path),
+    };
+    let section = nearest_section(&given.path).filter(|_| matches!(given.raw, Raw::Other(_) | Raw::List(_)));
+    let hint = section.map(str::to_owned).or_else(|| nearest(&given.path)).map_or_else(
+        || "`waljet config reference` lists all keys".to_owned(),
+        |near| format!("did you mean {}?", named(&near)),
+    );
+    halt(CONFIG_UNKNOWN_KEY, format!("{shown}: no such key")).hint(hint)
+}
+
+/// Takes the value of the highest layer that has one.
+fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) -> Result<Option<Entry>, Fault> {
+    let mut ours = given.get(path).cloned().unwrap_or_default();
+    if key.has_file_twin() {
+        ours.extend(given.get(format!("{path}_file").as_str()).into_iter().flatten().copied());
+    }
+    ours.sort_by(|a, b| b.origin.cmp(&a.origin));
+    let Some(top) = ours.first() else { return Ok(None) };
+    if let Some(other) = ours.get(1).filter(|other| other.origin.same_layer(&top.origin)) {
+        let message = format!("{} ({}) and {} ({}) are both set", top.path, top.origin, other.path, other.origin);
+        return Err(halt(CONFIG_CONFLICT, message).hint("remove one of them"));
+    }
+    let origin = top.origin.clone();
+    let path = path.to_owned();
+    if top.path == path {
+        let value = parse(key, &path, &top.raw, &origin)?;
+        return Ok(Some(Entry { path, value: Some(value), origin, secret_file: None }));
+    }
+    let Some(Value::Text(file)) = Value::parse(Kind::Path, &top.raw) else {
+        return Err(halt(
+            CONFIG_VALUE,
+            format!("{} ({origin}): expected the path of a file, found {}", top.path, top.raw.shown(Kind::Path)),
+        ));
+    };
+    let secret = read_secret(&top.path, &origin, &file, read)?;
+    let value = parse(key, &path, &Raw::Untyped(secret), &origin)?;
+    Ok(Some(Entry { path, value: Some(value), origin, secret_file: Some(file) }))
+}
+
+/// Reads a value of the key's kind, or says what was expected and what was found where.
+fn parse(key: &Key, path: &str, raw: &Raw, origin: &ValueOrigin) -> Result<Value, Fault> {
+    if let Some(value) = Value::parse(key.kind, raw) {
+        return Ok(value);
+    }
+    if key.kind.is_secret() && raw.is_blank() {
+        let what = format!("{path} ({origin}) is empty");
+        return Err(halt(CONFIG_VALUE, what).hint("set a value, or remove the key if you do not need it"));
+    }
+    let found = raw.shown(key.kind);
+    let fault = halt(CONFIG_VALUE, format!("{path} ({origin}): expected {}, found {found}", key.kind.expects()));
+    let fits = |other: Raw| Value::parse(key.kind, &other).is_some();
+    Err(match raw {
+        Raw::Text(text) if fits(Raw::Untyped(text.clone())) => fault.hint("write it without quotes"),
+        Raw::Integer(_) | Raw::Decimal(_) | Raw::Bool(_) if fits(Raw::Text(raw.shown(key.kind))) => {
+            fault.hint("write it in quotes")
+        }
+        _ => fault,
+    })
+}
+
+/// Reads a secret; a line break at the end, which editors and `echo` leave, is not part of it.
+fn read_secret(path: &str, origin: &ValueOrigin, file: &str, read: ReadFile<'_>) -> Result<String, Fault> {
+    let what = |what: &str| halt(SECRET_FILE, format!("{path} ({origin}): file {file:?} {what}"));
+    let text = read(Path::new(file)).map_err(|error| {
+        let hint = match error.kind() {
+            io::ErrorKind::InvalidData => "save it as plain text in UTF-8",
+            _ => "check the path, and that the user of this process may read the file",
+        };
+        what("cannot be read").cause(error).hint(hint)
+    })?;
+    let secret = text.trim_end_matches(['\r', '\n']);
+    if secret.trim().is_empty() { Err(what("is empty")) } else { Ok(secret.to_owned()) }
+}
+
+/// Makes the entry of a key that is given nowhere.
+fn default(key: &Key, path: String) -> Entry {
+    let value = key.default.and_then(|text| Value::parse(key.kind, &Raw::Untyped(text.to_owned())));
+    Entry { path, value, origin: ValueOrigin::Default, secret_file: None }
+}
+
+/// Fills in the column names that the preset of a table stands for.
+fn apply_preset(effective: &mut Effective, table: &str) {
+    let Some(Value::Text(preset)) = effective.value(&format!("{table}.preset")).cloned() else { return };
+    for (name, column) in preset_columns(Columns::preset(&preset)) {
+        let path = format!("{table}.columns.{name}");
+        let entry = effective.places.get(&path).and_then(|place| effective.entries.get_mut(*place));
+        if let Some(entry) = entry.filter(|entry| entry.value.is_none() && !effective.faulty.contains(&path)) {
+            (entry.value, entry.origin) = (Some(Value::Text(column)), ValueOrigin::Preset(preset.clone()));
+        }
+    }
+}
+
+/// Returns the names of columns by key; the empty text stands for one that the preset does not have.
+fn preset_columns(columns: Columns) -> [(&'static str, String); 11] {
+    [
+        ("id", columns.id),
+        ("aggregate_type", columns.aggregate_type),
+        ("aggregate_id", columns.aggregate_id),
+        ("event_type", columns.event_type),
+        ("payload", columns.payload),
+        ("headers", columns.headers.unwrap_or_default()),
+        ("tenant_id", columns.tenant_id.unwrap_or_default()),
+        ("schema_version", columns.schema_version.unwrap_or_default()),
+        ("sequence", columns.sequence.unwrap_or_default()),
+        ("xid", columns.xid.unwrap_or_default()),
+        ("created_at", columns.created_at.unwrap_or_default()),
+    ]
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    fn no_file(_: &Path) -> io::Result<String> {
+        Err(io::Error::from(io::ErrorKind::NotFound))
+    }
+
+    fn in_file(path: &str, raw: Raw) -> Given {
+        Given { path: path.to_owned(), raw, origin: ValueOrigin::File { path: "w.toml".into(), line: 3 } }
+    }
+
+    fn in_env(path: &str, value: &str) -> Given {
+        Given {
+            path: path.to_owned(),
+            raw: Raw::Untyped(value.into()),
+            origin: ValueOrigin::Environment(variable(path)),
+        }
+    }
+
+    fn resolved(given: &[Given]) -> (Effective, Vec<String>) {
+        let mut faults = Vec::new();
+        let effective = resolve(given, &no_file, &mut faults);
+        (effective, faults.iter().map(|fault| format!("{} [{}]", fault.message, fault.code)).collect())
+    }
+
+    #[test]
+    fn every_default_is_a_value_of_its_key() {
+        let (effective, faults) = resolved(&[]);
+        assert_eq!(faults, Vec::<String>::new());
+        for entry in &effective.entries {
+            let has_default = Key::find(&entry.path).unwrap().default.is_some();
+            assert_eq!(has_default, entry.value.is_some() && entry.origin == ValueOrigin::Default, "{}", entry.path);
+        }
+    }
+
+    #[test]
+    fn a_flag_overrides_the_environment_which_overrides_the_file() {
+        let file = in_file("log.format", Raw::Text("text".into()));
+        let env = in_env("log.format", "json");
+        let flag = Given {
+            path: "log.format".into(),
+            raw: Raw::Untyped("auto".into()),
+            origin: ValueOrigin::Flag("--log-format"),
+        };
+        let shown = |given: &[Given]| {
+            let (effective, _) = resolved(given);
+            let entry = effective.entry("log.format").unwrap();
+            format!("{} {}", entry.value.as_ref().unwrap(), entry.origin)
+        };
+        assert_eq!(shown(&[]), "\"auto\" default");
+        assert_eq!(shown(std::slice::from_ref(&file)), "\"text\" w.toml:3");
+        assert_eq!(shown(&[file.clone(), env.clone()]), "\"json\" environment WALJET_LOG__FORMAT");
+        assert_eq!(shown(&[flag, file, env]), "\"auto\" flag --log-format");
+    }
+
+    #[test]
+    fn all_faults_are_found_at_once() {
+        let (effective, faults) = resolved(&[
+            in_file("postgres.slot", Raw::Text("Bad-Slot".into())),
+            in_file("postgres.slto", Raw::Text("x".into())),
+            in_env("window.max_events", "0"),
+            in_file("dead_letter.order", Raw::Text("skip".into())),
+        ]);
+        assert_eq!(
+            faults,
+            [
+                "postgres.slto (w.toml:3): no such key [config-unknown-key]",
+                "postgres.slot (w.toml:3): expected 1 to 63 lower-case letters, digits and underscores, found \"Bad-Slot\" [config-value]",
+                "window.max_events (environment WALJET_WINDOW__MAX_EVENTS): expected a whole number from 1 to 4096, found \"0\" [config-value]",
+                "dead_letter.order (w.toml:3): expected \"park\" or \"pass\" or \"halt\", found \"skip\" [config-value]",
+            ]
+        );
+        assert!(effective.is_set("postgres.slot"));
+    }
+
+    #[test]
+    fn an_empty_secret_and_a_value_of_another_type_are_called_that() {
+        let reported = |given: Given| {
+            let mut faults = Vec::new();
+            resolve(&[given], &no_file, &mut faults);
+            faults.into_iter().map(|fault| (fault.message, fault.hint.unwrap_or_default())).collect::<Vec<_>>()
+        };
+        let empty = reported(in_env("postgres.password", ""));
+        assert_eq!(empty[0].0, "postgres.password (environment WALJET_POSTGRES__PASSWORD) is empty");
+        assert_eq!(reported(in_file("nats.tls.first", Raw::Text("true".into())))[0].1, "write it without quotes");
+        assert_eq!(reported(in_file("postgres.dbname", Raw::Integer(5)))[0].1, "write it in quotes");
+        assert_eq!(reported(in_file("nats.tls.first", Raw::Text("yes".into())))[0].1, "");
+    }
+
+    #[test]
+    fn an_unknown_variable_is_answered_with_a_variable() {
+        let fault = unknown_key(&in_env("postgres_url", "x"));
+        assert_eq!(fault.message, "environment variable WALJET_POSTGRES_URL: no such key");
+        assert_eq!(fault.hint.as_deref(), Some("did you mean WALJET_POSTGRES__URL?"));
+    }
+
+    #[test]
+    fn a_secret_is_read_from_the_file_that_its_twin_names_without_the_line_break() {
+        let read =
+            |path: &Path| Ok(if path == Path::new("/run/pw") { "hunter2\r\n".to_owned() } else { "\n".to_owned() });
+        let mut faults = Vec::new();
+        let given =
+            [in_file("nats.password_file", Raw::Text("/run/pw".into())), in_env("nats.token_file", "/run/empty")];
+        let effective = resolve(&given, &read, &mut faults);
+        let Some(Value::Secret(secret)) = effective.value("nats.password") else { unreachable!("a secret") };
+        assert_eq!(secret.expose(), "hunter2");
+        assert_eq!(faults.len(), 1);
+        assert_eq!(
+            faults[0].message,
+            "nats.token_file (environment WALJET_NATS__TOKEN_FILE): file \"/run/empty\" is empty"
+        );
+    }
+
+    #[test]
+    fn a_secret_and_its_file_in_one_layer_are_refused_and_in_two_the_higher_wins() {
+        let key = in_file("nats.password", Raw::Text("a".into()));
+        let (_, faults) = resolved(&[key.clone(), in_file("nats.password_file", Raw::Text("/x".into()))]);
+        assert_eq!(
+            faults,
+            ["nats.password (w.toml:3) and nats.password_file (w.toml:3) are both set [config-conflict]"]
+        );
+        let (effective, faults) =
+            resolved(&[in_env("nats.password", "b"), in_file("nats.password_file", Raw::Text("/x".into()))]);
+        assert_eq!(faults, Vec::<String>::new());
+        assert_eq!(effective.value("nats.password"), Some(&Value::Secret(crate::secret::Secret::new("b"))));
+        assert!(matches!(resolved(&[key]).0.value("nats.password"), Some(Value::Secret(_))));
+    }
+
+    #[test]
+    fn a_preset_names_the_columns_that_are_not_set() {
+        let (effective, _) = resolved(&[
+            in_file("outbox.preset", Raw::Text("debezium".into())),
+            in_file("outbox.columns.payload", Raw::Text("body".into())),
+        ]);
+        let shown =
+            |path: &str| format!("{} {}", effective.value(path).unwrap(), effective.entry(path).unwrap().origin);
+        assert_eq!(shown("outbox.columns.event_type"), "\"type\" preset debezium");
+        assert_eq!(shown("outbox.columns.payload"), "\"body\" w.toml:3");
+        assert_eq!(shown("outbox.columns.headers"), "\"\" preset debezium");
+    }
+}

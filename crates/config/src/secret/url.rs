@@ -1,0 +1,393 @@
+//! URLs and connection strings as they may be printed.
+//!
+//! A password that was not percent-encoded or quoted may contain any character, so its end is not certain. Text after the start of a secret
+//! is shown only if it cannot be part of the secret: after the last `@`, or as an option that libpq knows.
+
+use super::HIDDEN;
+use crate::spelling::distance;
+
+/// Options of libpq that hold no secret. The value of any other is hidden: it may be a misspelt `password`.
+const PUBLIC: [&str; 33] = [
+    "application_name",
+    "channel_binding",
+    "client_encoding",
+    "connect_timeout",
+    "dbname",
+    "fallback_application_name",
+    "gssdelegation",
+    "gssencmode",
+    "gsslib",
+    "host",
+    "hostaddr",
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "krbsrvname",
+    "load_balance_hosts",
+    "options",
+    "passfile",
+    "port",
+    "replication",
+    "ssl",
+    "ssl_max_protocol_version",
+    "ssl_min_protocol_version",
+    "sslcert",
+    "sslcertmode",
+    "sslkey",
+    "sslmode",
+    "sslnegotiation",
+    "sslrootcert",
+    "target_session_attrs",
+    "tcp_user_timeout",
+    "user",
+];
+
+/// A URL or a connection string, split into what may be printed and what may not.
+#[derive(Default)]
+pub struct Printable {
+    /// The text with [`HIDDEN`] instead of all that may be a secret.
+    pub shown: String,
+    hidden: Vec<String>,
+    /// Whether a secret began among the options; nothing marks its end.
+    in_secret: bool,
+    /// Whether what seems to be the scheme may be a user, and `//` the beginning of the password.
+    has_odd_scheme: bool,
+}
+
+/// Schemes of URLs that are meant for the relay, or are mistaken for such.
+const SCHEMES: [&str; 8] = ["postgres", "postgresql", "nats", "tls", "ws", "wss", "http", "https"];
+
+/// What the name of an option means for its value.
+#[derive(PartialEq, Eq)]
+enum Name {
+    Public,
+    /// A misspelt public option, or `password`: the name is shown, the value is hidden.
+    ValueHidden,
+    Unknown,
+}
+
+impl Printable {
+    /// Looks for secrets in a text.
+    pub fn new(text: &str) -> Self {
+        let mut this = Self::default();
+        let first = text.split(|c: char| c == '=' || c.is_whitespace()).find(|name| !name.is_empty());
+        match text.split_once("://") {
+            Some((scheme, rest)) if is_scheme(scheme.strip_prefix("jdbc:").unwrap_or(scheme)) => {
+                this.shown = format!("{scheme}://");
+                this.has_odd_scheme = !SCHEMES.contains(&scheme);
+                match proper(rest).filter(|_| scheme.contains("postgres")) {
+                    Some(parts) => this.url_of_libpq(&parts),
+                    None => this.address(rest),
+                }
+            }
+            _ if text.contains('=')
+                && (!text.contains('@') || first.is_some_and(|name| kind(name) != Name::Unknown)) =>
+            {
+                this.pairs(text);
+            }
+            _ => this.address(text),
+        }
+        this
+    }
+
+    /// Returns whether a message contains something that is hidden here.
+    pub fn is_revealed_by(&self, message: &str) -> bool {
+        let words = |text: &str| -> Vec<String> {
+            text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_owned).collect()
+        };
+        let found = words(message);
+        self.hidden.iter().flat_map(|text| words(text)).any(|word| found.contains(&word))
+    }
+
+    fn hide(&mut self, text: &str) {
+        self.shown.push_str(HIDDEN);
+        self.hidden.push(text.to_owned());
+    }
+
+    fn url_of_libpq(&mut self, (user, place, query): &Parts<'_>) {
+        if let Some(user) = user {
+            match user.split_once(':') {
+                Some((name, password)) => {
+                    self.shown.push_str(&format!("{name}:"));
+                    self.hide(password);
+                }
+                None => self.shown.push_str(user),
+            }
+            self.shown.push('@');
+        }
+        self.shown.push_str(place);
+        self.query(*query);
+    }
+
+    /// Writes `user:password@host:port/path?query` or `token@…`, of which any part may be anything.
+    fn address(&mut self, text: &str) {
+        let Some((user, place)) = text.rsplit_once('@') else {
+            let (place, query) = split_query(text);
+            if has_ports(place) {
+                self.shown.push_str(place);
+                self.query(query);
+            } else {
+                self.user(text);
+            }
+            return;
+        };
+        if user.split_once('?').is_some_and(|(_, query)| query.contains('=')) {
+            // The @ may be within the value of an option.
+            self.user(text);
+            return;
+        }
+        self.user(user);
+        self.shown.push('@');
+        let (place, query) = split_query(place);
+        self.shown.push_str(place);
+        self.query(query);
+    }
+
+    /// Writes the name of a user, if there is one, and hides the rest.
+    fn user(&mut self, text: &str) {
+        match text.split_once(':').filter(|(name, _)| !self.has_odd_scheme && !name.contains(['@', '/', '?'])) {
+            Some((name, rest)) => {
+                self.shown.push_str(&format!("{name}:"));
+                self.hide(rest);
+            }
+            None => self.hide(text),
+        }
+    }
+
+    fn query(&mut self, query: Option<&str>) {
+        for (at, option) in query.into_iter().flat_map(|query| query.split('&')).enumerate() {
+            self.shown.push(if at == 0 { '?' } else { '&' });
+            match option.split_once('=') {
+                Some((name, value)) => self.option(name, "=", value),
+                None => self.hide(option),
+            }
+        }
+    }
+
+    /// Writes an option; `between` separates its name from its value.
+    fn option(&mut self, name: &str, between: &str, value: &str) {
+        match kind(name) {
+            Name::Public => self.shown.push_str(&format!("{name}{between}{value}")),
+            Name::Unknown if self.in_secret => self.hide(&format!("{name}{between}{value}")),
+            found => {
+                self.in_secret |= found == Name::Unknown || name.contains("password");
+                self.shown.push_str(&format!("{name}{}", between.trim_end()));
+                self.hide(value);
+            }
+        }
+    }
+
+    /// Writes `name = value` pairs, as libpq reads them. Where they cannot be read, nothing more is shown.
+    fn pairs(&mut self, text: &str) {
+        let mut rest = text;
+        while !rest.trim_start().is_empty() {
+            let start = rest.len() - rest.trim_start().len();
+            self.shown.push_str(&rest[..start]);
+            rest = &rest[start..];
+            let name = &rest[..rest.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(rest.len())];
+            let after = &rest[name.len()..];
+            let value = after.trim_start().strip_prefix('=').map(str::trim_start);
+            let Some((value, end)) = value.and_then(|value| Some((value, value_end(value)?))) else {
+                return self.hide(rest);
+            };
+            if self.in_secret && kind(name) == Name::Unknown {
+                return self.hide(rest);
+            }
+            self.option(name, &after[..after.len() - value.len()], &value[..end]);
+            rest = &value[end..];
+        }
+    }
+}
+
+/// User part, hosts with database, and query of a URL.
+type Parts<'a> = (Option<&'a str>, &'a str, Option<&'a str>);
+
+/// Splits what follows the scheme as libpq does; `None` if a part of a password might be taken for something else.
+fn proper(rest: &str) -> Option<Parts<'_>> {
+    // User and password end at an @ that comes before any slash.
+    let at = rest.find(['@', '/']).filter(|at| rest[*at..].starts_with('@'));
+    let (user, place) = at.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
+    let (place, query) = split_query(place);
+    let is_option = |option: &str| option.split_once('=').is_some_and(|(name, _)| kind(name) != Name::Unknown);
+    let is_query = query.is_none_or(|query| !query.contains('@') || query.split('&').all(is_option));
+    (!place.contains('@') && is_query && (user.is_some() || has_ports(place))).then_some((user, place, query))
+}
+
+fn split_query(text: &str) -> (&str, Option<&str>) {
+    text.split_once('?').map_or((text, None), |(place, query)| (place, Some(query)))
+}
+
+/// Returns whether what follows the colons of hosts are ports, and not the rest of `user:password`.
+fn has_ports(place: &str) -> bool {
+    let hosts = place.split('/').next().unwrap_or_default();
+    hosts.split(',').all(|host| {
+        let port = host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':').map_or("", |(_, port)| port);
+        port.bytes().all(|byte| byte.is_ascii_digit())
+    })
+}
+
+fn kind(name: &str) -> Name {
+    let is_near = |known: &&str| name.len() > 4 && distance(name, known) <= 1 + name.len() / 6;
+    match name {
+        _ if PUBLIC.contains(&name) => Name::Public,
+        "password" | "sslpassword" => Name::ValueHidden,
+        _ if PUBLIC.iter().any(is_near) => Name::ValueHidden,
+        _ => Name::Unknown,
+    }
+}
+
+/// Returns where the first value of a connection string ends; `None` if a quote is not closed.
+fn value_end(value: &str) -> Option<usize> {
+    let is_quoted = value.starts_with('\'');
+    let mut escaped = false;
+    for (at, c) in value.char_indices().skip(usize::from(is_quoted)) {
+        match c {
+            _ if escaped => escaped = false,
+            '\\' => escaped = true,
+            '\'' if is_quoted => return Some(at + 1),
+            c if c.is_whitespace() && !is_quoted => return Some(at),
+            _ => {}
+        }
+    }
+    (!is_quoted).then_some(value.len())
+}
+
+/// Returns the URLs of a list as they may be printed. One with a comma in its password was split there, and is shown as one.
+pub fn printable_urls(urls: &[String]) -> Vec<String> {
+    groups(urls).into_iter().map(|group| Printable::new(&group.join(",")).shown).collect()
+}
+
+/// Returns whether one of the URLs of a list was split at a comma of its password.
+pub fn has_split_url(urls: &[String]) -> bool {
+    urls.chunk_by(|_, next| !has_scheme(next)).any(|urls| {
+        let is_rest = |url: &String| url.split_once('@').is_some_and(|(rest, _)| !rest.contains(':'));
+        let begins = has_scheme(&urls[0]) && !urls[0].contains('@');
+        let place = urls[0].split_once("://").map_or("", |(_, place)| place);
+        begins && urls[1..].iter().any(|url| is_rest(url) || url.contains('@') && !has_ports(place))
+    })
+}
+
+/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all of them if there are
+/// options.
+fn groups(urls: &[String]) -> Vec<&[String]> {
+    let mut groups = Vec::new();
+    for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
+        let last = urls.iter().rposition(|url| url.contains('@')).map_or(0, |last| last + 1);
+        let (first, rest) =
+            urls.split_at(if urls.iter().any(|url| url.contains(['?', '='])) { urls.len() } else { last });
+        groups.extend((!first.is_empty()).then_some(first));
+        groups.extend(rest.chunks(1));
+    }
+    groups
+}
+
+fn has_scheme(url: &str) -> bool {
+    url.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+}
+
+fn is_scheme(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphabetic())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> String {
+        Printable::new(text).shown
+    }
+
+    #[test]
+    fn passwords_and_tokens_are_hidden_and_all_else_is_shown() {
+        for (text, expected) in [
+            ("postgres://app:pw@db:5432/x?sslmode=require", "postgres://app:<hidden>@db:5432/x?sslmode=require"),
+            ("postgres://app@db/x", "postgres://app@db/x"),
+            (
+                "postgres://app:pw@a:1,b:2/x?application_name=me@x",
+                "postgres://app:<hidden>@a:1,b:2/x?application_name=me@x",
+            ),
+            ("postgresql://db/x?user=a&password=pw&port=1", "postgresql://db/x?user=a&password=<hidden>&port=1"),
+            ("postgres://[::1]:5/x", "postgres://[::1]:5/x"),
+            ("nats://tok@host:4222", "nats://<hidden>@host:4222"),
+            ("tls://u:p@host", "tls://u:<hidden>@host"),
+            ("u:p@host:4222", "u:<hidden>@host:4222"),
+            ("host:4222", "host:4222"),
+            ("host=db password='p w' user=x", "host=db password=<hidden> user=x"),
+            ("host=db password = p\\ w user=x", "host=db password =<hidden> user=x"),
+            ("host=db sslpassword=abc", "host=db sslpassword=<hidden>"),
+        ] {
+            assert_eq!(shown(text), expected);
+        }
+    }
+
+    #[test]
+    fn what_was_mistyped_hides_what_may_be_a_part_of_a_secret() {
+        for (text, expected) in [
+            ("postgres://app:p@w/d@db/x", "postgres://app:<hidden>@db/x"),
+            ("postgres://app:p?w/d@db/x?sslmode=require", "postgres://app:<hidden>@db/x?sslmode=require"),
+            ("postgres://app:p?w=d/@db/x", "postgres://app:<hidden>"),
+            ("postgres://app:hunter2/x", "postgres://app:<hidden>"),
+            ("postgres://app@db/x?pasword=p&w", "postgres://app@db/x?pasword=<hidden>&<hidden>"),
+            ("postgres://app:pw@db/x?sslmod=require", "postgres://app:<hidden>@db/x?sslmod=<hidden>"),
+            ("host=db pasword=pw user=x", "host=db pasword=<hidden> user=x"),
+            ("host=db password=p w user=x", "host=db password=<hidden> <hidden>"),
+            ("host=db password='p'w=d user=x", "host=db password=<hidden><hidden>"),
+            ("host=db password='p w", "host=db <hidden>"),
+            ("to=ken@host:4222", "<hidden>@host:4222"),
+            ("mysql://app:pw@db/x", "mysql://<hidden>@db/x"),
+            ("http://c:4318/v1?api-key=pw", "http://c:4318/v1?api-key=<hidden>"),
+        ] {
+            assert_eq!(shown(text), expected);
+        }
+    }
+
+    #[test]
+    fn a_comma_in_a_password_splits_no_url() {
+        let urls = |text: &str| text.split(',').map(str::to_owned).collect::<Vec<_>>();
+        let whole = urls("nats://u:p@a:1,nats://u:p@b:2,c:3");
+        assert_eq!(printable_urls(&whole), ["nats://u:<hidden>@a:1", "nats://u:<hidden>@b:2", "c:3"]);
+        for text in ["nats://u:12,34@a:1,b:2", "nats://u:p,w:d@a:1,b:2"] {
+            assert_eq!(printable_urls(&urls(text)), ["nats://u:<hidden>@a:1", "b:2"]);
+            assert!(has_split_url(&urls(text)), "{text}");
+        }
+        for text in ["nats://a:1,u:p@b:2", "nats://u:p@a:1,u:p@b:2", "a:1,b:2"] {
+            assert!(!has_split_url(&urls(text)), "{text}");
+        }
+    }
+
+    /// Some characters that only passwords use in these tests, then those that are special in a URL or a connection string.
+    const CHARACTERS: &str = "XYZÄ789:/?#[]@!$&'()*+,;=% \\\"-._~";
+
+    #[test]
+    fn no_part_of_any_password_is_shown_in_whatever_way_it_was_typed() {
+        let (seed, characters) = (fastrand::u64(..), CHARACTERS.chars().collect::<Vec<_>>());
+        let mut random = fastrand::Rng::with_seed(seed);
+        for _ in 0..1_000 {
+            let secret: String =
+                (0..random.usize(1..14)).map(|_| characters[random.usize(..characters.len())]).collect();
+            let encoded: String = secret.bytes().map(|byte| format!("%{byte:02X}")).collect();
+            let quoted = secret.replace('\\', "\\\\").replace('\'', "\\'");
+            let token = secret.replace(':', "");
+            for text in [
+                format!("postgres://app:{secret}@db:5432/shop"),
+                format!("postgres://app:{secret}@a:1,b:2/shop?sslmode=require"),
+                format!("postgres://app:{encoded}@db/shop"),
+                format!("postgres://db/shop?user=app&password={secret}&port=1"),
+                format!("host=db user=app password={secret} dbname=shop"),
+                format!("host=db user=app password='{secret}' dbname=shop"),
+                format!("host=db user=app password='{quoted}' dbname=shop"),
+                format!("nats://app:{secret}@nats:4222"),
+                format!("nats://{token}@nats:4222"),
+                format!("nats://a:4222,nats://app:{secret}@nats:4222"),
+                format!("app:{secret}@nats:4222"),
+            ] {
+                let urls: Vec<String> = text.split(',').map(str::to_owned).collect();
+                for shown in [shown(&text), printable_urls(&urls).join(",")] {
+                    let found = shown.find(|c| CHARACTERS[..8].contains(c));
+                    assert_eq!(found, None, "seed {seed}: {text:?} is shown as {shown:?}");
+                }
+            }
+        }
+    }
+}

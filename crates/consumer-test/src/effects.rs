@@ -1,0 +1,86 @@
+//! Compares the effects that a consumer had with the events that it was given.
+
+use std::collections::HashMap;
+
+/// An event that was put into the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Given {
+    /// Its id, which is also the header `Nats-Msg-Id`.
+    pub id: String,
+    /// The aggregate, whose events must keep their order.
+    pub key: String,
+}
+
+/// How the effects differ from one for each event, in order for each key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// Events without an effect.
+    pub lost: Vec<String>,
+    /// Events with several effects.
+    pub duplicated: Vec<String>,
+    /// Events that took effect after a later one of their key.
+    pub reordered: Vec<String>,
+}
+
+impl Differences {
+    /// Compares them. Effects of other events, such as those of an earlier test, are ignored.
+    pub fn between(given: &[Given], effects: &[String]) -> Self {
+        let indexes: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
+        let mut times = vec![0_usize; given.len()];
+        let mut latest: HashMap<&str, usize> = HashMap::new();
+        let mut found = Self::default();
+        for (id, &at) in effects.iter().filter_map(|id| indexes.get_key_value(&**id)) {
+            times[at] += 1;
+            match times[at] {
+                1 => {
+                    let latest = latest.entry(&*given[at].key).or_insert(at);
+                    if *latest > at {
+                        found.reordered.push((*id).to_owned());
+                    }
+                    *latest = at.max(*latest);
+                }
+                2 => found.duplicated.push((*id).to_owned()),
+                _ => {}
+            }
+        }
+        let lost = given.iter().zip(&times).filter(|(_, times)| **times == 0);
+        found.lost = lost.map(|(event, _)| event.id.clone()).collect();
+        found
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.lost.is_empty() && self.duplicated.is_empty() && self.reordered.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Compares effects with the events `a1 a2 b1 a3 b2`, whose first letter is their key.
+    fn differences(effects: &str) -> [String; 3] {
+        let given = |id: &str| Given { id: id.to_owned(), key: id[..1].to_owned() };
+        let given: Vec<Given> = "a1 a2 b1 a3 b2".split(' ').map(given).collect();
+        let effects: Vec<String> = effects.split_whitespace().map(str::to_owned).collect();
+        let found = Differences::between(&given, &effects);
+        assert_eq!(found.is_empty(), found == Differences::default());
+        [found.lost, found.duplicated, found.reordered].map(|ids| ids.join(" "))
+    }
+
+    #[test]
+    fn one_effect_for_each_event_in_the_order_of_each_key_is_right() {
+        for effects in ["a1 a2 b1 a3 b2", "b1 b2 a1 a2 a3", "other a1 b1 a2 b2 other a3"] {
+            assert_eq!(differences(effects), ["", "", ""], "{effects}");
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        assert_eq!(differences(""), ["a1 a2 b1 a3 b2", "", ""]);
+        assert_eq!(differences("a1 b1 a3 b2"), ["a2", "", ""]);
+        assert_eq!(differences("a1 a2 b1 a2 a2 a3 b2 a1"), ["", "a2 a1", ""]);
+        assert_eq!(differences("a3 a1 a2 b1 b2"), ["", "", "a1 a2"]);
+        assert_eq!(differences("a1 a3 a2 b2"), ["b1", "", "a2"]);
+    }
+}

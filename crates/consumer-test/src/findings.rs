@@ -1,0 +1,145 @@
+//! Why effects are wrong: which rule the consumer breaks, and what to do about it.
+
+use std::collections::HashMap;
+
+use super::effects::{Differences, Given};
+use super::schedule::Injection;
+
+/// What a consumer does wrong.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// The name of the rule, for programs.
+    pub rule: &'static str,
+    /// What happened.
+    pub what: String,
+    /// What to change.
+    pub fix: &'static str,
+    /// The ids of the events.
+    pub events: Vec<String>,
+}
+
+/// A rule for consumers.
+struct Rule {
+    name: &'static str,
+    /// What happened to the events. The text follows their number.
+    what: &'static str,
+    fix: &'static str,
+}
+
+const COMMIT_FIRST: Rule = Rule {
+    name: "commit-before-acknowledge",
+    what: "lost: the consumer acknowledged the message, was killed, and had not committed the effect yet",
+    fix: "acknowledge a message only after the COMMIT of its effect has returned",
+};
+const ONE_TRANSACTION: Rule = Rule {
+    name: "one-transaction",
+    what: "lost: the consumer was killed while it worked on the event, and took it for processed when it came again",
+    fix: "call waljet.first_time in the same transaction as the effect; check that autocommit is off between the two",
+};
+const NOTHING_SKIPPED: Rule = Rule {
+    name: "no-event-skipped",
+    what: "lost: the consumer acknowledged the message without an effect that lasts",
+    fix: "let each error end the transaction and leave the message without an acknowledgement; do not roll back to a savepoint \
+          that was set after waljet.first_time; check that --effects returns the effects of all events",
+};
+const GOES_ON: Rule = Rule {
+    name: "goes-on",
+    what: "lost: the consumer did nothing any more, and messages were left",
+    fix: "read what the consumer printed; after an error it has to end or to try the same message again, and it has to read all subjects \
+          of the stream",
+};
+const FIRST_TIME: Rule = Rule {
+    name: "first-time-only",
+    what: "took effect more than once: JetStream delivers a message again whenever it does not know of an acknowledgement",
+    fix: "call waljet.first_time_exact with the header Waljet-Replay-Id, or else Nats-Msg-Id, in the transaction of the effect, and have the effect only if it returns true",
+};
+const IN_ORDER: Rule = Rule {
+    name: "one-after-the-other",
+    what: "took effect after a later event of the same aggregate: the consumer processes several at once",
+    fix: "create the durable consumer with max_ack_pending 1, and fetch the next message after the acknowledgement; for more speed, use \
+          one consumer for each partition of the subjects",
+};
+
+const ONE_TRANSACTION_OF_TWO: Rule = Rule {
+    name: "one-transaction",
+    what: "took effect after a later event of the same aggregate: a process stood still while it worked on the event, and the next process \
+           took the event for processed",
+    ..ONE_TRANSACTION
+};
+
+/// Explains differences by what was done to the consumer while it worked on the events, by their sequences.
+pub fn findings(
+    differences: &Differences,
+    given: &[Given],
+    injected: &HashMap<u64, Injection>,
+    left: u64,
+) -> Vec<Finding> {
+    let sequences: HashMap<&str, u64> = given.iter().zip(1..).map(|(event, sequence)| (&*event.id, sequence)).collect();
+    let injected = |id: &String| sequences.get(&**id).and_then(|sequence| injected.get(sequence));
+    let rule_of_lost = |id: &String| match injected(id) {
+        Some(Injection::KillAfterAck) => &COMMIT_FIRST,
+        Some(_) if left == 0 => &ONE_TRANSACTION,
+        None if left == 0 => &NOTHING_SKIPPED,
+        _ => &GOES_ON,
+    };
+    let lost = differences.lost.iter().map(|id| (rule_of_lost(id), id));
+    let duplicated = differences.duplicated.iter().map(|id| (&FIRST_TIME, id));
+    let rule_of_reordered = |id: &String| match injected(id) {
+        Some(Injection::Stop) => &ONE_TRANSACTION_OF_TWO,
+        _ => &IN_ORDER,
+    };
+    let reordered = differences.reordered.iter().map(|id| (rule_of_reordered(id), id));
+    let mut broken: Vec<(&Rule, Vec<String>)> = Vec::new();
+    for (rule, id) in lost.chain(duplicated).chain(reordered) {
+        match broken.iter_mut().find(|(known, _)| known.what == rule.what) {
+            Some((_, events)) => events.push(id.clone()),
+            None => broken.push((rule, vec![id.clone()])),
+        }
+    }
+    let finding = |(rule, events): (&Rule, Vec<String>)| {
+        let what = format!("{} {} {}", events.len(), if events.len() == 1 { "event" } else { "events" }, rule.what);
+        Finding { rule: rule.name, what, fix: rule.fix, events }
+    };
+    broken.into_iter().map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(differences: &Differences, left: u64) -> Vec<(&'static str, String)> {
+        let given = |id: &str| Given { id: id.to_owned(), key: "1".to_owned() };
+        let given: Vec<Given> = ["a", "b", "c", "d"].map(given).into();
+        let injected = HashMap::from([(1, Injection::KillAfterAck), (2, Injection::KillAtWork), (4, Injection::Stop)]);
+        let found = findings(differences, &given, &injected, left);
+        found.into_iter().map(|finding| (finding.rule, finding.events.join(" "))).collect()
+    }
+
+    #[test]
+    fn a_lost_event_is_explained_by_what_came_while_it_was_processed() {
+        let lost = Differences { lost: ["a", "b", "c", "d"].map(str::to_owned).into(), ..Differences::default() };
+        let expected = [
+            ("commit-before-acknowledge", "a".to_owned()),
+            ("one-transaction", "b d".to_owned()),
+            ("no-event-skipped", "c".to_owned()),
+        ];
+        assert_eq!(rules(&lost, 0), expected);
+        assert_eq!(rules(&lost, 3)[1], ("goes-on", "b c d".to_owned()));
+    }
+
+    #[test]
+    fn each_kind_of_difference_breaks_a_rule_of_its_own() {
+        let differences = Differences {
+            lost: Vec::new(),
+            duplicated: vec!["a".to_owned()],
+            reordered: vec!["b".to_owned(), "d".to_owned()],
+        };
+        let expected = [
+            ("first-time-only", "a".to_owned()),
+            ("one-after-the-other", "b".to_owned()),
+            ("one-transaction", "d".to_owned()),
+        ];
+        assert_eq!(rules(&differences, 0), expected);
+        assert_eq!(rules(&Differences::default(), 0), []);
+    }
+}

@@ -1,0 +1,268 @@
+//! Runs the consumer, and injects the faults of the schedule.
+
+mod without_acks;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use tokio::time::{interval, sleep, sleep_until};
+use waljet_fault::Fault;
+use waljet_jetstream::trial::Proxy;
+
+use super::injector::Injector;
+use super::processes::{Group, Processes};
+use super::schedule::{Injection, Schedule};
+use super::{Differences, Report, Test, findings};
+use crate::error::CONSUMER_TEST;
+use waljet_job::Progress;
+use waljet_job::halt;
+
+/// How often the progress of the consumer is checked.
+const LOOK: Duration = Duration::from_millis(250);
+/// How long the effects have to stay the same at the end.
+const SETTLED: Duration = Duration::from_secs(1);
+/// How long the consumer may do nothing, besides what the broker waits before it delivers again.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a process is stopped after the broker has given its message to another one.
+const OVERSLEPT: Duration = Duration::from_secs(2);
+/// How long a process is stopped if it never acknowledges. It may have a lease of its own.
+const LEASE: Duration = Duration::from_secs(20);
+/// How often it may end by itself without any message in between.
+const OWN_ENDS: u32 = 5;
+/// The pause before it is started again after it ended by itself.
+const AGAIN: Duration = Duration::from_millis(500);
+/// How long the broker may take to notice that the connection of a killed process is closed.
+const CLOSED: Duration = Duration::from_millis(50);
+
+/// What a consumer has to do to be tested.
+const READS: &str = "let it connect to the address in NATS_URL and read the stream that NATS_STREAM names";
+
+/// A test under way.
+struct Run<'a> {
+    test: &'a Test<'a>,
+    environment: Vec<(String, String)>,
+    injector: Arc<Injector>,
+    processes: Processes,
+    /// The process that is stopped, and when it continues.
+    sleeper: Option<(Group, Instant)>,
+    stopped: Option<Duration>,
+    /// Notified when the second part of the events may come.
+    go_on: Arc<Notify>,
+    /// How often it ended by itself, and how many messages had been delivered then.
+    own_ends: (u32, u64),
+    /// The effects at the last check, and the time of the last change.
+    effects: Vec<String>,
+    since: Instant,
+    progress: Box<dyn Progress>,
+}
+
+impl Test<'_> {
+    /// Runs the consumer until it has processed all events, or stops working.
+    ///
+    /// # Errors
+    ///
+    /// It cannot be tested: it does not start or does not read the stream, or a server does not answer.
+    pub async fn run(&self) -> Result<Report, Fault> {
+        let mut random = fastrand::Rng::with_seed(self.seed);
+        let schedule = Schedule::new(self.messages.len() as u64, self.kills, &mut random);
+        let injector = Arc::new(Injector::new(schedule, random.f64(), self.stream.name()));
+        let proxy = Proxy::start(self.stream.address().to_owned(), injector.clone()).await?;
+        let mut environment = self.environment.clone();
+        environment.push(("NATS_URL".to_owned(), self.stream.url_at(proxy.port())));
+        environment.push(("NATS_STREAM".to_owned(), self.stream.name().to_owned()));
+        let mut run = Run {
+            test: self,
+            environment,
+            injector,
+            processes: Processes::default(),
+            sleeper: None,
+            stopped: None,
+            go_on: Arc::new(Notify::new()),
+            own_ends: (0, 0),
+            effects: Vec::new(),
+            since: Instant::now(),
+            progress: self.reporter.begin("test-consumer"),
+        };
+        run.start()?;
+        run.await_reader().await?;
+        let (given, left) = if self.stream.progress().await?.acknowledges {
+            (self.given, run.until_idle().await?)
+        } else {
+            (&self.given[..run.in_parts().await?], 0)
+        };
+        let differences = Differences::between(given, &run.effects);
+        let state = run.injector.state();
+        let findings = findings(&differences, given, &state.injected, left);
+        let (delivered, killed) = (state.delivered, state.killed);
+        Ok(Report { differences, findings, delivered, killed, stopped: run.stopped, left })
+    }
+}
+
+impl Run<'_> {
+    fn start(&mut self) -> Result<(), Fault> {
+        let group = self.processes.start(self.test.command, &self.environment)?;
+        let mut state = self.injector.state();
+        state.groups.push(group);
+        state.schedule.paused = self.sleeper.is_some();
+        state.last = Instant::now();
+        Ok(())
+    }
+
+    /// Waits until the consumer reads the stream. A consumer that reads only new events would miss earlier ones.
+    async fn await_reader(&mut self) -> Result<(), Fault> {
+        let end = Instant::now() + PATIENCE;
+        while self.test.stream.progress().await?.consumers == 0 {
+            self.check_refusal()?;
+            if Instant::now() > end {
+                let name = self.test.stream.name();
+                let what = format!("the consumer has not begun to read stream {name:?} within {PATIENCE:?}");
+                return Err(halt(CONSUMER_TEST, what).hint(READS));
+            }
+            tokio::select! {
+                ended = self.processes.ended() => self.ended(ended).await?,
+                () = sleep(LOOK / 5) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes the events, and returns how many messages are left when the consumer does nothing any more.
+    async fn until_idle(&mut self) -> Result<u64, Fault> {
+        let (stream, messages) = (self.test.stream, self.test.messages);
+        let (injector, go_on) = (self.injector.clone(), self.go_on.clone());
+        let (first, second) = messages.split_at(injector.state().schedule.first_part().min(messages.len()));
+        let mut publishing = pin!(async {
+            stream.publish(first).await?;
+            go_on.notified().await;
+            stream.publish(second).await
+        });
+        let mut published = false;
+        let mut look = interval(LOOK);
+        injector.state().last = Instant::now();
+        loop {
+            let wakes = self.sleeper.map(|(_, at)| at);
+            tokio::select! {
+                done = &mut publishing, if !published => {
+                    done?;
+                    published = true;
+                }
+                fault = injector.fault() => self.inject(fault).await?,
+                ended = self.processes.ended() => self.ended(ended).await?,
+                () = sleep_until(wakes.unwrap_or_else(Instant::now).into()), if wakes.is_some() => self.wake(),
+                _ = look.tick() => {
+                    self.check_refusal()?;
+                    if let Some(left) = self.look(published).await? {
+                        return Ok(left);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Kills the consumer, or stops it and starts another process.
+    async fn inject(&mut self, fault: Injection) -> Result<(), Fault> {
+        let group = {
+            let mut state = self.injector.state();
+            if fault != Injection::Stop {
+                state.kill(fault);
+                return Ok(());
+            }
+            state.hit(fault);
+            state.groups.first().copied()
+        };
+        let Some(group) = group else { return Ok(()) };
+        group.stop();
+        let progress = self.test.stream.progress().await?;
+        let pause = if progress.acknowledges { progress.ack_wait + OVERSLEPT } else { LEASE };
+        self.stopped = Some(pause);
+        self.sleeper = Some((group, Instant::now() + pause));
+        self.start()
+    }
+
+    /// Continues the stopped process, while the other one is still running.
+    fn wake(&mut self) {
+        if let Some((group, _)) = self.sleeper.take() {
+            group.wake();
+            self.injector.state().schedule.paused = false;
+            self.go_on.notify_one();
+        }
+    }
+
+    /// Starts the consumer again if no other process of it is running.
+    async fn ended(&mut self, (group, how): (Group, String)) -> Result<(), Fault> {
+        let (own, delivered) = {
+            let mut state = self.injector.state();
+            let before = state.groups.len();
+            state.groups.retain(|other| *other != group);
+            (before > state.groups.len(), state.delivered)
+        };
+        if own {
+            let times = if self.own_ends.1 == delivered { self.own_ends.0 + 1 } else { 1 };
+            self.own_ends = (times, delivered);
+            if times >= OWN_ENDS {
+                let what =
+                    format!("the consumer ended by itself {times} times without having been given an event: {how}");
+                let hint = "read what it printed; it has to run until it is killed";
+                return Err(halt(CONSUMER_TEST, what).hint(hint));
+            }
+            sleep(AGAIN).await;
+        }
+        if self.processes.count() > 0 {
+            return Ok(());
+        }
+        self.release().await?;
+        self.start()
+    }
+
+    /// Asks the broker to deliver the messages of killed processes again at once. This saves time, and only happens if each consumer has one
+    /// message at a time: then no other message can overtake while the broker waits for the acknowledgement.
+    async fn release(&mut self) -> Result<(), Fault> {
+        let abandoned = std::mem::take(&mut self.injector.state().abandoned);
+        if abandoned.is_empty() || !self.test.stream.progress().await?.one_at_a_time {
+            return Ok(());
+        }
+        sleep(CLOSED).await;
+        for delivery in &abandoned {
+            self.test.stream.deliver_again(delivery).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the progress of the consumer. Returns the number of unprocessed messages if the consumer has stopped working.
+    async fn look(&mut self, published: bool) -> Result<Option<u64>, Fault> {
+        let progress = self.test.stream.progress().await?;
+        let all = self.test.messages.len() as u64;
+        let (acknowledged, last) = {
+            let state = self.injector.state();
+            (state.schedule.done(), state.last)
+        };
+        let patience = PATIENCE + progress.ack_wait;
+        let is_done = progress.open == 0 && self.sleeper.is_none();
+        if is_done && !published && last.elapsed() >= SETTLED {
+            // This is also necessary if no process was stopped.
+            self.go_on.notify_one();
+        }
+        let is_idle = is_done && published || self.sleeper.is_none() && last.elapsed() > patience;
+        self.progress.show(acknowledged.min(all), all);
+        if !is_idle {
+            self.since = Instant::now();
+            return Ok(None);
+        }
+        let effects = self.test.database.first_column("read the effects", self.test.effects).await?;
+        if effects != self.effects {
+            self.effects = effects;
+            self.since = Instant::now();
+        }
+        Ok((self.since.elapsed() >= SETTLED).then_some(progress.open))
+    }
+
+    /// Fails if the consumer wanted to read another stream.
+    fn check_refusal(&self) -> Result<(), Fault> {
+        let Some(stream) = self.injector.state().refused.clone() else { return Ok(()) };
+        let name = self.test.stream.name();
+        let what = format!("the consumer wants to read stream {stream:?}, and the one of this test is {name:?}");
+        Err(halt(CONSUMER_TEST, what).hint(READS))
+    }
+}

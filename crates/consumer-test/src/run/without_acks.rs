@@ -1,0 +1,96 @@
+//! Tests a consumer that keeps its position in the database and never acknowledges, as the crate `waljet-consumer` does.
+//!
+//! Such a consumer reads far ahead, so messages do not show what it works on. It gets the events in parts instead, and each fault comes
+//! with the first effect of a part.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use waljet_fault::Fault;
+
+use super::{PATIENCE, Run, SETTLED};
+use crate::schedule::Injection;
+
+/// The pause between two queries of the effects. A part must not be finished within it.
+const POLL: Duration = Duration::from_millis(2);
+/// The same while no fault is due.
+const SLOW_POLL: Duration = Duration::from_millis(100);
+
+impl Run<'_> {
+    /// Returns how many events were published: all, unless the effects of some did not appear.
+    pub(super) async fn in_parts(&mut self) -> Result<usize, Fault> {
+        let (stream, messages) = (self.test.stream, self.test.messages);
+        let faults = self.injector.state().schedule.take_for_parts();
+        let mut published = 0;
+        for (number, fault) in faults.iter().enumerate() {
+            let end = messages.len() * (number + 1) / faults.len();
+            let is_working = async {
+                let Some(fault) = *fault else { return Ok(true) };
+                let is_working = self.await_effects(end.min(published + 1), POLL).await?;
+                self.inject(fault).await?;
+                if fault != Injection::Stop {
+                    self.await_restart().await?;
+                }
+                Ok(is_working)
+            };
+            let ((), is_working) = tokio::try_join!(stream.publish(&messages[published..end]), is_working)?;
+            published = end;
+            if !is_working || !self.await_effects(end, SLOW_POLL).await? {
+                return Ok(published);
+            }
+            // The part after a stop is for the successor. Then the stopped process gets the time to do harm.
+            if let (None, Some((_, wakes))) = (fault, self.sleeper) {
+                self.supervise(wakes.saturating_duration_since(Instant::now())).await?;
+                self.supervise(SETTLED).await?;
+            }
+        }
+        // A second effect may still come.
+        self.supervise(SETTLED).await?;
+        self.await_effects(published, SLOW_POLL).await?;
+        Ok(published)
+    }
+
+    /// Waits until so many events of the test have an effect. Returns false if the consumer makes no more progress.
+    async fn await_effects(&mut self, expected: usize, pause: Duration) -> Result<bool, Fault> {
+        let given = self.test.given;
+        let (mut most, mut since) = (0, Instant::now());
+        loop {
+            self.check_refusal()?;
+            self.effects = self.test.database.first_column("read the effects", self.test.effects).await?;
+            let effects: HashSet<&String> = self.effects.iter().collect();
+            let count = given.iter().filter(|event| effects.contains(&event.id)).count();
+            self.progress.show(count as u64, given.len() as u64);
+            if count > most || self.sleeper.is_some() {
+                (most, since) = (count, Instant::now());
+            }
+            if count >= expected || since.elapsed() > PATIENCE {
+                return Ok(count >= expected);
+            }
+            self.supervise(pause).await?;
+        }
+    }
+
+    /// Waits until the killed processes have ended, and a new one is started.
+    async fn await_restart(&mut self) -> Result<(), Fault> {
+        while self.injector.state().groups.is_empty() {
+            self.supervise(POLL).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets time pass, restarts the consumer if it ends, and continues a stopped process whose time has come.
+    async fn supervise(&mut self, time: Duration) -> Result<(), Fault> {
+        let mut over = std::pin::pin!(sleep(time));
+        loop {
+            tokio::select! {
+                ended = self.processes.ended() => self.ended(ended).await?,
+                () = &mut over => break,
+            }
+        }
+        if self.sleeper.is_some_and(|(_, wakes)| wakes <= Instant::now()) {
+            self.wake();
+        }
+        Ok(())
+    }
+}

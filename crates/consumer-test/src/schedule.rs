@@ -1,0 +1,156 @@
+//! The schedule of the faults. It needs no clock, process or connection.
+
+use std::collections::{HashSet, VecDeque};
+
+/// What is done to the consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Injection {
+    /// Killed while it works on an event.
+    KillAtWork,
+    /// Killed when it acknowledges an event, and the broker does not learn of it.
+    KillBeforeAck,
+    /// Killed as soon as the acknowledgement is forwarded. An effect that is not committed yet is lost.
+    KillAfterAck,
+    /// Stopped while it works on an event, for longer than the broker waits for the acknowledgement.
+    Stop,
+}
+
+/// The ways to kill it.
+const KILLS: [Injection; 3] = [Injection::KillBeforeAck, Injection::KillAtWork, Injection::KillAfterAck];
+
+/// How many events the next process can work on while the first one is stopped.
+const FOR_SUCCESSOR: usize = 20;
+
+/// The decision about an acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ack {
+    /// It goes on to the broker.
+    Pass,
+    /// The broker is asked to deliver the event once more instead.
+    Again,
+    /// This fault comes now.
+    Inject(Injection),
+}
+
+/// Decides when faults happen, and that each event is delivered twice.
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    /// From which event on each fault is due.
+    due: VecDeque<(u64, Injection)>,
+    /// Which events were acknowledged, for each consumer of the broker.
+    acknowledged: HashSet<(String, u64)>,
+    /// Whether faults have to wait, as while a process is stopped or none runs.
+    pub paused: bool,
+}
+
+impl Schedule {
+    /// Distributes this number of kills of each kind, and one stop, over the events.
+    pub(crate) fn new(events: u64, kills: u32, random: &mut fastrand::Rng) -> Self {
+        let mut faults: Vec<Injection> = KILLS.into_iter().flat_map(|kill| (0..kills).map(move |_| kill)).collect();
+        random.shuffle(&mut faults);
+        // In the middle, so that there is something left to do for the process that wakes up.
+        faults.insert(faults.len() / 2, Injection::Stop);
+        let share = events as f64 / faults.len() as f64;
+        let sequence = |at: usize| 1 + ((at as f64 + random.f64()) * share) as u64;
+        let due = (0..faults.len()).map(sequence).zip(faults.iter().copied()).collect();
+        Self { due, acknowledged: HashSet::new(), paused: false }
+    }
+
+    /// Returns what to do while the consumer works on an event. There is nothing to do for one that it has processed already.
+    pub(crate) fn delivered(&mut self, consumer: &str, sequence: u64) -> Option<Injection> {
+        if self.acknowledged.contains(&(consumer.to_owned(), sequence)) {
+            return None;
+        }
+        self.take(sequence, |fault| matches!(fault, Injection::KillAtWork | Injection::Stop))
+    }
+
+    /// Returns what to do with an acknowledgement.
+    pub(crate) fn acknowledged(&mut self, consumer: &str, sequence: u64) -> Ack {
+        if !self.acknowledged.insert((consumer.to_owned(), sequence)) {
+            return Ack::Pass;
+        }
+        let fault = self.take(sequence, |fault| matches!(fault, Injection::KillBeforeAck | Injection::KillAfterAck));
+        fault.map_or(Ack::Again, Ack::Inject)
+    }
+
+    /// Takes all faults for a consumer that never acknowledges: one for each part of the events. The part after the stop has none, nor has the last.
+    pub(crate) fn take_for_parts(&mut self) -> Vec<Option<Injection>> {
+        let parts = |(_, fault)| match fault {
+            Injection::Stop => vec![Some(fault), None],
+            _ => vec![Some(Injection::KillAtWork)],
+        };
+        self.due.drain(..).flat_map(parts).chain([None]).collect()
+    }
+
+    /// How many events the consumer is given until the stopped process continues. The faults after the stop need the others.
+    pub(crate) fn first_part(&self) -> usize {
+        let stop = self.due.iter().find(|(_, fault)| *fault == Injection::Stop);
+        stop.map_or(0, |(from, _)| *from as usize + FOR_SUCCESSOR)
+    }
+
+    /// How many events were acknowledged.
+    pub(crate) fn done(&self) -> u64 {
+        self.acknowledged.len() as u64
+    }
+
+    fn take(&mut self, sequence: u64, fits: impl Fn(Injection) -> bool) -> Option<Injection> {
+        let &(from, fault) = self.due.front()?;
+        if self.paused || sequence < from || !fits(fault) {
+            return None;
+        }
+        self.due.pop_front();
+        Some(fault)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_event_is_delivered_twice_and_each_fault_comes_once() {
+        for seed in 0..200 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (events, kills) = (random.u64(100..1000), random.u32(0..10));
+            let mut schedule = Schedule::new(events, kills, &mut random);
+            assert_eq!(schedule.due.len(), 3 * kills as usize + 1);
+            assert!(schedule.first_part() > FOR_SUCCESSOR);
+            let (mut seen, mut twice) = (Vec::new(), 0);
+            for sequence in 1..=events {
+                seen.extend(schedule.delivered("c", sequence));
+                match schedule.acknowledged("c", sequence) {
+                    Ack::Again => twice += 1,
+                    Ack::Inject(fault) => seen.push(fault),
+                    Ack::Pass => panic!("event {sequence} was delivered once"),
+                }
+                assert_eq!(schedule.acknowledged("c", sequence), Ack::Pass);
+            }
+            // The last ones may have been due too late for what they are about.
+            assert!(schedule.due.len() <= 2, "seed {seed}: {schedule:?}");
+            assert!(twice >= events - 2 * u64::from(kills));
+            if schedule.due.is_empty() {
+                for kill in KILLS {
+                    assert_eq!(seen.iter().filter(|fault| **fault == kill).count(), kills as usize, "seed {seed}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn faults_wait_while_a_process_is_stopped() {
+        let mut schedule = Schedule::new(1, 0, &mut fastrand::Rng::with_seed(1));
+        schedule.paused = true;
+        assert_eq!(schedule.delivered("c", 1), None);
+        schedule.paused = false;
+        assert_eq!(schedule.delivered("c", 1), Some(Injection::Stop));
+        assert_eq!(schedule.delivered("c", 1), None);
+    }
+
+    #[test]
+    fn consumers_of_the_broker_acknowledge_for_themselves() {
+        let mut schedule = Schedule::new(100, 0, &mut fastrand::Rng::with_seed(1));
+        assert_eq!(schedule.acknowledged("a", 1), Ack::Again);
+        assert_eq!(schedule.acknowledged("b", 1), Ack::Again);
+        assert_eq!(schedule.acknowledged("a", 1), Ack::Pass);
+    }
+}

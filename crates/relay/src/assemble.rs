@@ -1,0 +1,420 @@
+//! From configuration to a relay: source, pipeline and sink put together, and the views of them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use prometheus::Registry;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::watch;
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
+use waljet_pipeline::{
+    Checkpoints, ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters,
+    Part, Paused, Pipeline, PipelineOptions, Republish, Source, Status,
+};
+use waljet_postgres::error::{CATCH_UP, SILENT, SLOT_ACTIVE};
+use waljet_postgres::{PublicationState, SlotState, SourceState};
+
+use crate::RelayOptions;
+use crate::checkpoint::Store;
+use crate::dead_letters::RelayDeadLetters;
+use crate::metrics::RelayMetrics;
+use crate::process_state::{ProcessState, Sample};
+use crate::source::RelaySource;
+use waljet_job::error::START;
+use waljet_job::halt;
+use waljet_job::now;
+use waljet_job::units::human_bytes;
+
+/// A relay that is ready to run.
+pub struct Relay<S, C> {
+    /// Moves the events.
+    pub pipeline: Pipeline<S, JetStreamSink, C, RelayDeadLetters>,
+    /// Reports its state.
+    pub views: Arc<Views>,
+}
+
+/// Whether to start despite a detected gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gap {
+    /// Stop.
+    Refuse,
+    /// Continue, as the operator has confirmed.
+    Accept,
+}
+
+/// Puts a relay together; connects to nothing.
+///
+/// # Errors
+///
+/// The metrics could not be registered.
+pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<Relay<RelaySource, Store>, Fault> {
+    let (source, watch, store) = RelaySource::new(config);
+    let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
+    let process = process.clone();
+    assemble_with(config, RelayParts { source, watch, store, run: Run::Endless, process }, gap)
+}
+
+/// What a relay is started for.
+pub enum Run {
+    /// It follows the slot until it is stopped.
+    Endless,
+    /// It publishes what the stream lacks, and ends with its source. Events from a table have no position, so only ids identify them.
+    UpToEnd,
+    /// It publishes copies of events, and ends with its source.
+    Copy {
+        /// Which events, and the name of the replay.
+        republish: Box<Republish>,
+        /// Whether an interrupted replay of this name has stored some of the copies.
+        continued: bool,
+    },
+}
+
+impl Run {
+    /// Returns how its messages are recognized in the stream.
+    fn matching(&self) -> Matching {
+        match self {
+            Self::Endless => Matching::Position,
+            Self::UpToEnd => Matching::Id,
+            Self::Copy { continued: false, .. } => Matching::Copies,
+            Self::Copy { continued: true, .. } => Matching::AllCopies,
+        }
+    }
+}
+
+/// The parts that differ between a normal run, a catch-up and a replay.
+pub struct RelayParts<S, C> {
+    /// Where events come from.
+    pub source: S,
+    /// The source's own snapshots.
+    pub watch: watch::Receiver<SourceState>,
+    /// Where checkpoints are kept.
+    pub store: C,
+    /// The kind of run.
+    pub run: Run,
+    /// What it shares with the relays before and after it.
+    pub process: ProcessState,
+}
+
+/// Builds a relay from its parts; connects to nothing.
+///
+/// # Errors
+///
+/// The metrics could not be registered.
+pub fn assemble_with<S: Source, C: Checkpoints>(
+    config: &RelayOptions,
+    parts: RelayParts<S, C>,
+    gap: Gap,
+) -> Result<Relay<S, C>, Fault> {
+    let registry = Registry::new();
+    let fault = |error| halt(START, "register the metrics").cause(error);
+    let metrics = Metrics::register(&registry).and_then(|metrics| metrics.with_labels(&registry, config.labels));
+    let relay_metrics = RelayMetrics::register(&registry, config).map_err(fault)?;
+    let database = config.source.connect.addresses();
+    let options = MonitorOptions {
+        window: config.window,
+        source: database.clone(),
+        sink: config.nats.describe(),
+        changes: parts.process.changes.clone(),
+        clock: now,
+    };
+    let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
+    let lane = LaneOptions { matching: parts.run.matching(), ..config.lane };
+    let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
+    let views = Views {
+        monitor: Arc::clone(&monitor),
+        source: parts.watch,
+        sink: sink.watch(),
+        database,
+        polling: config.polls(),
+        catch_up: OnceLock::new(),
+        metrics: relay_metrics,
+        registry,
+        process: parts.process.clone(),
+        stalled: AtomicBool::new(false),
+    };
+    let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
+    let (republish, dead_letters) = match parts.run {
+        Run::Copy { republish, .. } => (Some(*republish), RelayDeadLetters::None(NoDeadLetters)),
+        Run::Endless | Run::UpToEnd => (None, RelayDeadLetters::for_relay(config, gap == Gap::Accept)),
+    };
+    let options = PipelineOptions {
+        outbox: config.outbox.clone(),
+        route: config.route.clone(),
+        headers: config.headers.clone(),
+        window: config.window,
+        checkpoint_interval: config.checkpoint.interval,
+        replay_window: config.replay_window,
+        retry: config.retry,
+        dead_letters: DeadLetterOptions { by_id, ..config.dead_letters },
+        drain_timeout: config.drain_timeout,
+        accept_gap: gap == Gap::Accept,
+        endless,
+        republish,
+        pause: parts.process.pause,
+        clock: now,
+    };
+    let parts = waljet_pipeline::PipelineParts { source: parts.source, sink, checkpoints: parts.store, dead_letters };
+    let pipeline = Pipeline::new(parts, options, monitor, fastrand::u64(..));
+    Ok(Relay { pipeline, views: Arc::new(views) })
+}
+
+/// The state of a relay, for the admin endpoint, metrics and progress reports.
+pub struct Views {
+    monitor: Arc<Monitor>,
+    source: watch::Receiver<SourceState>,
+    sink: watch::Receiver<SinkWatch>,
+    /// Where the database is.
+    database: String,
+    polling: bool,
+    /// What is known about the missing events, during a catch-up.
+    catch_up: OnceLock<CatchingUp>,
+    metrics: RelayMetrics,
+    /// Holds all metrics.
+    pub registry: Registry,
+    /// What it shares with the relays before and after it.
+    pub process: ProcessState,
+    /// Whether nothing came from the source at the last sample although it was connected.
+    stalled: AtomicBool,
+}
+
+/// What the endpoint reports, taken for each request; taking it sets the gauges.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    /// Why the process should be restarted, if it should.
+    pub dead: Option<String>,
+    /// Why the relay is not ready, if it is not.
+    pub not_ready: Option<String>,
+    /// Whether the reason is that another relay has the slot.
+    pub standby: bool,
+    /// The whole state.
+    pub status: Value,
+}
+
+/// Where snapshots come from.
+pub type SnapshotSource = Arc<dyn Fn() -> Snapshot + Send + Sync>;
+
+/// The whole state, for `/status` and `waljet status --json`. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+struct Report {
+    version: &'static str,
+    #[serde(flatten)]
+    pipeline: Status,
+    polling: bool,
+    postgres: SourceState,
+    nats: SinkWatch,
+    dead_letters: usize,
+}
+
+/// Events that are missing in the stream and come from the table. Only the commit time of the first one is known.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CatchingUp {
+    /// What is done before any of them is published.
+    pub first: Option<&'static str>,
+    /// The WAL between what is stored and the end of what is missing.
+    pub bytes: Option<u64>,
+    /// The last time at which all events were stored.
+    pub since: Option<Timestamp>,
+}
+
+impl CatchingUp {
+    /// Shows it in a snapshot.
+    fn show(self, status: &mut Status, now: Timestamp) {
+        status.lag_bytes = self.bytes;
+        status.lag_seconds = self.since.map(|since| now.0.saturating_sub(since.0).max(0) as f64 / 1e6);
+        if let Some(first) = self.first {
+            (status.ready, status.code, status.hint) = (false, Some(CATCH_UP.to_string()), None);
+            status.reason = Some(format!("source: {first}"));
+        }
+    }
+}
+
+impl Views {
+    /// Marks the relay as catching up.
+    pub fn catches_up(&self, what: CatchingUp) {
+        // It is set only once, before anything reads it.
+        let _ = self.catch_up.set(what);
+    }
+
+    /// How many events this run has stored or found stored.
+    pub fn settled(&self) -> u64 {
+        let events = self.monitor.status().events;
+        events.stored + events.duplicate + events.skipped
+    }
+
+    /// The events of this run, counted by outcome.
+    pub fn events(&self) -> EventCounts {
+        self.monitor.status().events
+    }
+
+    /// Why the relay is not ready, and how to fix it.
+    pub fn reason(&self) -> Option<String> {
+        let status = self.monitor.status();
+        let hint = status.hint.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
+        status.reason.map(|reason| format!("{reason}{hint}"))
+    }
+
+    /// Whether this relay reads the source now.
+    pub fn is_reading(&self) -> bool {
+        self.monitor.status().source.state == ConnectionState::Open
+    }
+
+    /// Says that the process is alive.
+    pub fn mark_alive(&self) {
+        self.monitor.mark_alive();
+    }
+
+    /// The sink's own snapshots.
+    pub fn sink_watch(&self) -> watch::Receiver<SinkWatch> {
+        self.sink.clone()
+    }
+
+    /// Counts a lost connection to NATS.
+    pub fn count_lost_sink(&self) {
+        self.monitor.metrics.reconnects.with_label_values(&["nats"]).inc();
+    }
+
+    /// Counts rows that the clean-up has deleted.
+    pub fn count_deleted(&self, rows: u64) {
+        self.metrics.deleted.inc_by(rows);
+    }
+
+    /// Records a sample of the current state.
+    pub fn sample(&self) {
+        let (status, postgres) = self.read_state();
+        let stalled = source_stall(&postgres, Instant::now(), &self.database);
+        let was_stalled = self.stalled.swap(stalled.is_some(), Ordering::Relaxed);
+        if let Some(fault) = stalled {
+            if !was_stalled {
+                self.process.changes.note(Part::Source, Some(&fault.code), fault.message);
+            }
+        } else if was_stalled {
+            self.process.changes.note(Part::Source, None, "the database answers and sends again");
+        }
+        let EventCounts { stored, duplicate, skipped } = status.events;
+        self.process.sample(Sample {
+            at: now(),
+            events: stored + duplicate + skipped,
+            in_flight: status.window.events,
+            lag_bytes: status.lag_bytes,
+            lag_seconds: status.lag_seconds,
+        });
+    }
+
+    /// Reads the part of the state that all views share.
+    fn read_state(&self) -> (Status, SourceState) {
+        let mut status = self.monitor.status();
+        let postgres = self.source.borrow().clone();
+        // With a full window nothing is received, and the lag grows nevertheless.
+        if let (Some(end), Some(confirmed)) = (postgres.wal_end, status.source.confirmed_lsn) {
+            status.lag_bytes = status.lag_bytes.max(Some(end.bytes_since(confirmed)));
+        }
+        if let Some(catch_up) = self.catch_up.get() {
+            catch_up.show(&mut status, now());
+        }
+        // Events that are committed during a pause are not received, so the lag counts from the start of the pause.
+        if let Some(paused) = self.process.pause.current() {
+            let waits = now().0.saturating_sub(paused.at.0).max(0) as f64 / 1e6;
+            status.lag_seconds = Some(status.lag_seconds.map_or(waits, |lag| lag.max(waits)));
+        }
+        (status, postgres)
+    }
+
+    /// Takes a snapshot and sets the gauges from it.
+    pub fn snapshot(&self) -> Snapshot {
+        let (mut status, postgres) = self.read_state();
+        let stall = source_stall(&postgres, Instant::now(), &self.database).filter(|_| status.ready);
+        if let Some(Stall { code, message, hint }) = stall {
+            (status.ready, status.reason, status.hint) = (false, Some(format!("source: {message} [{code}]")), hint);
+            status.code = Some(code);
+        }
+        if let Some(paused) = self.process.pause.current() {
+            (status.ready, status.code) = (false, None);
+            (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
+        }
+        self.monitor.metrics.set(&status);
+        self.metrics.set(postgres.slot.as_ref());
+        let dead_letters = status.dead_letters.dead;
+        let standby = status.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE.name());
+        let dead = (!status.live).then(|| "the relay does not respond".to_owned());
+        let hint = status.hint.as_ref().map(|hint| format!("; hint: {hint}")).unwrap_or_default();
+        let not_ready = status.reason.as_ref().map(|reason| format!("{reason}{hint}"));
+        let report = Report {
+            version: env!("CARGO_PKG_VERSION"),
+            pipeline: status,
+            polling: self.polling,
+            postgres,
+            nats: self.sink.borrow().clone(),
+            dead_letters,
+        };
+        // A plain structure of numbers and texts always has a JSON form.
+        let status = serde_json::to_value(&report).unwrap_or_default();
+        Snapshot { dead, not_ready, standby, status }
+    }
+}
+
+/// Says who has paused the relay, how much WAL waits, and how to resume it.
+fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<String>) {
+    let since = headers::commit_time(paused.at).map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)));
+    let why = paused.reason.as_ref().map(|why| format!(": {why}"));
+    let (by, since, why, waits) = (&paused.by, since.unwrap_or_default(), why.unwrap_or_default(), human_bytes(waits));
+    let hint = "resume it on the status page (admin.listen), or restart the relay";
+    let reason = format!("relay: paused by {by}{since}{why}; {waits} of WAL wait meanwhile");
+    (Some(reason), Some(hint.to_owned()))
+}
+
+/// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must show that within 10
+/// s.
+const SILENT_AFTER: Duration = Duration::from_secs(8);
+
+/// Why nothing comes from a source that is connected.
+#[derive(Debug, PartialEq, Eq)]
+struct Stall {
+    code: String,
+    message: String,
+    hint: Option<String>,
+}
+
+/// Says why nothing comes from the source although it is connected, and what fixes it.
+fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<Stall> {
+    // Rows are being skipped, and the position does not move.
+    if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
+        return Some(Stall { code, message, hint });
+    }
+    if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up) {
+        return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.hint });
+    }
+    let silent = now.saturating_duration_since(source.refreshed?);
+    (silent >= SILENT_AFTER).then(|| {
+        let why = source.control_fault.as_ref().map(|fault| format!(": {fault}")).unwrap_or_default();
+        let message = format!("the database at {database} has not answered for {} s{why}", silent.as_secs());
+        Stall { code: SILENT.to_string(), message, hint: None }
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_database_that_does_not_answer_or_skips_rows_is_a_reason() {
+        let read = Instant::now();
+        let watch = SourceState { refreshed: Some(read), ..SourceState::default() };
+        let why = |source: &SourceState, seconds| {
+            let stall = source_stall(source, read + Duration::from_secs(seconds), "b:5432")?;
+            Some((stall.code, stall.message, stall.hint))
+        };
+        assert_eq!(why(&watch, 7), None);
+        let silent = SourceState { control_fault: Some("connection closed".to_owned()), ..watch.clone() };
+        let what = "the database at b:5432 has not answered for 8 s: connection closed".to_owned();
+        assert_eq!(why(&silent, 8), Some(("postgres-silent".to_owned(), what, None)));
+        let publication =
+            PublicationState::Fault { code: "c".to_owned(), message: "m".to_owned(), hint: Some("h".to_owned()) };
+        let skips = SourceState { publication, ..watch };
+        assert_eq!(why(&skips, 0), Some(("c".to_owned(), "m".to_owned(), Some("h".to_owned()))));
+    }
+}

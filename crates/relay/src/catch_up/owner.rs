@@ -1,0 +1,138 @@
+//! What lets only one relay at a time run a catch-up, and how that relay stores its checkpoint.
+
+use waljet_fault::Fault;
+use waljet_pipeline::poll::{Compare, Lease, Tables, keep_lease, recovery_start};
+use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace, StreamMark};
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControl};
+
+use crate::RelayOptions;
+use crate::checkpoint::Store;
+
+/// The right to run a catch-up.
+pub(super) enum Owner {
+    /// A lock, for a relay with a slot.
+    Slot(Box<CatchUpLock>, Box<Store>),
+    /// The lease of a polling relay.
+    Poll(Box<Leased>),
+}
+
+/// A lease, and what was found when it was taken.
+pub(super) struct Leased {
+    pub(super) database: PolledDatabase,
+    server: Identity,
+    stream: Option<StreamMark>,
+    compare: Compare,
+}
+
+impl Owner {
+    /// Fails with [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is the owner.
+    pub(super) async fn take(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
+        if !config.polls() {
+            let lock = CatchUpLock::take(&config.source).await?;
+            return Ok(Self::Slot(Box::new(lock), Box::new(Store::new(config, SharedControl::default()))));
+        }
+        let database = PolledDatabase::new(config.source.clone());
+        database.open().await?;
+        database.prepare_backfill().await?;
+        let claim = database.claim().await?;
+        let compare = if database.is_covered_by(&claim.checkpoint).await? { compare } else { Compare::All };
+        Ok(Self::Poll(Box::new(Leased {
+            database,
+            server: claim.identity(),
+            stream: claim.checkpoint.stream,
+            compare,
+        })))
+    }
+
+    /// Returns the identity of the server.
+    pub(super) fn server(&self) -> &Identity {
+        match self {
+            Self::Slot(lock, _) => lock.server(),
+            Self::Poll(leased) => &leased.server,
+        }
+    }
+
+    pub(super) fn is_on_standby(&self) -> bool {
+        matches!(self, Self::Slot(lock, _) if lock.is_on_standby())
+    }
+
+    /// Returns the publication's row filter for each table.
+    pub(super) fn filters(&self) -> impl Iterator<Item = &Option<String>> {
+        let known = if let Self::Slot(lock, _) = self { lock.filters() } else { &[] };
+        known.iter().chain(std::iter::repeat(&None))
+    }
+
+    /// Leaves out the stream's last event if it comes from the cluster that the database was copied from. The checkpoint was copied with
+    /// it, and shows that this is the database's own stream.
+    pub(super) fn own_part(&self, stream: StreamMark) -> StreamMark {
+        let Self::Poll(leased) = self else { return stream };
+        let is_same = |seen: &StreamMark| seen.created == stream.created || seen.event == stream.event;
+        let is_own = leased.stream.as_ref().is_some_and(is_same);
+        let system_id = leased.server.history.system_id;
+        StreamMark {
+            event: stream.event.filter(|event| !is_own || event.position.history.system_id == system_id),
+            ..stream
+        }
+    }
+
+    /// Checks that this relay is still the owner.
+    pub(super) async fn check(&self) -> Result<(), Fault> {
+        match self {
+            Self::Slot(lock, _) => lock.check().await,
+            Self::Poll(leased) => leased.database.renew().await.map(drop).map_err(lease_lost),
+        }
+    }
+
+    /// Waits until this relay is not the owner any more. A lease is only renewed during this call.
+    pub(super) async fn lost(&self) -> Fault {
+        match self {
+            Self::Slot(lock, _) => lock.lost().await,
+            Self::Poll(leased) => lease_lost(keep_lease(&leased.database).await),
+        }
+    }
+
+    /// Lets the next relay begin at once. If that fails, the lease ends by itself.
+    pub(super) async fn release(&self) {
+        if let Self::Poll(leased) = self {
+            leased.database.release().await.ok();
+        }
+    }
+}
+
+fn lease_lost(cause: Fault) -> Fault {
+    Fault::new(CATCH_UP, "the lease of the catch-up was not renewed; another relay may have started one").cause(cause)
+}
+
+impl Checkpoints for Owner {
+    fn name(&self) -> &'static str {
+        if let Self::Slot(_, store) = self { store.name() } else { "postgres" }
+    }
+
+    fn own_wal(&self) -> u64 {
+        if let Self::Slot(_, store) = self { store.own_wal() } else { 0 }
+    }
+
+    fn in_database(&self) -> bool {
+        if let Self::Slot(_, store) = self { store.in_database() } else { true }
+    }
+
+    async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
+        match self {
+            Self::Slot(_, store) => store.load().await,
+            Self::Poll(leased) => Ok(leased
+                .database
+                .load()
+                .await?
+                .map(|stored| recovery_start(stored, leased.server.history, leased.compare))),
+        }
+    }
+
+    async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
+        match self {
+            Self::Slot(_, store) => store.save(checkpoint, replace).await,
+            // The catch-up reads the rows of all recorded rounds.
+            Self::Poll(leased) => leased.database.replace(checkpoint, &[]).await,
+        }
+    }
+}

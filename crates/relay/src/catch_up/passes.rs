@@ -1,0 +1,97 @@
+//! The passes of a recovery: each is a relay whose source comes to an end.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+use waljet_pipeline::error::PUBLICATION_MISSING;
+use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::{ReplaySource, SourceState, TableSource, slot};
+
+use super::site::Servers;
+use super::without_window;
+use crate::assemble::{Gap, Relay, RelayParts, Run, Views, assemble_with};
+use crate::drive::{Ended, drive};
+use waljet_job::Failure;
+use waljet_job::Progress;
+use waljet_job::Shutdown;
+
+/// The relay that reads the tables, and the signal that all their rows are stored.
+pub(super) struct TableRelay {
+    pub(super) relay: Relay<TableSource, PassStore>,
+    pub(super) done: watch::Receiver<bool>,
+    /// The number of rows to read.
+    pub(super) rows: u64,
+}
+
+/// Publishes what the passes find missing.
+pub(super) struct Publisher<'a> {
+    pub(super) servers: &'a Servers,
+    pub(super) tables: Option<TableRelay>,
+    pub(super) store: PassStore,
+    pub(super) shutdown: &'a mut Shutdown,
+    pub(super) progress: Box<dyn Progress>,
+    /// The state of the relay of the tables, which the admin endpoint shows.
+    pub(super) views: Arc<Views>,
+}
+
+impl Publisher<'_> {
+    /// Reports that the catch-up is finished.
+    pub(super) fn finish(self, rows: u64) {
+        self.progress.finish(self.views.settled(), rows);
+    }
+
+    async fn tables(&mut self) -> Result<Passed, Failure> {
+        let tables = self.tables.take();
+        let TableRelay { relay, done, rows } =
+            tables.ok_or_else(|| Fault::new(CATCH_UP, "the tables were read already"))?;
+        let progress = &mut self.progress;
+        let ended = Box::pin(drive(relay, done, self.shutdown, |views| {
+            progress.show(views.settled(), rows);
+            progress.waits_for(views.reason());
+        }));
+        Ok(if ended.await?.0 == Ended::Stopped { Passed::Stopped } else { Passed::All })
+    }
+
+    async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
+        let (watch, done) = (watch::channel(SourceState::default()).1, source.done());
+        let (store, process) = (self.store.clone(), self.views.process.clone());
+        let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process };
+        let relay = assemble_with(&without_window(&self.servers.config), parts, Gap::Refuse)?;
+        let views = &self.views;
+        match Box::pin(drive(relay, done, self.shutdown, |_| views.mark_alive())).await {
+            Ok((Ended::Done, _)) => Ok(Passed::All),
+            Ok((Ended::Stopped, _)) => Ok(Passed::Stopped),
+            Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
+                Ok(Passed::Blocked)
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+}
+
+impl Passes for Publisher<'_> {
+    type Error = Failure;
+
+    async fn publish(&mut self, pass: Pass) -> Result<Passed, Failure> {
+        match pass {
+            Pass::Tables => self.tables().await,
+            Pass::Slot(slot, to) => self.slot(slot, self.servers.slot_source(&slot, to)).await,
+            Pass::FormerTables(slot, to) => {
+                let source = self.servers.slot_source(&slot, to);
+                let source = match &self.servers.owner.server().publication {
+                    Some(now) => source.skipping_tables_of(now),
+                    None => source,
+                };
+                self.slot(slot, source).await
+            }
+        }
+    }
+
+    async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
+        let source = &self.servers.config.source;
+        slot::advance(&source.connect, &source.slot, to).await.map(drop)
+    }
+}

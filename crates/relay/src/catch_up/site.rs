@@ -1,0 +1,152 @@
+//! The servers of a recovery: reads their state, and prepares the slot and the snapshot.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::{info, warn};
+use waljet_event::{Lsn, Position, Timestamp};
+use waljet_fault::Fault;
+use waljet_pipeline::recovery::{Found, KeptSlot, Site, SlotPosition, Snapshot};
+use waljet_pipeline::{OutboxTable, StreamMark, Visible};
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
+use waljet_postgres::{
+    CatchUp, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
+};
+
+use super::owner::Owner;
+use crate::RelayOptions;
+use crate::dead_letters::RelayDeadLetters;
+use waljet_job::now;
+
+/// How long transactions that are older than the snapshot are waited for.
+pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
+
+/// PostgreSQL and the stream, while this relay is the only one that catches up.
+pub(super) struct Servers {
+    pub(super) config: RelayOptions,
+    failover: Failover,
+    pub(super) owner: Arc<Owner>,
+    /// The relay's slot as it was found.
+    slot: Option<SlotState>,
+    /// The rows of the snapshot, once it is taken.
+    source: Option<TableSource>,
+}
+
+impl Servers {
+    pub(super) fn new(config: RelayOptions, failover: Failover, owner: Arc<Owner>) -> Self {
+        Self { config, failover, owner, slot: None, source: None }
+    }
+
+    /// Takes the rows of the snapshot.
+    pub(super) fn take_source(&mut self) -> Result<TableSource, Fault> {
+        self.source.take().ok_or_else(|| Fault::new(CATCH_UP, "no snapshot of the tables was taken"))
+    }
+
+    /// Makes a source of what the slot holds up to a position.
+    pub(super) fn slot_source(&self, slot: &KeptSlot, to: Lsn) -> ReplaySource {
+        ReplaySource::new(self.config.source.clone(), Some(slot.from), to)
+    }
+
+    /// The stream, and the subject filter of its events.
+    pub(super) fn subjects(&self) -> (&str, &str) {
+        (&self.config.stream.stream, &self.config.stream.subject_space)
+    }
+}
+
+impl Site for Servers {
+    type Store = Owner;
+
+    fn store(&self) -> &Owner {
+        &self.owner
+    }
+
+    fn now(&self) -> Timestamp {
+        now()
+    }
+
+    fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool {
+        are_same_tables(before, now)
+    }
+
+    async fn stream(&self) -> Result<StreamMark, Fault> {
+        let client = waljet_jetstream::connect(&self.config.nats).await?;
+        waljet_jetstream::mark(&client, &self.config.nats, self.subjects())
+            .await
+            .map(|stream| self.owner.own_part(stream))
+    }
+
+    async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
+        let client = waljet_jetstream::connect(&self.config.nats).await?;
+        waljet_jetstream::event_at(&client, &self.config.nats, &self.config.stream.stream, sequence).await
+    }
+
+    async fn dead_letters_went_back(&self) -> Result<bool, Fault> {
+        RelayDeadLetters::new(&self.config).went_back().await
+    }
+
+    async fn accept_dead_letters(&self) -> Result<(), Fault> {
+        let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(&self.config) else { return Ok(()) };
+        Box::pin(bucket.accept()).await
+    }
+
+    async fn look(&mut self) -> Result<Found, Fault> {
+        if !self.config.polls() {
+            self.slot = slot::show(&self.config.source.connect, &self.config.source.slot).await?;
+        }
+        let slot = self.slot.as_ref().and_then(|slot| {
+            let confirmed = slot.confirmed_flush?;
+            Some(SlotPosition { confirmed, usable: slot.invalidated().is_none() })
+        });
+        let tables = &self.config.outbox.tables;
+        Ok(Found {
+            server: self.owner.server().clone(),
+            slot,
+            standby: self.owner.is_on_standby(),
+            rows_have_xid: tables.iter().all(|table| table.columns.xid.is_some()),
+        })
+    }
+
+    async fn check_alone(&self) -> Result<(), Fault> {
+        self.owner.check().await
+    }
+
+    async fn drop_slot(&mut self) -> Result<(), Fault> {
+        if let Some(prefix) = &self.config.outbox.message_prefix {
+            warn!(prefix, "logical messages that the lost slot had not sent cannot be recovered: they are in no table");
+        }
+        let Some(old) = &self.slot else { return Ok(()) };
+        if old.failover == Some(true) {
+            self.failover = Failover::On;
+        }
+        let name = &self.config.source.slot;
+        slot::drop(&self.config.source.connect, name).await?;
+        info!(slot = name, "dropped the slot that has lost its position");
+        Ok(())
+    }
+
+    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
+        let rows = |((table, name), filter): ((&OutboxTable, _), &Option<String>)| {
+            let known = table.columns.xid.clone().zip(stored.cloned());
+            let sequence = table.columns.sequence.clone().unwrap_or_default();
+            TableRows { table: Clone::clone(name), sequence, stored: known, filter: filter.clone() }
+        };
+        let tables = self.config.tables().zip(self.owner.filters()).map(rows).collect();
+        let (slot, wait) = if kept {
+            // Nothing can continue without the snapshot, so wait for older transactions even if they take long.
+            (SlotLifetime::Temporary, OLDER_TRANSACTIONS)
+        } else {
+            (SlotLifetime::Kept(self.config.source.slot.clone(), self.failover), DEFAULT_CREATE_WAIT)
+        };
+        let options = TableOptions { connect: self.config.source.connect.clone(), slot, tables, wait };
+        let (source, CatchUp { at, visible, rows }) = match &*self.owner {
+            Owner::Slot(..) => TableSource::create(options).await?,
+            Owner::Poll(leased) => {
+                TableSource::without_slot(&options.connect, &options.tables, (&leased.database, self.owner.server()))
+                    .await?
+            }
+        };
+        self.source = Some(source);
+        Ok(Snapshot { at, visible, rows })
+    }
+}

@@ -1,0 +1,27 @@
+//! The running relay: source, pipeline and sink put together, and the tasks around them.
+//!
+//! This crate must not print, serve HTTP, read the configuration or know webhooks.
+
+#![forbid(unsafe_code)]
+
+pub mod assemble;
+pub mod catch_up;
+pub mod checkpoint;
+pub mod dead_letters;
+pub mod drive;
+pub mod error;
+pub mod gap;
+pub mod metrics;
+pub mod new_slot;
+pub mod notify;
+mod options;
+pub mod preflight;
+pub mod process_state;
+pub mod replay;
+pub mod retention;
+pub mod source;
+pub mod spans;
+
+pub use options::{
+    CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TracingOptions,
+};

@@ -1,0 +1,48 @@
+//! Compares a slot that a command creates with the checkpoint in JetStream: it may show that the database has gone back.
+
+use waljet_fault::{Action, Fault};
+use waljet_job::Reporter;
+use waljet_pipeline::recovery::after_new_slot;
+use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
+use waljet_postgres::{SharedControl, identify, slot};
+
+use crate::RelayOptions;
+use crate::checkpoint::Store;
+
+/// The checkpoint from before the slot exists. A later one may be that of a relay that already reads the new slot.
+#[derive(Debug)]
+pub struct BeforeNewSlot(Result<Option<Checkpoint>, Fault>);
+
+impl BeforeNewSlot {
+    /// Reads the checkpoint, if it is in JetStream and the slot does not exist.
+    pub async fn read(config: &RelayOptions) -> Self {
+        let read = async {
+            let store @ Store::Nats(_) = Store::new(config, SharedControl::default()) else { return Ok(None) };
+            if slot::show(&config.source.connect, &config.source.slot).await?.is_some() {
+                return Ok(None);
+            }
+            store.load().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
+        };
+        Self(read.await)
+    }
+
+    /// Stores a gap if the new slot shows one. That needs NATS, which the user may not have: then it only warns.
+    pub async fn compare(self, config: &RelayOptions, reporter: &dyn Reporter) {
+        if let Err(fault) = self.store_gap(config).await {
+            reporter.remark(&format!(
+                "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop --yes, \
+                 then waljet run --catch-up",
+                fault.summary()
+            ));
+        }
+    }
+
+    async fn store_gap(self, config: &RelayOptions) -> Result<(), Fault> {
+        let Some(stored) = self.0? else { return Ok(()) };
+        let slot = slot::show(&config.source.connect, &config.source.slot).await?;
+        let history = identify(&config.source.connect).await?;
+        let slot = slot.and_then(|slot| slot.confirmed_flush).map(|lsn| Confirmed { history, lsn });
+        let Some(gap) = slot.and_then(|slot| after_new_slot(stored, slot)) else { return Ok(()) };
+        Store::new(config, SharedControl::default()).save(&gap, Replace::Anything).await
+    }
+}

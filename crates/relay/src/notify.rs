@@ -1,0 +1,76 @@
+//! Reports to systemd, if it asks for that (`sd_notify(3)`): that the relay has started, its state, and that it responds.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use crate::assemble::{Snapshot, SnapshotSource};
+
+/// The longest pause between two reports, so that `systemctl status` is up to date.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Reports the relay's state to systemd until the returned value is dropped.
+pub fn start(source: &SnapshotSource) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+        let watchdog = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
+        tasks.spawn(keep(socket, watchdog.map(Duration::from_micros), SnapshotSource::clone(source)));
+    }
+    tasks
+}
+
+/// Reports in a loop; `watchdog` is the time after which systemd restarts a relay that does not report.
+async fn keep(socket: OsString, watchdog: Option<Duration>, source: SnapshotSource) {
+    // Twice in that time, as sd_watchdog_enabled(3) advises.
+    let mut heartbeat =
+        tokio::time::interval(watchdog.map_or(PAUSE, |limit| PAUSE.min(limit / 2)).max(Duration::from_millis(1)));
+    loop {
+        heartbeat.tick().await;
+        if let Err(error) = send(&socket, &report(&source())) {
+            warn!(%error, "the state of the relay could not be reported to systemd");
+            return;
+        }
+    }
+}
+
+/// Writes the report. `READY` means that the relay has started, not that events are published: an outage must not fail a start.
+fn report(snapshot: &Snapshot) -> String {
+    let status = snapshot.dead.as_ref().or(snapshot.not_ready.as_ref()).map_or("events flow", String::as_str);
+    // A line break would begin another variable.
+    let status = status.replace(['\r', '\n'], " ");
+    let heartbeat = if snapshot.dead.is_none() { "WATCHDOG=1\n" } else { "" };
+    format!("READY=1\n{heartbeat}STATUS={status}\n")
+}
+
+fn send(socket: &OsString, report: &str) -> io::Result<()> {
+    let sender = UnixDatagram::unbound()?;
+    // A receiver that does not read must not block the relay.
+    sender.set_nonblocking(true)?;
+    match sender.send_to(report.as_bytes(), socket) {
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn a_relay_that_does_not_respond_is_silent_towards_the_watchdog() {
+        let reported = |dead: Option<&str>, not_ready: Option<&str>| {
+            let (dead, not_ready) = (dead.map(str::to_owned), not_ready.map(str::to_owned));
+            report(&Snapshot { dead, not_ready, standby: false, status: Value::Null })
+        };
+        assert_eq!(reported(None, None), "READY=1\nWATCHDOG=1\nSTATUS=events flow\n");
+        assert_eq!(reported(None, Some("no\nREADY=0")), "READY=1\nWATCHDOG=1\nSTATUS=no READY=0\n");
+        assert_eq!(reported(Some("stuck"), Some("x")), "READY=1\nSTATUS=stuck\n");
+    }
+}

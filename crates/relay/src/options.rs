@@ -1,0 +1,181 @@
+//! The options of a relay. The comments name the sections and keys of the configuration that set them.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use http::{HeaderMap, Uri};
+use waljet_fault::Fault;
+use waljet_jetstream::{LaneOptions, NatsOptions, StreamOptions};
+use waljet_pipeline::poll::PollOptions;
+use waljet_pipeline::{
+    Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
+    RetryOptions, Route, WindowOptions,
+};
+use waljet_postgres::{SourceOptions, TableName};
+
+/// Everything that a relay needs to know.
+#[derive(Clone, Debug)]
+pub struct RelayOptions {
+    /// `[postgres]`, and the table and columns of `[outbox]`.
+    pub source: SourceOptions,
+    /// `[poll]`.
+    pub poll: PollOptions,
+    /// `[outbox]`.
+    pub outbox: OutboxOptions,
+    /// The optional columns of each outbox table that only its preset names.
+    pub assumed: Vec<Vec<String>>,
+    /// `[route]`.
+    pub route: Route,
+    /// `[headers]`.
+    pub headers: HeaderOptions,
+    /// `[nats]`: the servers.
+    pub nats: NatsOptions,
+    /// `[nats]`: the stream.
+    pub stream: StreamOptions,
+    /// `[publisher]`, and how many events of the window can be in flight.
+    pub lane: LaneOptions,
+    /// `[window]`.
+    pub window: WindowOptions,
+    /// `[checkpoint]`.
+    pub checkpoint: CheckpointOptions,
+    /// Whether missing events are published from the table after a slot was lost.
+    pub catches_up: bool,
+    /// `[replay]`.
+    pub replay_window: ReplayWindow,
+    /// `[retention]`.
+    pub retention: Retention,
+    /// `[retry]`.
+    pub retry: RetryOptions,
+    /// `[dead_letter]`: how dead letters are handled.
+    pub dead_letters: DeadLetterOptions,
+    /// `[dead_letter]`: where they are kept.
+    pub dead_letter_store: DeadLetterStore,
+    /// `[metrics]`.
+    pub labels: LabelOptions,
+    /// `[tracing]`; `None` if it is off.
+    pub tracing: Option<TracingOptions>,
+    /// Tracing variables that are ignored, each with the reason.
+    pub ignored: Vec<String>,
+    /// `shutdown.drain_timeout`.
+    pub drain_timeout: Duration,
+}
+
+impl RelayOptions {
+    /// Returns whether the tables are polled.
+    pub fn polls(&self) -> bool {
+        self.source.polled.is_some()
+    }
+
+    /// Returns how events become messages.
+    pub fn making(&self) -> MessageOptions {
+        MessageOptions { outbox: self.outbox.clone(), route: self.route.clone(), headers: self.headers.clone() }
+    }
+
+    /// Returns the configuration for SQL queries: without optional columns that the preset names but the table does not have.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn fitted(&self) -> Result<Self, Fault> {
+        let mut options = self.clone();
+        for (table, (source, assumed)) in
+            options.outbox.tables.iter_mut().zip(self.source.tables.iter().zip(&self.assumed))
+        {
+            let Columns { sequence, xid, created_at, .. } = &mut table.columns;
+            let assumed = |column: &Option<String>| column.as_ref().is_some_and(|name| assumed.contains(name));
+            if ![&*sequence, &*xid, &*created_at].into_iter().any(assumed) {
+                continue;
+            }
+            let found = waljet_postgres::columns(&self.source.connect, &source.name).await?;
+            for column in [sequence, xid, created_at] {
+                if assumed(column) && column.as_ref().is_some_and(|name| !found.contains(name)) {
+                    *column = None;
+                }
+            }
+        }
+        Ok(options)
+    }
+
+    /// Returns the outbox tables, each with its name.
+    pub fn tables(&self) -> impl Iterator<Item = (&OutboxTable, &TableName)> {
+        self.outbox.tables.iter().zip(self.source.tables.iter().map(|table| &table.name))
+    }
+
+    /// Returns the names of the outbox tables, for people.
+    pub fn table_names(&self) -> String {
+        self.tables().map(|(_, name)| name.to_string()).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// How outbox tables are cleaned up.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// The method; `None` if clean-up is off.
+    pub mode: Option<RetentionMode>,
+    /// How long rows are kept.
+    pub keep: Duration,
+    /// The pause between two clean-ups.
+    pub interval: Duration,
+    /// The time range of one partition.
+    pub partition: Duration,
+    /// Whether old partitions are detached instead of dropped.
+    pub detach: bool,
+}
+
+/// How rows are removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetentionMode {
+    /// In small batches.
+    Delete,
+    /// With their partition.
+    Partitions,
+}
+
+/// How the relay's position is stored for the next start.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckpointOptions {
+    /// Where.
+    pub store: CheckpointStore,
+    /// The shortest time between two writes.
+    pub interval: Duration,
+}
+
+/// Where the checkpoint is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckpointStore {
+    /// In a table of the source database.
+    Postgres,
+    /// In a JetStream bucket.
+    Nats,
+    /// Nowhere.
+    None,
+}
+
+/// Where dead letters are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadLetterStore {
+    /// In tables of the source database.
+    Postgres,
+    /// In a JetStream bucket.
+    Nats,
+}
+
+/// Where traces are sent, and which events are traced.
+#[derive(Clone, Debug)]
+pub struct TracingOptions {
+    /// Where they are sent to.
+    pub endpoint: Uri,
+    /// Sent with them; the values are marked as sensitive.
+    pub headers: HeaderMap,
+    /// The resource attributes that describe the relay.
+    pub resource: BTreeMap<String, String>,
+    /// The share of events without a context that are traced.
+    pub sample_ratio: f64,
+    /// How long a request may take.
+    pub timeout: Duration,
+    /// The authorities that the collector's certificate may come from, instead of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// The stream, which spans are named after.
+    pub stream: String,
+}

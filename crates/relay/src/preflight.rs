@@ -1,0 +1,263 @@
+//! The checks of both servers: made by `check`, and by `run` before it starts.
+
+use serde_json::{Value, json};
+use waljet_fault::{Action, Check, Code, Fault, Finding};
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
+use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SLOT_MISSING, TABLE_MISSING};
+use waljet_postgres::{CLEAN_UP, SharedControl, TableName, check_clean_up};
+
+use crate::checkpoint::Store;
+use crate::dead_letters::RelayDeadLetters;
+use crate::gap;
+use crate::retention::cleans_up;
+use crate::{CheckpointStore, DeadLetterStore, RelayOptions};
+
+/// The codes for missing objects that `waljet init` creates.
+const MADE_BY_INIT: [Code; 6] =
+    [SLOT_MISSING, TABLE_MISSING, PUBLICATION_MISSING, STREAM_MISSING, CHECKPOINT_MISSING, DEAD_LETTERS_MISSING];
+
+/// The hint of a warning about something that `waljet init` creates.
+const INIT: &str = "waljet init";
+
+/// What the checks of both servers found.
+#[derive(Debug)]
+pub struct Preflight {
+    /// The checks of the database.
+    pub postgres: Vec<Check>,
+    /// The checks of the broker.
+    pub nats: Vec<Check>,
+    /// The checks of webhooks, which a relay does not make.
+    pub deliver: Vec<Check>,
+    /// Faults for `check` that are only warnings for `run`, because the relay works until the problem really occurs.
+    strict: Vec<Check>,
+}
+
+impl Preflight {
+    /// Checks both servers at the same time. The connection to the database is left in `control`.
+    pub async fn make(config: &RelayOptions, control: &SharedControl) -> Self {
+        let postgres = waljet_postgres::check(&config.source, control);
+        let nats = waljet_jetstream::check(&config.nats, &config.stream);
+        let store = Store::new(config, SharedControl::default());
+        let letters = RelayDeadLetters::new(config);
+        let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
+        let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
+        let (mut postgres, mut nats, checkpoint, letters, clean_up) =
+            tokio::join!(postgres, nats, Box::pin(store.check()), Box::pin(letters.check()), Box::pin(clean_up));
+        // If a server does not answer, its first check has already reported that.
+        let reached = |checks: &[Check]| checks.len() > 1;
+        match config.checkpoint.store {
+            CheckpointStore::Nats if reached(&nats) => nats.push(checkpoint),
+            CheckpointStore::Postgres | CheckpointStore::None if reached(&postgres) => postgres.push(checkpoint),
+            _ => {}
+        }
+        match config.dead_letter_store {
+            DeadLetterStore::Nats if reached(&nats) => nats.extend(letters),
+            DeadLetterStore::Postgres if reached(&postgres) => postgres.extend(letters),
+            _ => {}
+        }
+        if reached(&postgres) {
+            postgres.extend(clean_up);
+        }
+        hint_at_init(&mut postgres);
+        gap::look(config, &mut postgres).await;
+        let strict = soften(&mut postgres);
+        Self { postgres, nats, deliver: Vec::new(), strict }
+    }
+
+    /// Compares the slot with the stored checkpoint, for `waljet check`; a relay does so when it starts.
+    pub async fn compare_checkpoint(&mut self, config: &RelayOptions) {
+        for check in self.strict.drain(..) {
+            if let Some(softened) = self.postgres.iter_mut().find(|other| other.name == check.name) {
+                *softened = check;
+            }
+        }
+        if let Some(fault) = gap::moved(config).await {
+            self.postgres.push(Check::fault("gap", fault));
+        }
+    }
+
+    /// Returns all checks, each with the name of its server.
+    pub fn checks(&self) -> impl Iterator<Item = (&'static str, &Check)> {
+        let postgres = self.postgres.iter().map(|check| ("postgres", check));
+        postgres
+            .chain(self.nats.iter().map(|check| ("nats", check)))
+            .chain(self.deliver.iter().map(|check| ("deliver", check)))
+    }
+
+    /// Returns whether any check found a fault.
+    pub fn has_fault(&self) -> bool {
+        self.checks().any(|(_, check)| matches!(check.finding, Finding::Fault(_)))
+    }
+
+    /// Returns the faults: first those that stop the start, then those that may be temporary.
+    pub fn into_faults(self) -> (Vec<Fault>, Vec<Fault>) {
+        let faults = self.postgres.into_iter().chain(self.nats).filter_map(|check| match check.finding {
+            Finding::Fault(fault) => Some(fault),
+            Finding::Good(_) | Finding::Warning { .. } => None,
+        });
+        faults.partition(|fault| fault.action != Action::Retry)
+    }
+
+    /// Says how many faults there are, and what to type next; `runs` says whether a relay is running.
+    pub fn summary(&self, runs: bool) -> String {
+        let (mut faults, mut made_by_init, mut warnings, mut init) = (0, 0, 0, false);
+        for (_, check) in self.checks() {
+            match &check.finding {
+                Finding::Good(_) => {}
+                Finding::Warning { hint, .. } => {
+                    warnings += 1;
+                    init |= hint == INIT;
+                }
+                Finding::Fault(fault) => {
+                    faults += 1;
+                    // Where events may be missing, a new slot would only hide it.
+                    made_by_init += usize::from(MADE_BY_INIT.contains(&fault.code) && fault.action != Action::Gap);
+                }
+            }
+        }
+        let count = |count: usize, what: &str| match count {
+            0 => format!("no {what}s"),
+            1 => format!("1 {what}"),
+            _ => format!("{count} {what}s"),
+        };
+        let next = match faults {
+            0 if init => INIT,
+            0 if runs => "waljet status",
+            0 => "waljet run",
+            _ if made_by_init == faults => INIT,
+            _ => "do what the hints say, then type: waljet check",
+        };
+        format!("\n{}, {}; next: {next}\n", count(faults, "fault"), count(warnings, "warning"))
+    }
+
+    /// Returns the checks as JSON: an array of objects.
+    pub fn to_json(&self) -> Value {
+        self.checks().map(|(end, check)| as_json(end, check)).collect()
+    }
+}
+
+/// Without the table, no SQL statement can create its publication. So the hint is `waljet init`, which creates both.
+fn hint_at_init(checks: &mut [Check]) {
+    let is = |check: &Check, code: Code| matches!(&check.finding, Finding::Fault(fault) if fault.code == code);
+    if !checks.iter().any(|check| is(check, TABLE_MISSING)) {
+        return;
+    }
+    for check in checks {
+        if let Finding::Fault(fault) = &mut check.finding
+            && fault.code == PUBLICATION_MISSING
+        {
+            fault.hint = Some(INIT.to_owned());
+        }
+    }
+}
+
+/// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique without a unique index,
+/// and a relay that may not clean up can still publish.
+fn soften(checks: &mut [Check]) -> Vec<Check> {
+    let mut strict = Vec::new();
+    for check in checks {
+        if let Finding::Fault(fault) = &check.finding
+            && (fault.code == SAME_ID || check.name == CLEAN_UP && fault.code == PRIVILEGE)
+        {
+            let hint = fault.hint.clone().unwrap_or_default();
+            let warning = Check::warning(check.name.clone(), fault.message.clone(), hint);
+            strict.push(std::mem::replace(check, warning));
+        }
+    }
+    strict
+}
+
+/// Returns one check as JSON. Scripts rely on the member names.
+fn as_json(end: &str, check: &Check) -> Value {
+    let mut object = json!({ "end": end, "check": check.name });
+    match &check.finding {
+        Finding::Good(found) => {
+            object["result"] = json!("ok");
+            object["message"] = json!(found);
+        }
+        Finding::Warning { message, hint } => {
+            object["result"] = json!("warning");
+            object["message"] = json!(message);
+            object["hint"] = json!(hint);
+        }
+        Finding::Fault(fault) => {
+            object["result"] = json!("fault");
+            object["message"] = json!(fault.message);
+            object["code"] = json!(fault.code);
+            object["action"] = json!(fault.action);
+            object["causes"] = json!(fault.causes());
+            object["hint"] = json!(fault.hint);
+        }
+    }
+    object
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_fault::Code;
+
+    use super::*;
+
+    fn preflight() -> Preflight {
+        let fault = |code, action, message: &str| Fault::acting(Code::halt(code), action, message).hint("fix it");
+        Preflight {
+            postgres: vec![
+                Check::good("wal_level", "logical"),
+                Check::warning("slot limit", "max_slot_wal_keep_size is not set", "ALTER SYSTEM ..."),
+                Check::fault("slot", fault("slot-active", Action::Retry, "slot \"w\" is in use").cause("PID 12")),
+            ],
+            nats: vec![Check::fault("stream", fault("stream-sealed", Action::Halt, "stream \"O\" is sealed"))],
+            deliver: Vec::new(),
+            strict: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_summary_names_the_one_command_to_type_next() {
+        let of = |codes: &[Code], hint: Option<&str>| {
+            let postgres = codes.iter().map(|code| Check::fault("x", Fault::new(*code, "x"))).collect();
+            let nats = hint.map(|hint| Check::warning("y", "y", hint)).into_iter().collect();
+            Preflight { postgres, nats, deliver: Vec::new(), strict: Vec::new() }
+        };
+        assert_eq!(of(&[], None).summary(false), "\nno faults, no warnings; next: waljet run\n");
+        assert_eq!(of(&[], Some("z")).summary(true), "\nno faults, 1 warning; next: waljet status\n");
+        assert_eq!(of(&[], Some("waljet init")).summary(false), "\nno faults, 1 warning; next: waljet init\n");
+        assert_eq!(
+            of(&[SLOT_MISSING, STREAM_MISSING], None).summary(false),
+            "\n2 faults, no warnings; next: waljet init\n"
+        );
+        let then = "\n2 faults, no warnings; next: do what the hints say, then type: waljet check\n";
+        assert_eq!(of(&[SLOT_MISSING, PRIVILEGE], None).summary(false), then);
+    }
+
+    #[test]
+    fn faults_that_may_heal_are_separated_from_those_that_end_a_start() {
+        assert!(preflight().has_fault());
+        let (ends, heals) = preflight().into_faults();
+        let codes = |faults: Vec<Fault>| faults.into_iter().map(|fault| fault.code.name()).collect::<Vec<_>>();
+        assert_eq!((codes(ends), codes(heals)), (vec!["stream-sealed"], vec!["slot-active"]));
+    }
+
+    #[test]
+    fn ids_that_may_repeat_are_a_fault_to_check_and_keep_no_relay_from_starting() {
+        let mut checks =
+            vec![Check::good("a", "b"), Check::fault("ids", Fault::new(SAME_ID, "may repeat").hint("fix it"))];
+        let strict = soften(&mut checks);
+        assert!(matches!(&checks[1].finding, Finding::Warning { hint, .. } if hint == "fix it"));
+        assert!(matches!(&strict[..], [Check { finding: Finding::Fault(_), .. }]));
+    }
+
+    #[test]
+    fn json_names_result_code_and_remedy() {
+        let json = preflight().to_json();
+        assert_eq!(json[0], json!({ "end": "postgres", "check": "wal_level", "result": "ok", "message": "logical" }));
+        assert_eq!(
+            json[2],
+            json!({
+                "end": "postgres", "check": "slot", "result": "fault", "message": "slot \"w\" is in use",
+                "code": "slot-active", "action": "retry", "causes": ["PID 12"], "hint": "fix it",
+            })
+        );
+    }
+}

@@ -1,0 +1,128 @@
+//! State that lives as long as the process: the pause, and the recent history for `/status`.
+//!
+//! A process may run several relays, one after the other: a gap ends the first, the second is a catch-up, and then a normal relay follows.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use waljet_event::{Timestamp, headers};
+use waljet_pipeline::{Changes, Part, Pause};
+
+use waljet_job::now;
+
+/// The time between two samples.
+pub const EVERY: Duration = Duration::from_secs(2);
+
+/// How many samples are kept: those of five minutes.
+const KEPT: usize = 150;
+
+/// Shared by all relays of a process, the admin endpoint and its actions. Clones share the same state.
+#[derive(Clone, Debug)]
+pub struct ProcessState {
+    /// Pauses the relay.
+    pub pause: Pause,
+    /// Recent changes of state.
+    pub changes: Changes,
+    /// Recent samples.
+    samples: Arc<Mutex<VecDeque<Sample>>>,
+    started: Timestamp,
+}
+
+impl Default for ProcessState {
+    fn default() -> Self {
+        Self { pause: Pause::default(), changes: Changes::new(now), samples: Arc::default(), started: now() }
+    }
+}
+
+/// The state of a relay at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// When.
+    pub at: Timestamp,
+    /// Events that were in the stream by then, by this relay's count.
+    pub events: u64,
+    /// Events that were in flight.
+    pub in_flight: usize,
+    /// WAL that was written and not confirmed, if that is known.
+    pub lag_bytes: Option<u64>,
+    /// The age of the oldest event that was not stored, if it is known.
+    pub lag_seconds: Option<f64>,
+}
+
+/// The samples in `/status`, in columns, oldest first. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+struct Samples {
+    every_seconds: u64,
+    unix_seconds: Vec<f64>,
+    events: Vec<u64>,
+    in_flight: Vec<usize>,
+    lag_bytes: Vec<Option<u64>>,
+    lag_seconds: Vec<Option<f64>>,
+}
+
+impl ProcessState {
+    /// Remembers a sample.
+    pub fn sample(&self, sample: Sample) {
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.len() == KEPT {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+
+    /// Notes something that happened to the process, or that somebody asked of it.
+    pub fn note(&self, what: impl Into<String>) {
+        self.changes.note(Part::Relay, None, what);
+    }
+
+    /// Adds the pause and the recent history to a status.
+    pub fn add_to(&self, status: &mut Value) {
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = Samples {
+            every_seconds: EVERY.as_secs(),
+            unix_seconds: samples.iter().map(|sample| tenths(sample.at.unix_micros() as f64 / 1e6)).collect(),
+            events: samples.iter().map(|sample| sample.events).collect(),
+            in_flight: samples.iter().map(|sample| sample.in_flight).collect(),
+            lag_bytes: samples.iter().map(|sample| sample.lag_bytes).collect(),
+            lag_seconds: samples.iter().map(|sample| sample.lag_seconds.map(tenths)).collect(),
+        };
+        status["started_at"] = json!(headers::commit_time(self.started));
+        status["paused"] = json!(self.pause.current());
+        status["changes"] = json!(self.changes.latest());
+        status["samples"] = json!(samples);
+    }
+}
+
+/// Rounds seconds to tenths.
+fn tenths(seconds: f64) -> f64 {
+    (seconds * 10.0).round() / 10.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_five_minutes_are_reported_in_columns() {
+        let process = ProcessState::default();
+        for second in 0..400 {
+            let at = Timestamp::from_unix_micros(second * 1_000_000);
+            process.sample(Sample {
+                at,
+                events: second as u64,
+                in_flight: 1,
+                lag_bytes: Some(2),
+                lag_seconds: Some(0.26),
+            });
+        }
+        let mut status = json!({ "ready": true });
+        process.add_to(&mut status);
+        let column = |name: &str| status["samples"][name].as_array().map(|column| (column.len(), column[0].clone()));
+        assert_eq!(column("unix_seconds"), Some((KEPT, json!(250.0))));
+        assert_eq!(column("lag_seconds"), Some((KEPT, json!(0.3))));
+        assert_eq!((&status["ready"], &status["paused"]), (&json!(true), &Value::Null));
+    }
+}

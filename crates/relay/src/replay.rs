@@ -1,0 +1,522 @@
+//! Replay: events are published again, as marked copies, while the relay runs.
+//!
+//! ```text
+//!  range ──► WAL as far as the slot holds it ──► count ──► once more, as copies ──► stream
+//!        └─► outbox table, otherwise         ──┘
+//! ```
+//!
+//! See `docs/decisions/0008`.
+
+mod removed;
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use waljet_event::{Lsn, Timestamp, headers};
+use waljet_fault::{Fault, shell_option};
+use waljet_jetstream::{ModeChoice, SeekTarget};
+use waljet_pipeline::{
+    Columns, NoCheckpoints, OutboxTable, Places, ReplayWindow, Republish, Selection, Survey, survey,
+};
+use waljet_postgres::error::{COLUMN_MISSING, REPLAY_WINDOW};
+use waljet_postgres::{
+    ReplayRows, ReplaySource, ReplayTable, SourceState, TableName, TableSource, end_of_wal, server_time,
+};
+
+pub use self::removed::Removed;
+use crate::RelayOptions;
+use crate::assemble::{Gap, RelayParts, Run, Views, assemble_with};
+use crate::drive::{Ended, drive};
+use crate::error::REPLAY;
+use crate::process_state::ProcessState;
+use crate::source::is_read;
+use waljet_job::Failure;
+use waljet_job::Shutdown;
+use waljet_job::halt;
+
+/// The longest name of a run: it is part of each copy's message id.
+const MAX_RUN_LENGTH: usize = 64;
+/// The length of a generated run name.
+const RUN_LETTERS: usize = 8;
+
+/// Where events are read from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum From {
+    /// The WAL if it has the whole range, otherwise the table
+    Auto,
+    /// The WAL that the slot holds
+    Wal,
+    /// The outbox table
+    Table,
+}
+
+impl From {
+    /// Returns the value of `--from`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Wal => "wal",
+            Self::Table => "table",
+        }
+    }
+}
+
+/// What the user requested.
+#[derive(Clone, Debug)]
+pub struct Asked {
+    /// Commit LSNs from here on.
+    pub from_lsn: Option<Lsn>,
+    /// Commit LSNs before this.
+    pub to_lsn: Option<Lsn>,
+    /// Committed from here on.
+    pub since: Option<Timestamp>,
+    /// Committed before this.
+    pub until: Option<Timestamp>,
+    /// Only these events.
+    pub ids: Vec<String>,
+    /// Only those of these ordering keys.
+    pub aggregates: Vec<(String, String)>,
+    /// Where from.
+    pub from: From,
+    /// The template of other subjects.
+    pub subject: Option<String>,
+    /// The stream that stores these subjects.
+    pub stream: Option<String>,
+    /// Events per second.
+    pub rate: Option<NonZeroU32>,
+    /// The run that is continued.
+    pub run: Option<String>,
+    /// Whether the events are published, or only counted.
+    pub publish: bool,
+}
+
+impl Asked {
+    /// Returns the request as command-line arguments.
+    fn arguments(&self) -> String {
+        let mut all = Vec::new();
+        let mut add = |name: &str, value: Option<String>| all.extend(value.map(|value| shell_option(name, &value)));
+        add("--run", self.run.clone());
+        add("--from", Some(self.from.name().to_owned()));
+        add("--from-lsn", self.from_lsn.map(|lsn| lsn.to_string()));
+        add("--to-lsn", self.to_lsn.map(|lsn| lsn.to_string()));
+        add("--since", self.since.and_then(headers::commit_time));
+        add("--until", self.until.and_then(headers::commit_time));
+        for id in &self.ids {
+            add("--id", Some(id.clone()));
+        }
+        for (kind, id) in &self.aggregates {
+            add("--aggregate", Some(format!("{kind}/{id}")));
+        }
+        add("--subject", self.subject.clone());
+        add("--stream", self.stream.clone());
+        add("--rate", self.rate.map(|rate| rate.to_string()));
+        all.join(" ")
+    }
+}
+
+/// A range whose events are counted, and that can be published.
+pub struct Prepared {
+    /// With the replay's own route, stream and lane.
+    config: RelayOptions,
+    /// The request, with all missing values filled in.
+    asked: Asked,
+    origin: ReplayOrigin,
+    republish: Republish,
+    /// Whether the user named an earlier run.
+    continued: bool,
+    /// What the range holds. Of the table only the number of events is known.
+    pub survey: Survey,
+    /// Why the running relay prevents this replay.
+    pub hindrance: Option<Fault>,
+    /// The events of the range that are in the stream only, since their rows were removed from the table.
+    pub removed: Option<Removed>,
+}
+
+/// What the events are read from.
+enum ReplayOrigin {
+    /// The WAL; the second source holds it until the first has its own copy of the slot.
+    Wal(Box<ReplaySource>, Box<ReplaySource>),
+    Table(Box<TableSource>),
+}
+
+/// Finds the range and counts what is in it; publishes nothing. `on_progress` gets the LSN that is reached, and the end.
+///
+/// # Errors
+///
+/// The range is not available, or the destination cannot accept the events.
+pub async fn prepare(
+    relay: &RelayOptions,
+    asked: Asked,
+    mut on_progress: impl FnMut(Lsn, Lsn) + Send,
+) -> Result<Prepared, Fault> {
+    let continued = asked.run.is_some();
+    let run = asked.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
+    let relay = &relay.fitted().await?;
+    let mut asked = Asked { run: Some(run.clone()), ..asked };
+    let (config, hindrance) = destination(relay, &asked).await?;
+    let rate = asked.rate;
+    if let Some(begins) = reads_wal(relay, &asked).await? {
+        let from_lsn = asked.from_lsn.or(begins);
+        let from = Asked { from_lsn, ..asked.clone() };
+        let selection = selection(&from, end_of_wal(&config.source.connect).await?);
+        match from_wal(&config, &from, &selection, &mut on_progress).await {
+            Ok((origin, survey)) => {
+                let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
+                asked = Asked { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..asked };
+                let republish = Republish { run, selection, places: Places::Known, rate };
+                return Ok(Prepared { config, asked, origin, republish, continued, survey, hindrance, removed: None });
+            }
+            // The slot has advanced since it was checked.
+            Err(fault) if fault.code == REPLAY_WINDOW && asked.from == From::Auto && asked.from_lsn.is_none() => {}
+            Err(fault) => return Err(fault),
+        }
+    }
+    asked.from = From::Table;
+    let (source, events) = from_table(&config, &asked).await?;
+    // What is committed from now on is not included, also if this run is continued later; ids need no such limit. There is none either
+    // if it would leave out a row, such as one with a time in the future.
+    if asked.until.is_none() && asked.ids.is_empty() {
+        let now = server_time(&config.source.connect).await?;
+        if let Some(time) = headers::commit_time(now)
+            && source.is_before(&replay_tables(&config, false)?, &time).await?
+        {
+            asked.until = Some(now);
+        }
+    }
+    let removed = removed::count(relay, &asked, events).await;
+    let survey = Survey { events, ..Survey::default() };
+    let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
+    let origin = ReplayOrigin::Table(Box::new(source));
+    Ok(Prepared { config, asked, origin, republish, continued, survey, hindrance, removed })
+}
+
+/// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
+async fn reads_wal(relay: &RelayOptions, asked: &Asked) -> Result<Option<Option<Lsn>>, Fault> {
+    match (wanted(asked)?, asked.since) {
+        (From::Wal, _) if relay.polls() => {
+            Err(halt(REPLAY, "postgres.source is \"poll\", so there is no WAL to replay from")
+                .hint("select the events with --since, --until, --id or --aggregate"))
+        }
+        _ if relay.polls() => Ok(None),
+        // Logical messages exist only in the WAL.
+        (From::Auto, None) if relay.outbox.tables.is_empty() => Ok(Some(None)),
+        (From::Table, _) | (From::Auto, None) => Ok(None),
+        (From::Auto, Some(since)) => Ok(wal_covers(relay, since).await?.map(Some)),
+        (From::Wal, Some(since)) if asked.from_lsn.is_none() => {
+            let begins = wal_covers(relay, since).await?.ok_or_else(|| {
+                let what = format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot);
+                halt(REPLAY_WINDOW, what)
+                    .hint("waljet replay --since TIME --from table; replay.window keeps WAL for longer")
+            })?;
+            Ok(Some(Some(begins)))
+        }
+        (From::Wal, _) => Ok(Some(None)),
+    }
+}
+
+/// Returns which source can serve the request.
+fn wanted(asked: &Asked) -> Result<From, Fault> {
+    if asked.from_lsn.is_none() && asked.to_lsn.is_none() {
+        return Ok(asked.from);
+    }
+    if asked.from == From::Table {
+        let what = "rows of the table have no LSN: --from table works only with --since, --until, --id and --aggregate";
+        return Err(halt(REPLAY, what).hint("waljet seek --lsn LSN shows when the events of a position were committed"));
+    }
+    if asked.from_lsn.is_none() && asked.since.is_none() {
+        return Err(
+            halt(REPLAY, "--to-lsn alone does not say where to begin").hint("add --from-lsn LSN or --since TIME")
+        );
+    }
+    Ok(From::Wal)
+}
+
+/// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or if that is not known.
+async fn wal_covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
+    let (nats, stream, space) = (&relay.nats, &relay.stream.stream, &relay.stream.subject_space);
+    let slot = waljet_postgres::slot::show(&relay.source.connect, &relay.source.slot).await?;
+    let Some(begins) = slot.and_then(|slot| slot.confirmed_flush) else { return Ok(None) };
+    let client = waljet_jetstream::connect(nats).await?;
+    let found = waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(since)).await?;
+    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may be gone.
+    let tells = found.sequence > found.first_sequence && found.deleted == 0;
+    if !tells && !waljet_jetstream::is_whole(&client, nats, stream).await? {
+        return Ok(None);
+    }
+    // What the stream does not hold yet is still in the slot.
+    Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
+}
+
+fn selection(asked: &Asked, end: Lsn) -> Selection {
+    Selection {
+        from: asked.from_lsn.unwrap_or(Lsn::ZERO),
+        to: asked.to_lsn.map_or(end, |to| to.min(end)),
+        since: asked.since,
+        until: asked.until,
+        ids: asked.ids.iter().cloned().collect(),
+        aggregates: asked.aggregates.clone(),
+    }
+}
+
+/// Takes the range from the WAL.
+async fn from_wal(
+    config: &RelayOptions,
+    asked: &Asked,
+    selection: &Selection,
+    on_progress: &mut (impl FnMut(Lsn, Lsn) + Send),
+) -> Result<(ReplayOrigin, Survey), Fault> {
+    let mut kept = ReplaySource::new(config.source.clone(), asked.from_lsn, selection.to);
+    let survey = survey(&mut kept, config.making(), selection, |_| {}, |at| on_progress(at, selection.to)).await?;
+    let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
+    let options = waljet_postgres::SourceOptions { slot, ..config.source.clone() };
+    let source = ReplaySource::new(options, asked.from_lsn, selection.to);
+    Ok((ReplayOrigin::Wal(Box::new(source), Box::new(kept)), survey))
+}
+
+/// Begins to read the tables.
+async fn from_table(config: &RelayOptions, asked: &Asked) -> Result<(TableSource, u64), Fault> {
+    let text = |time: Option<Timestamp>| time.and_then(headers::commit_time);
+    TableSource::replay(&ReplayRows {
+        connect: config.source.connect.clone(),
+        tables: replay_tables(config, asked.ids.len() == 1)?,
+        since: text(asked.since),
+        until: text(asked.until),
+        ids: asked.ids.clone(),
+        aggregates: asked.aggregates.clone(),
+        last: None,
+    })
+    .await
+}
+
+/// Returns what is read of each table. For `one` event, the order of the rows does not matter.
+pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable>, Fault> {
+    if config.outbox.tables.is_empty() {
+        let what = "there is no table to read from: events are logical messages";
+        return Err(halt(REPLAY, what).hint("use waljet replay --from wal; replay.window sets how long WAL is kept"));
+    }
+    let read = |(table, name): (&OutboxTable, &TableName)| {
+        let Columns { id, aggregate_type, aggregate_id, sequence, created_at, .. } = table.columns.clone();
+        let Some(order) = sequence.or_else(|| created_at.clone()).or_else(|| one.then(|| id.clone())) else {
+            let what = format!("the order in which the rows of {name} were inserted is not known");
+            return Err(halt(COLUMN_MISSING, what).hint(
+                "set outbox.columns.sequence to a column that grows with each insert, or outbox.columns.created_at to one with its time",
+            ));
+        };
+        Ok(ReplayTable {
+            table: name.clone(),
+            order,
+            id,
+            ids: config.outbox.event_ids(table),
+            aggregate_type,
+            aggregate_id,
+            created_at,
+        })
+    };
+    config.tables().map(read).collect()
+}
+
+/// Returns the configuration with the replay's own route, stream and lane. If the running relay prevents the replay, that is an error when
+/// publishing, and is only returned when counting.
+async fn destination(relay: &RelayOptions, asked: &Asked) -> Result<(RelayOptions, Option<Fault>), Fault> {
+    let mut config = relay.clone();
+    if let Some(template) = &asked.subject {
+        config = routed(config, template)?;
+        let client = waljet_jetstream::connect(&config.nats).await?;
+        let space = &config.stream.subject_space;
+        let stream = waljet_jetstream::stream_of(&client, &config.nats, space).await?;
+        if let Some(named) = asked.stream.as_ref().filter(|named| **named != stream) {
+            let what = format!("stream {named:?} does not take subjects of {space:?}: {stream:?} does");
+            return Err(halt(REPLAY, what).hint("choose another --subject, or omit --stream"));
+        }
+        config.stream.stream = stream;
+    }
+    let mut hindrance = None;
+    if config.stream.stream == relay.stream.stream {
+        match disturbs_nobody(relay, if asked.publish { RELEASE } else { Duration::ZERO }).await {
+            Err(fault) if fault.code == REPLAY && !asked.publish => hindrance = Some(fault),
+            disturbs => disturbs?,
+        }
+    }
+    config.lane.mode = ModeChoice::Auto;
+    config.replay_window = ReplayWindow::default();
+    Ok((config, hindrance))
+}
+
+/// Returns the configuration with other subjects.
+pub fn routed(mut config: RelayOptions, template: &str) -> Result<RelayOptions, Fault> {
+    config.route = config.route.with_template(template).map_err(|why| {
+        halt(REPLAY, format!("--subject {template:?} is not a valid subject template: {why}"))
+            .hint("begin with fixed text and put fields in braces, such as replay.{aggregate_type}.{event_type}")
+    })?;
+    config.stream.subject_space = config.route.subject_space();
+    config.outbox = config.outbox.reading(&config.route.columns_of(""));
+    Ok(config)
+}
+
+/// How long PostgreSQL may take to notice that a relay has ended.
+const RELEASE: Duration = Duration::from_secs(3);
+
+/// Makes sure that a running relay keeps its order while copies go to its stream, too; waits for a relay that is just ending.
+async fn disturbs_nobody(relay: &RelayOptions, patience: Duration) -> Result<(), Fault> {
+    let client = waljet_jetstream::connect(&relay.nats).await?;
+    if waljet_jetstream::works_with_other_publishers(&client, &relay.nats, &relay.stream, relay.lane.mode).await? {
+        return Ok(());
+    }
+    let deadline = Instant::now() + patience;
+    loop {
+        if !is_read(relay).await? {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            break;
+        }
+        tokio::time::sleep(RELEASE / 20).await;
+    }
+    let what = format!(
+        "the running relay has to be the only publisher of stream {:?}: otherwise the order of its events could be lost",
+        relay.stream.stream
+    );
+    Err(halt(REPLAY, what).hint(
+        "stop the relay, replay, and start it again; or publish to another stream with --subject; or run the relay with publisher.mode = \"lanes\", \
+         which keeps the order of each aggregate only",
+    ))
+}
+
+/// Generates a name for a run.
+fn new_run() -> String {
+    std::iter::repeat_with(fastrand::lowercase).take(RUN_LETTERS).collect()
+}
+
+fn checked_run(run: String) -> Result<String, Fault> {
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if !run.is_empty() && run.len() <= MAX_RUN_LENGTH && run.chars().all(fits) {
+        return Ok(run);
+    }
+    let what = format!("--run {run:?}: expected up to {MAX_RUN_LENGTH} letters, digits, '-', '_' and '.'");
+    Err(halt(REPLAY, what).hint("use the name that the interrupted replay printed"))
+}
+
+impl Prepared {
+    /// The name of the run.
+    pub fn run(&self) -> &str {
+        &self.republish.run
+    }
+
+    /// The arguments that continue this run at any time.
+    pub fn again(&self) -> String {
+        self.asked.arguments()
+    }
+
+    /// The stream, and the subjects in it.
+    pub fn destination(&self) -> (&str, &str) {
+        (&self.config.stream.stream, &self.config.stream.subject_space)
+    }
+
+    /// Events per second at most.
+    pub fn rate(&self) -> Option<NonZeroU32> {
+        self.republish.rate
+    }
+
+    /// Whether the events come from the WAL rather than from the table.
+    pub fn is_from_wal(&self) -> bool {
+        matches!(self.origin, ReplayOrigin::Wal(..))
+    }
+
+    /// Publishes the range. `on_progress` is called now and then with its state.
+    ///
+    /// # Errors
+    ///
+    /// A fault that only a person can fix.
+    pub async fn publish(
+        self,
+        shutdown: &mut Shutdown,
+        on_progress: impl FnMut(&Views),
+    ) -> Result<(Ended, Arc<Views>), Failure> {
+        let Self { config, origin, republish, continued, .. } = self;
+        let watch = watch::channel(SourceState::default()).1;
+        let run = Run::Copy { republish: Box::new(republish), continued };
+        match origin {
+            ReplayOrigin::Wal(source, kept) => {
+                let done = source.done();
+                let parts =
+                    RelayParts { source: *source, watch, store: NoCheckpoints, run, process: ProcessState::default() };
+                let ended = drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await;
+                drop(kept);
+                ended
+            }
+            ReplayOrigin::Table(source) => {
+                let done = source.done();
+                let parts =
+                    RelayParts { source: *source, watch, store: NoCheckpoints, run, process: ProcessState::default() };
+                drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    fn asked() -> Asked {
+        Asked {
+            from_lsn: None,
+            to_lsn: None,
+            since: None,
+            until: None,
+            ids: Vec::new(),
+            aggregates: Vec::new(),
+            from: From::Auto,
+            subject: None,
+            stream: None,
+            rate: None,
+            run: None,
+            publish: false,
+        }
+    }
+
+    #[test]
+    fn positions_are_looked_for_in_the_wal_and_need_a_beginning() {
+        assert_eq!(wanted(&Asked { from_lsn: Some(Lsn(1)), ..asked() }).unwrap(), From::Wal);
+        assert_eq!(wanted(&Asked { ids: vec!["a".to_owned()], ..asked() }).unwrap(), From::Auto);
+        let to = Asked { to_lsn: Some(Lsn(9)), ..asked() };
+        assert_eq!(wanted(&to).unwrap_err().code, REPLAY);
+        assert_eq!(wanted(&Asked { since: Some(Timestamp(1)), ..to.clone() }).unwrap(), From::Wal);
+        assert_eq!(wanted(&Asked { from_lsn: Some(Lsn(1)), from: From::Table, ..to }).unwrap_err().code, REPLAY);
+    }
+
+    #[test]
+    fn a_run_is_continued_with_its_resolved_range_and_not_with_what_was_typed() {
+        let table = Asked {
+            run: Some("r".to_owned()),
+            from: From::Table,
+            since: Some(Timestamp::from_unix_micros(0)),
+            aggregates: vec![("order".to_owned(), "it's 7".to_owned())],
+            rate: NonZeroU32::new(5),
+            ..asked()
+        };
+        let typed = "--run r --from table --since 1970-01-01T00:00:00.000000Z --aggregate 'order/it'\\''s 7' --rate 5";
+        assert_eq!(table.arguments(), typed);
+        let wal = Asked { from: From::Wal, from_lsn: Some(Lsn(16)), to_lsn: Some(Lsn(32)), ..asked() };
+        assert_eq!(wal.arguments(), "--from wal --from-lsn 0/10 --to-lsn 0/20");
+    }
+
+    #[test]
+    fn nothing_is_asked_for_that_is_committed_after_the_replay_began() {
+        assert_eq!(selection(&asked(), Lsn(9)).to, Lsn(9));
+        assert_eq!(selection(&Asked { to_lsn: Some(Lsn(20)), ..asked() }, Lsn(9)).to, Lsn(9));
+        assert_eq!(selection(&Asked { to_lsn: Some(Lsn(5)), ..asked() }, Lsn(9)).to, Lsn(5));
+    }
+
+    #[test]
+    fn a_run_has_a_name_that_fits_into_a_message_id() {
+        assert_eq!(checked_run("2026-11_a.b".to_owned()).unwrap(), "2026-11_a.b");
+        assert!(checked_run(new_run()).is_ok());
+        for run in ["", "a b", "a\r\n", "ä", &"a".repeat(65)] {
+            assert_eq!(checked_run(run.to_owned()).unwrap_err().code, REPLAY, "{run:?}");
+        }
+    }
+}

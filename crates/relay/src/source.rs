@@ -1,0 +1,140 @@
+//! Which source a relay reads, as `postgres.source` says.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+use waljet_jetstream::{NatsOptions, StreamOptions};
+use waljet_pipeline::poll::{PollSource, StreamState};
+use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, StreamMark};
+use waljet_postgres::{PolledDatabase, ReplicationSource, SharedControl, SourceState, slot};
+
+use crate::RelayOptions;
+use crate::checkpoint::Store;
+
+/// One of the endless sources.
+#[derive(Debug)]
+pub enum RelaySource {
+    /// A replication slot.
+    Wal(Box<ReplicationSource>),
+    /// The outbox tables.
+    Poll(Box<PollSource<PolledDatabase, Stream>>),
+}
+
+impl RelaySource {
+    /// Makes the configured source, with its state and the store of its checkpoint.
+    pub fn new(config: &RelayOptions) -> (Self, watch::Receiver<SourceState>, Store) {
+        if !config.polls() {
+            let source = ReplicationSource::new(config.source.clone());
+            let (watch, store) = (source.watch(), Store::new(config, source.control()));
+            return (Self::Wal(Box::new(source)), watch, store);
+        }
+        let database = Arc::new(PolledDatabase::new(config.source.clone()));
+        let watch = database.watch();
+        let source = PollSource::new(database, Stream(config.nats.clone(), config.stream.clone()), config.poll);
+        let store = Store::Poll(source.checkpoints());
+        (Self::Poll(Box::new(source)), watch, store)
+    }
+
+    /// Lets the first connection continue despite a gap. For a slot, the pipeline does that.
+    pub fn accepting_gap(self) -> Self {
+        match self {
+            Self::Wal(_) => self,
+            Self::Poll(source) => Self::Poll(Box::new(source.accepting_gap())),
+        }
+    }
+
+    /// Returns where the checks leave their connection.
+    pub fn control(&self) -> SharedControl {
+        match self {
+            Self::Wal(source) => source.control(),
+            Self::Poll(_) => SharedControl::default(),
+        }
+    }
+}
+
+/// Returns whether a relay reads the configured source now.
+pub async fn is_read(config: &RelayOptions) -> Result<bool, Fault> {
+    if config.polls() {
+        return PolledDatabase::new(config.source.clone()).is_owned().await;
+    }
+    Ok(slot::show(&config.source.connect, &config.source.slot).await?.is_some_and(|slot| slot.active_pid.is_some()))
+}
+
+impl Source for RelaySource {
+    async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
+        match self {
+            Self::Wal(source) => source.connect(resume).await,
+            Self::Poll(source) => Box::pin(source.connect(resume)).await,
+        }
+    }
+
+    async fn next(&mut self) -> Result<Frame, Fault> {
+        match self {
+            Self::Wal(source) => source.next().await,
+            Self::Poll(source) => source.next().await,
+        }
+    }
+
+    fn ready(&mut self) -> Option<Result<Frame, Fault>> {
+        match self {
+            Self::Wal(source) => source.ready(),
+            Self::Poll(source) => source.ready(),
+        }
+    }
+
+    fn wal_ends(&self) -> Option<watch::Receiver<Lsn>> {
+        match self {
+            Self::Wal(source) => source.wal_ends(),
+            Self::Poll(source) => source.wal_ends(),
+        }
+    }
+
+    fn checks_stream(&self) -> bool {
+        match self {
+            Self::Wal(source) => source.checks_stream(),
+            Self::Poll(source) => source.checks_stream(),
+        }
+    }
+
+    fn activity(&self) -> &'static str {
+        match self {
+            Self::Wal(source) => source.activity(),
+            Self::Poll(source) => source.activity(),
+        }
+    }
+
+    fn skips(&self) -> bool {
+        match self {
+            Self::Wal(source) => source.skips(),
+            Self::Poll(source) => source.skips(),
+        }
+    }
+
+    fn report(&mut self, flushed: Lsn) {
+        match self {
+            Self::Wal(source) => source.report(flushed),
+            Self::Poll(source) => source.report(flushed),
+        }
+    }
+
+    async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
+        match self {
+            Self::Wal(source) => source.close(flushed).await,
+            Self::Poll(source) => source.close(flushed).await,
+        }
+    }
+}
+
+/// The relay's stream.
+#[derive(Debug)]
+pub struct Stream(NatsOptions, StreamOptions);
+
+impl StreamState for Stream {
+    async fn mark(&self) -> Result<StreamMark, Fault> {
+        let Self(nats, stream) = self;
+        let client = Box::pin(waljet_jetstream::connect(nats)).await?;
+        waljet_jetstream::mark(&client, nats, (&stream.stream, &stream.subject_space)).await
+    }
+}

@@ -1,0 +1,136 @@
+//! Sends spans in batches, and says once when they get lost.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prometheus::IntCounter;
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{info, warn};
+use waljet_fault::Fault;
+use waljet_pipeline::{Backoff, RetryOptions};
+
+use super::collector::{Collector, Refusal};
+use super::record::{Queued, Requests};
+use crate::error::TRACE_EXPORT;
+
+/// Spans in one request.
+const BATCH: usize = 512;
+
+/// How long the first span of a batch waits for others.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// The pauses between two attempts to send a batch. Events do not wait for them.
+const RETRY: RetryOptions = RetryOptions { min: Duration::from_millis(100), max: Duration::from_secs(30) };
+
+/// The export counts as healthy again when no span was lost for this long.
+const HEALTHY_AFTER: Duration = Duration::from_secs(30);
+
+/// Takes spans from the queue until the queue is closed.
+pub(super) struct Exporter {
+    records: mpsc::Receiver<Queued>,
+    /// Fails once the process is about to end.
+    open: watch::Receiver<()>,
+    collector: Collector,
+    requests: Requests,
+    exported: IntCounter,
+    dropped: IntCounter,
+    /// How many were dropped by the time of the last batch.
+    dropped_before: u64,
+    backoff: Backoff,
+    /// When spans were last lost; `None` after the recovery was logged.
+    trouble: Option<Instant>,
+}
+
+impl Exporter {
+    /// Creates the exporter, with the counters of exported and dropped spans.
+    pub(super) fn new(
+        records: mpsc::Receiver<Queued>,
+        open: watch::Receiver<()>,
+        collector: Collector,
+        requests: Requests,
+        (exported, dropped): (IntCounter, IntCounter),
+    ) -> Self {
+        let backoff = Backoff::new(RETRY, fastrand::u64(..));
+        Self { records, open, collector, requests, exported, dropped, dropped_before: 0, backoff, trouble: None }
+    }
+
+    /// Sends spans until the queue is closed.
+    pub(super) async fn run(mut self) {
+        loop {
+            let batch = self.next_batch().await;
+            if batch.is_empty() {
+                break;
+            }
+            self.export(batch).await;
+        }
+        let (exported, dropped) = (self.exported.get(), self.dropped.get());
+        info!(exported, dropped, "no more traces");
+    }
+
+    /// Waits for spans. The batch is empty if the queue is closed.
+    async fn next_batch(&mut self) -> Vec<Queued> {
+        let mut batch = Vec::new();
+        self.records.recv_many(&mut batch, BATCH).await;
+        let until = Instant::now() + LINGER;
+        while !batch.is_empty() && batch.len() < BATCH {
+            let room = BATCH - batch.len();
+            match timeout_at(until, self.records.recv_many(&mut batch, room)).await {
+                Ok(0) | Err(_) => break,
+                Ok(_) => {}
+            }
+        }
+        batch
+    }
+
+    /// Sends a batch, and retries while that may help. New spans wait in the queue meanwhile, or are dropped.
+    async fn export(&mut self, batch: Vec<Queued>) {
+        let count = batch.len() as u64;
+        let body = Bytes::from(self.requests.make(batch).encode_to_vec());
+        while let Err(refusal) = self.collector.send(body.clone()).await {
+            let Refusal { fault, again, rejected } = refusal;
+            self.log_change(Some(*fault));
+            // The end of the process does not wait for a collector that is gone.
+            let Some(least) = again.filter(|_| self.open.has_changed().is_ok()) else {
+                let rejected = rejected.unwrap_or(count).min(count);
+                self.dropped.inc_by(rejected);
+                self.exported.inc_by(count - rejected);
+                self.dropped_before = self.dropped.get();
+                return;
+            };
+            let pause = self.backoff.next_pause(Instant::now(), None).max(least.min(RETRY.max));
+            tokio::select! {
+                () = sleep(pause) => {}
+                _ = self.open.changed() => {}
+            }
+        }
+        self.backoff.reset();
+        self.exported.inc_by(count);
+        let before = std::mem::replace(&mut self.dropped_before, self.dropped.get());
+        let overrun = (self.dropped_before > before).then(|| {
+            let what = "spans were created faster than the collector accepted them, and some were dropped";
+            Fault::new(TRACE_EXPORT, what).hint("let the producers sample fewer traces")
+        });
+        self.log_change(overrun);
+    }
+
+    /// Logs once when spans begin to get lost, and once when that is over.
+    fn log_change(&mut self, fault: Option<Fault>) {
+        let now = Instant::now();
+        match (fault, self.trouble) {
+            (Some(fault), before) => {
+                if before.is_none() {
+                    let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
+                    warn!(%code, error, hint, "traces are not exported completely; events are still published");
+                }
+                self.trouble = Some(now);
+            }
+            (None, Some(last)) if now.duration_since(last) >= HEALTHY_AFTER => {
+                info!(dropped = self.dropped.get(), "traces are exported again");
+                self.trouble = None;
+            }
+            (None, _) => {}
+        }
+    }
+}

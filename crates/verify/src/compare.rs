@@ -1,0 +1,249 @@
+//! Compares the rows and the messages that have the same id.
+
+use std::ops::Range;
+
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+
+use super::entry::{Entry, Kind};
+use super::order::Order;
+use super::report::{Difference, Report, time_text};
+use super::sort::Sorter;
+use super::subjects::Subjects;
+use waljet_job::Reporter;
+
+/// The most entries of one kind that are kept for one id. A publisher may give the same id to millions of messages.
+const MAX_OF_KIND: usize = 100;
+
+/// The limits that decide whether something is a difference. Times are those of [`Timestamp`].
+#[derive(Clone, Debug)]
+pub(super) struct Limits {
+    /// Messages without a row are ignored unless they were stored in this time.
+    pub(super) span: Range<i64>,
+    /// The stream may have removed the messages of rows that were written up to this time.
+    pub(super) expired: Option<i64>,
+    /// Events that were committed before this time must not wait in the slot any more.
+    pub(super) overdue: i64,
+    /// Messages up to this sequence must have a row.
+    pub(super) rows_up_to: Option<i64>,
+    /// The clean-up may have removed the rows of messages that were stored before this time.
+    pub(super) cleaned: Option<i64>,
+    /// How far the times in the rows may be ahead of UTC.
+    pub(super) zone_margin: i64,
+}
+
+/// Compares all entries, and writes the result to the report.
+pub(super) fn compare(
+    entries: Sorter<Entry>,
+    subjects: Option<Subjects>,
+    limits: &Limits,
+    report: &mut Report,
+    reporter: &dyn Reporter,
+) -> Result<(), Fault> {
+    let (mut progress, mut done, all) = (reporter.begin("comparing rows and messages"), 0_u64, entries.count());
+    let mut comparison = Comparison {
+        limits,
+        report,
+        subjects,
+        order: Order::new(),
+        rows: Vec::new(),
+        messages: Vec::new(),
+        others: Vec::new(),
+    };
+    let mut current = None;
+    entries.drain(|key, entry| {
+        if current.replace(key) != Some(key) {
+            comparison.finish_id()?;
+        }
+        comparison.add(entry);
+        done += 1;
+        if done.is_multiple_of(4096) {
+            progress.show(done, all);
+        }
+        Ok(())
+    })?;
+    comparison.finish_id()?;
+    drop(progress);
+    if let Some(subjects) = comparison.subjects {
+        subjects.check(limits.zone_margin, comparison.report)?;
+    }
+    comparison.order.check(comparison.report, reporter)
+}
+
+/// A running comparison, with the entries of the current id.
+struct Comparison<'a> {
+    limits: &'a Limits,
+    report: &'a mut Report,
+    subjects: Option<Subjects>,
+    order: Order,
+    rows: Vec<Entry>,
+    messages: Vec<Entry>,
+    others: Vec<Entry>,
+}
+
+impl Comparison<'_> {
+    fn add(&mut self, entry: Entry) {
+        let list = match entry.kind() {
+            // A row that was updated during the scan may have been read twice.
+            Kind::Row | Kind::DroppedRow | Kind::RefusedRow if self.rows.contains(&entry) => return,
+            Kind::Row | Kind::DroppedRow | Kind::RefusedRow => &mut self.rows,
+            Kind::Message | Kind::Retried => &mut self.messages,
+            Kind::OtherRow | Kind::Copy | Kind::InSlot | Kind::DeadLetter | Kind::Edited => &mut self.others,
+        };
+        if list.iter().filter(|other| other.kind == entry.kind).count() < MAX_OF_KIND {
+            list.push(entry);
+        }
+    }
+
+    fn finish_id(&mut self) -> Result<(), Fault> {
+        self.messages.sort_unstable_by_key(|message| message.sequence);
+        if self.rows.is_empty() {
+            self.without_row();
+        } else if self.messages.len() > self.rows.len() {
+            self.duplicated();
+        }
+        // Two rows may have the same id. Those whose payload is stored take their messages first.
+        let payload = |entry: &Entry| entry.content.map(|content| content.payload);
+        self.rows.sort_by_key(|row| self.messages.iter().any(|message| payload(message) == payload(row)));
+        while let Some(row) = self.rows.pop() {
+            self.report.count_row(row.time.map(Timestamp));
+            let index = self.messages.iter().position(|message| payload(message) == payload(&row)).unwrap_or(0);
+            if self.messages.is_empty() {
+                self.without_message(&row)?;
+            } else {
+                let message = self.messages.remove(index);
+                self.report.rows.stored += 1;
+                self.check_content(&row, &message);
+                if row.kind() == Kind::Row && message.kind() == Kind::Message {
+                    self.order.add(row, &message)?;
+                }
+            }
+        }
+        self.messages.clear();
+        self.others.clear();
+        Ok(())
+    }
+
+    fn other(&self, kind: Kind) -> Option<&Entry> {
+        self.others.iter().find(|other| other.kind() == kind)
+    }
+
+    fn check_content(&mut self, row: &Entry, message: &Entry) {
+        let difference = row.content.zip(message.content).and_then(|(row, message)| row.difference(&message));
+        if let Some(part) = difference.filter(|_| self.other(Kind::Edited).is_none()) {
+            self.report.add(Difference::Changed, &row.id, message.sequence, || format!("has {part} than its row"));
+        }
+        let validated = if difference.is_none() && row.content.is_some() { row } else { message };
+        self.check_schema(validated.violation.as_deref(), message);
+    }
+
+    fn check_schema(&mut self, violation: Option<&str>, message: &Entry) {
+        let Some(counts) = &mut self.report.schemas else { return };
+        match violation {
+            None => counts.without_schema += 1,
+            Some("") => counts.valid += 1,
+            Some(violation) => {
+                self.report.add(Difference::Invalid, &message.id, message.sequence, || violation.to_owned());
+            }
+        }
+    }
+
+    fn duplicated(&mut self) {
+        let [first, second, ..] = self.messages.as_slice() else { return };
+        let detail = || format!("was stored before, at {}", first.sequence.unwrap_or_default());
+        self.report.add(Difference::Duplicated, &first.id, second.sequence, detail);
+    }
+
+    fn without_message(&mut self, row: &Entry) -> Result<(), Fault> {
+        if let Some(copy) = self.other(Kind::Copy).cloned() {
+            self.report.rows.replayed += 1;
+            self.check_content(row, &copy);
+        } else if row.kind() == Kind::DroppedRow {
+            self.report.rows.dropped += 1;
+        } else if row.kind() == Kind::RefusedRow && !self.report.other_relay || self.other(Kind::DeadLetter).is_some() {
+            self.report.rows.dead_letters += 1;
+        } else if let Some(committed) = self.other(Kind::InSlot).and_then(|waiting| waiting.time) {
+            if committed >= self.limits.overdue {
+                self.report.rows.in_flight += 1;
+            } else {
+                self.report.overdue += 1;
+                let detail = || format!("has waited for the relay since {}", time_text(Timestamp(committed)));
+                self.report.add(Difference::Missing, &row.id, None, detail);
+            }
+        } else if self.limits.expired.is_some_and(|limit| row.time.is_none_or(|written| written <= limit)) {
+            self.report.rows.expired += 1;
+        } else if let Some(subjects) = &mut self.subjects {
+            subjects.row(row)?;
+        } else {
+            self.report.add_missing(row);
+        }
+        Ok(())
+    }
+
+    fn without_row(&mut self) {
+        let in_span = |message: &&Entry| message.time.is_none_or(|stored| self.limits.span.contains(&stored));
+        let Some(message) = self.messages.iter().find(in_span).cloned() else { return };
+        if self.other(Kind::OtherRow).is_some() {
+            return;
+        }
+        let is_cleaned = self.limits.cleaned.is_some_and(|limit| message.time.is_none_or(|stored| stored < limit));
+        if message.sequence <= self.limits.rows_up_to && !is_cleaned {
+            self.report
+                .add(Difference::Unexpected, &message.id, message.sequence, || "has no committed row".to_owned());
+            return;
+        }
+        self.report.messages_without_row += self.messages.len() as u64;
+        // Other publishers have their own rules for ids and payloads.
+        if self.messages.iter().any(|message| message.position.is_some()) {
+            self.duplicated();
+            self.check_schema(message.violation.as_deref(), &message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::Content;
+
+    const LIMITS: Limits =
+        Limits { span: 0..100, expired: None, overdue: 0, rows_up_to: None, cleaned: None, zone_margin: 0 };
+
+    /// Compares entries of one id, each with its kind and payload, at the time 50.
+    fn found(limits: &Limits, entries: &[(Kind, u64)]) -> Vec<Difference> {
+        let (mut sorter, mut report) = (Sorter::new(), Report::default());
+        for (kind, payload) in entries {
+            let content = Some(Content { payload: *payload, ..Content::default() });
+            let entry = Entry { kind: (*kind).into(), sequence: Some(7), time: Some(50), content, ..Entry::default() };
+            sorter.push(1, &entry).unwrap();
+        }
+        compare(sorter, None, limits, &mut report, &waljet_job::Silent).unwrap();
+        Difference::ALL.into_iter().filter(|kind| report.count(*kind) > 0).collect()
+    }
+
+    #[test]
+    fn rows_with_the_same_id_are_one_event_only_if_they_are_equal() {
+        assert_eq!(found(&LIMITS, &[(Kind::Row, 1), (Kind::Row, 1), (Kind::Message, 1)]), []);
+        for stored in [1, 2] {
+            let entries = [(Kind::Row, 1), (Kind::Row, 2), (Kind::Message, stored), (Kind::DeadLetter, 0)];
+            assert_eq!(found(&LIMITS, &entries), []);
+            assert_eq!(found(&LIMITS, &entries[..3]), [Difference::Missing]);
+        }
+    }
+
+    #[test]
+    fn a_message_needs_a_row_only_if_the_row_must_have_been_read() {
+        let (limits, message) = (Limits { rows_up_to: Some(7), ..LIMITS }, [(Kind::Message, 1)]);
+        assert_eq!(found(&limits, &message), [Difference::Unexpected]);
+        assert_eq!(found(&limits, &[message[0], (Kind::OtherRow, 0)]), []);
+        assert_eq!(found(&Limits { rows_up_to: Some(6), ..LIMITS }, &message), []);
+        assert_eq!(found(&Limits { span: 51..100, ..limits }, &message), []);
+        assert_eq!(found(&Limits { cleaned: Some(51), ..limits }, &message), []);
+    }
+
+    #[test]
+    fn only_rows_up_to_the_limit_can_be_expired() {
+        assert_eq!(found(&Limits { expired: Some(50), ..LIMITS }, &[(Kind::Row, 1)]), []);
+        assert_eq!(found(&Limits { expired: Some(49), ..LIMITS }, &[(Kind::Row, 1)]), [Difference::Missing]);
+    }
+}

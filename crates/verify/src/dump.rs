@@ -1,0 +1,91 @@
+//! Reads the output of another relay from a JSON Lines file, such as that of `waljet tail --json`, `kcat -J` or the `nats` command.
+
+mod line;
+#[cfg(test)]
+mod properties;
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use waljet_fault::Fault;
+use waljet_jetstream::StreamMessage;
+
+use self::line::{MAX_DUMP_LINE_BYTES, parse};
+use crate::error::VERIFY;
+use waljet_job::Failure;
+use waljet_job::Reporter;
+use waljet_job::halt;
+
+/// An open file.
+#[derive(Debug)]
+pub struct Dump {
+    path: PathBuf,
+    reader: BufReader<File>,
+}
+
+impl Dump {
+    /// Opens a file, and checks its encoding.
+    pub fn open(path: &Path) -> Result<Self, Fault> {
+        if path.is_dir() {
+            return Err(halt(VERIFY, format!("{path:?} is a folder, expected a file with JSON Lines")).hint(
+                "join the files of `nats sub --dump` in their order: ls -v *.json | xargs jq -c . > ../dump.jsonl",
+            ));
+        }
+        let mut reader = BufReader::new(File::open(path).map_err(|error| unreadable(path, error))?);
+        let start = reader.fill_buf().map_err(|error| unreadable(path, error))?;
+        let (what, hint) = match waljet_tls::without_mark(start).map(<[u8]>::trim_ascii_start) {
+            Err(_) => ("UTF-16", "save it as UTF-8"),
+            Ok([0x1f, 0x8b, ..]) => ("compressed", "unpack it with gunzip"),
+            Ok([b'[', ..]) => ("a JSON array", "write each message on its own line: jq -c '.[]'"),
+            Ok([b'{', b'\r' | b'\n', ..]) => ("JSON with several lines for a message", "join them: jq -c . FILE"),
+            _ => return Ok(Self { path: path.to_owned(), reader }),
+        };
+        Err(halt(VERIFY, format!("file {path:?} is {what}, expected JSON Lines in UTF-8")).hint(hint))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Passes each line to `take` as a message, whose sequence is the number of the line.
+    pub(super) fn read(
+        mut self,
+        reporter: &dyn Reporter,
+        take: &mut dyn FnMut(&StreamMessage<'_>) -> Result<(), Fault>,
+    ) -> Result<(), Failure> {
+        let size = self.reader.get_ref().metadata().map_or(0, |metadata| metadata.len());
+        let (mut progress, mut done, mut line) = (reporter.begin("reading the file (bytes)"), 0, Vec::new());
+        for sequence in 1.. {
+            line.clear();
+            let read = (&mut self.reader).take(MAX_DUMP_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
+            if read.map_err(|error| unreadable(&self.path, error))? == 0 {
+                break;
+            }
+            let wrong = |what| {
+                let fault = halt(VERIFY, format!("line {sequence} of {:?} {what}", self.path));
+                Failure::usage([
+                    fault.hint(r#"write one message on each line, such as {"id": "17", "payload": {"total": 99.5}}"#)
+                ])
+            };
+            if let Some((headers, payload)) = parse(&line).map_err(wrong)? {
+                take(&StreamMessage {
+                    sequence,
+                    stored_at: None,
+                    subject: None,
+                    headers: headers.as_bytes(),
+                    payload: &payload,
+                })?;
+            }
+            done += line.len() as u64;
+            progress.show(done, size);
+        }
+        Ok(())
+    }
+}
+
+fn unreadable(path: &Path, error: io::Error) -> Fault {
+    halt(VERIFY, format!("file {path:?} cannot be read"))
+        .cause(error)
+        .hint("check the path; for a stream, write --against stream:NAME")
+}

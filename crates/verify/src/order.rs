@@ -1,0 +1,86 @@
+//! Checks the order of the events of each aggregate. Different aggregates may overtake each other, as in mode `lanes`.
+
+use waljet_fault::Fault;
+
+use super::entry::Entry;
+use super::report::{Difference, Report};
+use super::sort::Sorter;
+use waljet_job::Reporter;
+
+/// The stored events, by ordering key and then by their sequence in the stream.
+pub(super) struct Order(Sorter<Entry>);
+
+impl Order {
+    pub(super) fn new() -> Self {
+        Self(Sorter::new())
+    }
+
+    /// Adds a row with its message.
+    pub(super) fn add(&mut self, row: Entry, message: &Entry) -> Result<(), Fault> {
+        let Entry { id, key, table, sequence, .. } = row;
+        let key = u128::from(key) << 64 | u128::from(message.sequence.unwrap_or_default().unsigned_abs());
+        self.0.push(key, &Entry { id, table, sequence, position: message.position, ..Entry::default() })
+    }
+
+    /// Reports each event that is stored directly after a later event of its aggregate.
+    pub(super) fn check(self, report: &mut Report, reporter: &dyn Reporter) -> Result<(), Fault> {
+        let (mut progress, mut done, all) = (reporter.begin("checking the order"), 0_u64, self.0.count());
+        let mut previous: Option<(u128, Entry)> = None;
+        self.0.drain(|key, event| {
+            if let Some((_, before)) = previous.as_ref().filter(|(other, _)| other >> 64 == key >> 64)
+                && is_earlier(&event, before)
+            {
+                let detail = || format!("is stored after the later event {}", before.id);
+                report.add(Difference::Reordered, &event.id, Some(key as i64), detail);
+            }
+            previous = Some((key, event));
+            done += 1;
+            if done.is_multiple_of(4096) {
+                progress.show(done, all);
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Returns whether `event` must come before `other`.
+fn is_earlier(event: &Entry, other: &Entry) -> bool {
+    let inserted_first = event.table == other.table && event.sequence.is_some() && event.sequence < other.sequence;
+    match (event.position, other.position) {
+        // A catch-up restores events of any age. Only the rows show whether a later one was stored before.
+        (Some(one), _) if one.from_table && inserted_first => true,
+        // Positions of different clusters or timelines cannot be compared.
+        (Some(one), Some(other)) if one.history != other.history => false,
+        // The commits decide. A transaction that inserted first may have committed later.
+        (Some(one), Some(other)) if one.commit_lsn != other.commit_lsn => one.commit_lsn < other.commit_lsn,
+        (Some(one), Some(other)) => one.ordinal < other.ordinal || inserted_first,
+        _ => inserted_first,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::WalPosition;
+
+    #[test]
+    fn commits_decide_the_order_and_the_sequence_column_only_without_them() {
+        let event = |sequence, commit: Option<(u32, u64)>| Entry {
+            sequence: Some(sequence),
+            position: commit.map(|(history, commit_lsn)| WalPosition {
+                history,
+                commit_lsn,
+                ordinal: 0,
+                from_table: commit_lsn == 71,
+            }),
+            ..Entry::default()
+        };
+        let stored = event(5, Some((1, 50)));
+        assert!(is_earlier(&event(6, Some((1, 40))), &stored) && !is_earlier(&event(4, Some((1, 60))), &stored));
+        assert!(is_earlier(&event(4, Some((1, 50))), &stored) && !is_earlier(&event(4, Some((2, 40))), &stored));
+        assert!(is_earlier(&event(4, None), &stored) && !is_earlier(&event(6, None), &stored));
+        assert!(is_earlier(&event(4, Some((1, 71))), &stored) && !is_earlier(&event(6, Some((1, 71))), &stored));
+        assert!(is_earlier(&event(4, Some((2, 71))), &stored));
+        assert!(!is_earlier(&Entry { table: 1, ..event(4, None) }, &stored));
+    }
+}

@@ -1,0 +1,133 @@
+//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, or are dead letters.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
+use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
+use waljet_pipeline::{Checkpoints, DeadLetterState, Found, Selection, survey};
+use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
+
+use super::collect::Collector;
+use super::entry::Kind;
+use waljet_job::Reporter;
+use waljet_relay::RelayOptions;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+/// How often the relay's position is read.
+const AGAIN: Duration = Duration::from_millis(250);
+
+/// Waits for the relay to reach `end`. If it does not, adds the events that it has yet to publish.
+pub(super) async fn in_slot(
+    config: &RelayOptions,
+    end: Lsn,
+    wait: Duration,
+    collector: &mut Collector,
+    reporter: &dyn Reporter,
+) -> Result<(), Fault> {
+    let Some(from) = behind_at(config, end, wait).await? else { return Ok(()) };
+    let mut source = ReplaySource::new(config.source.clone(), None, end);
+    let mut added = Ok(());
+    let each = |found: Found<'_>| {
+        if let (Found::Event(event), Ok(())) = (found, &added) {
+            added = collector.reason(Kind::InSlot, &event.id, event.commit_time);
+        }
+    };
+    let mut progress = reporter.begin("reading the WAL that the relay has not published (bytes)");
+    let show = |lsn: Lsn| progress.show(lsn.bytes_since(from), end.bytes_since(from));
+    let selection = Selection { from, to: end, ..Selection::default() };
+    Box::pin(survey(&mut source, config.making(), &selection, each, show)).await?;
+    added
+}
+
+/// Returns the relay's position if it is still before `end` after the wait; `None` if no event before `end` will be published any more.
+async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
+    let (connect, began) = (&config.source.connect, Instant::now());
+    let (store, history) = (Store::new(config, SharedControl::default()), Box::pin(identify(connect)).await?);
+    loop {
+        let slot = slot::show(connect, &config.source.slot).await?;
+        let Some(slot) = slot.filter(|slot| slot.invalidated().is_none()) else { return Ok(None) };
+        // With `replay.window`, the slot is far behind the checkpoint.
+        let checkpoint = store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history);
+        if checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.gap.is_some()) {
+            return Ok(None);
+        }
+        let position =
+            slot.confirmed_flush.max(checkpoint.map(|checkpoint| checkpoint.confirmed.lsn)).unwrap_or(Lsn::ZERO);
+        if position >= end {
+            return Ok(None);
+        }
+        if slot.active_pid.is_none() || began.elapsed() >= wait {
+            return Ok(Some(position));
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+/// Waits for a polling relay to confirm the rows that are committed now. If it does not, adds those that it has yet to publish.
+pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: &mut Collector) -> Result<(), Fault> {
+    let (database, began) = (PolledDatabase::new(config.source.clone()), Instant::now());
+    let (history, now) = (Box::pin(identify(&config.source.connect)).await?, database.snapshot().await?);
+    let checkpoint = loop {
+        let Some(checkpoint) = database.load().await? else { return Ok(()) };
+        let Ok(stored) = compare_checkpoint(&checkpoint, history) else { return Ok(()) };
+        if !database.has_rows_between(stored, &now).await? {
+            return Ok(());
+        }
+        if began.elapsed() >= wait || !database.is_owned().await? {
+            break checkpoint;
+        }
+        sleep(AGAIN).await;
+    };
+    for (table, name) in config.fitted().await?.tables() {
+        let rows = RowOptions {
+            connect: config.source.connect.clone(),
+            table: name.clone(),
+            id: table.columns.id.clone(),
+            created_at: table.columns.created_at.clone(),
+            stored: table.columns.xid.clone().zip(checkpoint.visible.clone()),
+        };
+        let (ids, mut added) = (config.outbox.event_ids(table), Ok(()));
+        rows_not_stored(&rows, |id, created_at| {
+            if added.is_ok() {
+                // The time of the commit is not known. That of the insert can be much earlier.
+                let since = created_at.map_or(checkpoint.at, |created_at| created_at.max(checkpoint.at));
+                added = collector.reason(Kind::InSlot, &ids.event_id(id), since);
+            }
+        })
+        .await?;
+        added?;
+    }
+    Ok(())
+}
+
+/// Adds the dead letters.
+pub(super) async fn dead_letters(config: &RelayOptions, collector: &mut Collector) -> Result<(), Fault> {
+    let mut added = Ok(());
+    let each = |record| {
+        if added.is_ok() {
+            added = dead_letter(&record, collector);
+        }
+    };
+    match RelayDeadLetters::new(config).list(&Scope::All, each).await {
+        Err(fault) if fault.code != DEAD_LETTERS_MISSING => Err(fault),
+        _ => added,
+    }
+}
+
+fn dead_letter(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
+    let (id, at) = (String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default()), record.letter.at);
+    if record.letter.state != DeadLetterState::Stored {
+        collector.reason(Kind::DeadLetter, &id, at)?;
+    }
+    if record.history.iter().any(|entry| entry.did == "edit") {
+        collector.reason(Kind::Edited, &id, at)?;
+    }
+    // The row still has the id from before the first edit.
+    let renamed = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
+    renamed.and_then(|change| change.before.as_ref()).map_or(Ok(()), |id| collector.reason(Kind::DeadLetter, id, at))
+}

@@ -1,0 +1,224 @@
+//! The result of a comparison, as text and as JSON.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use waljet_event::{Timestamp, headers};
+
+use super::entry::Entry;
+
+/// A kind of difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Difference {
+    Missing,
+    Duplicated,
+    Changed,
+    Reordered,
+    Unexpected,
+    Invalid,
+}
+
+impl Difference {
+    pub(super) const ALL: [Self; 6] =
+        [Self::Missing, Self::Duplicated, Self::Changed, Self::Reordered, Self::Unexpected, Self::Invalid];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::Duplicated => "duplicated",
+            Self::Changed => "changed",
+            Self::Reordered => "reordered",
+            Self::Unexpected => "unexpected",
+            Self::Invalid => "invalid",
+        }
+    }
+}
+
+/// What was compared and found. The names of the members are a contract.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub(super) tables: Vec<String>,
+    pub(super) against: String,
+    /// The time span that was requested.
+    pub(super) since: Option<Timestamp>,
+    pub(super) until: Timestamp,
+    /// The time span that the rows cover.
+    first_row_at: Option<Timestamp>,
+    last_row_at: Option<Timestamp>,
+    pub(super) rows: RowCounts,
+    pub(super) messages_without_row: u64,
+    pub(super) messages_without_id: u64,
+    pub(super) schemas: Option<SchemaCounts>,
+    /// What the comparison could not check.
+    pub(super) notes: Vec<String>,
+    /// Why the comparison does not show that all is well, although it may have found no difference.
+    pub(super) doubts: Vec<String>,
+    /// The number of differences of each kind, and some of them.
+    #[serde(skip)]
+    found: [(u64, Vec<Finding>); Difference::ALL.len()],
+    /// How many differences of each kind are listed.
+    #[serde(skip)]
+    pub(super) limit: u64,
+    /// How many of the missing events are still in the slot.
+    #[serde(skip)]
+    pub(super) overdue: u64,
+    #[serde(skip)]
+    pub(super) other_relay: bool,
+}
+
+/// Where the events of the rows are. The rest of the total is missing.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct RowCounts {
+    pub(super) total: u64,
+    pub(super) stored: u64,
+    pub(super) replayed: u64,
+    pub(super) in_flight: u64,
+    pub(super) dead_letters: u64,
+    pub(super) dropped: u64,
+    pub(super) expired: u64,
+}
+
+/// The stored events that violate no schema.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct SchemaCounts {
+    pub(super) valid: u64,
+    pub(super) without_schema: u64,
+}
+
+/// One difference.
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    /// Such as "missing".
+    pub kind: &'static str,
+    /// The id of the event.
+    pub id: String,
+    /// The sequence of the message, or the line of the file.
+    pub sequence: Option<i64>,
+    /// What differs.
+    pub detail: String,
+}
+
+impl Report {
+    /// Returns whether everything could be compared, and nothing differs.
+    pub fn is_ok(&self) -> bool {
+        self.differences() == 0 && self.doubts.is_empty()
+    }
+
+    /// Returns the number of differences.
+    pub fn differences(&self) -> u64 {
+        self.found.iter().map(|(count, _)| count).sum()
+    }
+
+    /// Returns the number of differences of one kind.
+    pub(super) fn count(&self, kind: Difference) -> u64 {
+        self.found[kind as usize].0
+    }
+
+    /// Counts a row that was written at this time.
+    pub(super) fn count_row(&mut self, written: Option<Timestamp>) {
+        self.rows.total += 1;
+        self.first_row_at = self.first_row_at.into_iter().chain(written).min();
+        self.last_row_at = self.last_row_at.max(written);
+    }
+
+    /// Counts a difference, and lists it unless the limit is reached.
+    pub(super) fn add(&mut self, kind: Difference, id: &str, sequence: Option<i64>, detail: impl FnOnce() -> String) {
+        let (count, listed) = &mut self.found[kind as usize];
+        *count += 1;
+        if *count <= self.limit {
+            listed.push(Finding { kind: kind.name(), id: id.to_owned(), sequence, detail: detail() });
+        }
+    }
+
+    /// Adds a row that has no message, and no reason for that.
+    pub(super) fn add_missing(&mut self, row: &Entry) {
+        self.add(Difference::Missing, &row.id, None, || match row.time {
+            Some(written) => format!("its row was written at {}", time_text(Timestamp(written))),
+            None => "has a row, but no message".to_owned(),
+        });
+    }
+
+    /// Returns the report for programs.
+    pub fn json(&self) -> Value {
+        let mut report = json!(self);
+        report["ok"] = json!(self.is_ok());
+        report["differences"] = json!(self.listed());
+        for kind in Difference::ALL {
+            report[kind.name()] = json!(self.count(kind));
+        }
+        report
+    }
+
+    /// Returns the differences that are listed, in the order of the stream.
+    pub fn listed(&self) -> Vec<&Finding> {
+        let mut all: Vec<&Finding> = self.found.iter().flat_map(|(_, listed)| listed).collect();
+        all.sort_by_key(|finding| (finding.sequence, &finding.detail));
+        all
+    }
+
+    /// Returns what was compared and found, as lines with a name and a value.
+    pub fn summary(&self) -> Vec<(&'static str, String)> {
+        let tables = if self.tables.is_empty() { "no table".to_owned() } else { self.tables.join(", ") };
+        let span = match (self.first_row_at, self.last_row_at) {
+            (Some(first), Some(last)) => format!("rows written from {} to {}", time_text(first), time_text(last)),
+            _ => {
+                let since = self.since.map_or_else(|| "the beginning".to_owned(), time_text);
+                format!("from {since} to {}", time_text(self.until))
+            }
+        };
+        let rows = counts([
+            (self.rows.stored, "stored"),
+            (self.rows.replayed, "stored as replayed copies"),
+            (self.rows.in_flight, "in flight"),
+            (self.rows.dead_letters, "dead letters"),
+            (self.rows.dropped, "dropped by a rule"),
+            (self.rows.expired, "expired"),
+            (self.count(Difference::Missing), "missing"),
+        ]);
+        let schemas = self.schemas.iter().flat_map(|of| [(of.valid, "valid"), (of.without_schema, "without a schema")]);
+        let mut lines = vec![
+            ("compared", format!("{tables} with {}", self.against)),
+            ("time span", span),
+            ("rows", if rows.is_empty() { "0".to_owned() } else { format!("{}: {rows}", self.rows.total) }),
+            (
+                "messages",
+                counts([(self.messages_without_row, "without a row"), (self.messages_without_id, "without an id")]),
+            ),
+            ("payloads", counts(schemas)),
+        ];
+        lines.extend(self.notes.iter().map(|note| ("note", note.clone())));
+        let found = counts(Difference::ALL.map(|kind| (self.count(kind), kind.name())));
+        lines.extend(self.doubts.iter().map(|doubt| ("doubt", doubt.clone())));
+        let otherwise = if self.doubts.is_empty() { "no differences" } else { "not everything could be compared" };
+        lines.push(("result", if found.is_empty() { otherwise.to_owned() } else { found }));
+        lines
+    }
+
+    /// Returns what to do about the differences.
+    pub fn hints(&self) -> impl Iterator<Item = &'static str> {
+        let (lost, own) = (self.count(Difference::Missing) > self.overdue, !self.other_relay);
+        let hints = [
+            (self.overdue > 0, "the relay is stopped or far behind; to see why: waljet status"),
+            (
+                lost && own,
+                "to publish a missing event: waljet replay --id ID; --since omits rows from before the relay's first start",
+            ),
+            (lost && !own, "if the other output begins later or ends earlier than the table, set --since and --until"),
+            (
+                self.count(Difference::Changed) > 0 && own,
+                "if you changed subjects or headers in the configuration, set --since to the time of that change",
+            ),
+        ];
+        hints.into_iter().filter_map(|(applies, hint)| applies.then_some(hint))
+    }
+}
+
+/// Lists the counts that are not 0.
+fn counts(all: impl IntoIterator<Item = (u64, &'static str)>) -> String {
+    let some = all.into_iter().filter(|(count, _)| *count > 0);
+    some.map(|(count, what)| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
+}
+
+/// Writes a time in a form that `--since` accepts.
+pub(super) fn time_text(time: Timestamp) -> String {
+    headers::commit_time(time).unwrap_or_else(|| "-".to_owned())
+}

@@ -1,0 +1,314 @@
+//! Reads the sides of a comparison.
+//!
+//! An event moves from its row to the slot, from there perhaps to the dead letters, and then to the stream. They are read in this order, so
+//! an event that moves meanwhile is found at least once.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_jetstream::{BulkReader, StreamMessage};
+use waljet_pipeline::CloudEventMode;
+use waljet_postgres::error::POLL_SEQUENCE;
+use waljet_postgres::{RowTime, ScanOptions, TableScan, end_of_wal, polling_faults, server_time};
+
+use super::collect::Collector;
+use super::compare::{Limits, compare};
+use super::dump::Dump;
+use super::pending;
+use super::report::{Report, SchemaCounts, time_text};
+use super::schemas::Schemas;
+use super::sort::Sorter;
+use super::subjects::Subjects;
+use crate::error::VERIFY;
+use waljet_job::Failure;
+use waljet_job::halt;
+use waljet_job::{Job, Reporter};
+use waljet_relay::RelayOptions;
+
+/// How far the broker's clock may be behind the time in a row.
+const CLOCK_MARGIN: Duration = Duration::from_secs(15 * 60);
+/// How far a time without a time zone may be ahead of UTC.
+const ZONE_MARGIN: Duration = Duration::from_secs(14 * 3600);
+
+/// What the rows are compared with.
+pub enum Against {
+    /// The relay's own stream.
+    Own,
+    /// The stream of another relay.
+    Stream(String),
+    /// A file with the output of another relay.
+    File(Dump),
+}
+
+/// The options of a comparison, as in `waljet verify --help`.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Only rows that were written at or after this time.
+    pub since: Option<Timestamp>,
+    /// Only rows that were written before this time.
+    pub until: Option<Timestamp>,
+    /// How long to wait for events in flight.
+    pub wait: Duration,
+    /// An event that has waited for longer counts as missing.
+    pub max_lag: Duration,
+    /// How many differences of each kind are listed.
+    pub limit: u64,
+}
+
+/// Reads both sides and compares them.
+pub fn verify<'a>(
+    config: &'a RelayOptions,
+    against: Against,
+    schemas: Option<Schemas>,
+    options: Options,
+    reporter: &'a dyn Reporter,
+) -> Job<'a, Report> {
+    Box::pin(async move { read_and_compare(&config.fitted().await?, against, schemas, options, reporter).await })
+}
+
+async fn read_and_compare(
+    config: &RelayOptions,
+    against: Against,
+    schemas: Option<Schemas>,
+    options: Options,
+    reporter: &dyn Reporter,
+) -> Result<Report, Failure> {
+    let began = server_time(&config.source.connect).await?;
+    let mut report = Report::default();
+    report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
+    report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
+    (report.since, report.until, report.limit) = (options.since, options.until.unwrap_or(began), options.limit);
+    report.other_relay = !matches!(against, Against::Own);
+    let structured =
+        config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
+    let collector = Collector {
+        entries: Sorter::new(),
+        schemas,
+        subjects: None,
+        other_relay: report.other_relay,
+        structured,
+        without_id: 0,
+    };
+    let limits = Limits {
+        span: options.since.map_or(i64::MIN, |since| since.0)..options.until.map_or(i64::MAX, |until| until.0),
+        expired: None,
+        overdue: before(began, options.max_lag).0,
+        rows_up_to: None,
+        cleaned: None,
+        zone_margin: 0,
+    };
+    let mut run =
+        Run { config, reporter, options, collector, limits, report, zone_margin: Duration::ZERO, has_subjects: true };
+    match against {
+        Against::Own => Box::pin(run.own_stream()).await?,
+        Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
+        Against::File(dump) => Box::pin(run.file(dump)).await?,
+    }
+    let Run { collector, limits, mut report, zone_margin, .. } = run;
+    let limits = Limits { zone_margin: micros(zone_margin), ..limits };
+    collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
+    report.messages_without_id = collector.without_id;
+    compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
+    if report.other_relay && report.rows.dropped > 0 {
+        report.notes.push(
+            "rows that a rule drops are not compared: to check them, use a configuration without route.rules".into(),
+        );
+    }
+    if report.rows.replayed > 0 {
+        report.notes.push("some events are only there as replayed copies: webhooks and the consumer crate ignore these unless they name the run".into());
+    }
+    if report.rows.total == 0 {
+        report.notes.push(
+            "there are no rows in this time span, so missing, changed and reordered events cannot be found".into(),
+        );
+    } else if config.retention.mode.is_some() {
+        report.notes.push(
+            "rows that the clean-up has removed cannot be compared; retention.keep sets how long they stay".into(),
+        );
+    }
+    Ok(report)
+}
+
+struct Run<'a> {
+    config: &'a RelayOptions,
+    reporter: &'a dyn Reporter,
+    options: Options,
+    collector: Collector,
+    limits: Limits,
+    report: Report,
+    /// How far the times in the rows may be ahead of UTC.
+    zone_margin: Duration,
+    /// Whether the messages have the subjects to which they were published.
+    has_subjects: bool,
+}
+
+impl Run<'_> {
+    async fn own_stream(&mut self) -> Result<(), Fault> {
+        let config = self.config;
+        let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
+        self.collector.subjects = reader.expiry().await?.per_subject.map(Subjects::new);
+        if let Some(start) = self.read_tables().await? {
+            reader.skip_to(start).await?;
+        }
+        // All rows that were read were committed before this position. The relay can reach it while most of the stream is read.
+        let end = if config.polls() { None } else { Some(end_of_wal(&config.source.connect).await?) };
+        self.read_stream(&mut reader).await?;
+        match end {
+            Some(end) => {
+                Box::pin(pending::in_slot(config, end, self.options.wait, &mut self.collector, self.reporter)).await?;
+            }
+            None => Box::pin(pending::in_tables(config, self.options.wait, &mut self.collector)).await?,
+        }
+        if config.polls() {
+            // The relay and this comparison take the order from the same column.
+            let faults = Box::pin(polling_faults(&config.source, None)).await?;
+            let doubt = |fault: &Fault| format!("the order is not known: {}; see waljet check", fault.message);
+            self.report.doubts.extend(faults.iter().filter(|fault| fault.code == POLL_SEQUENCE).map(doubt));
+        }
+        Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
+        self.read_stream(&mut reader).await?;
+        self.find_expired(&mut reader).await
+    }
+
+    /// The position of another relay is not known, so only time can separate a missing event from one in flight.
+    async fn other_stream(&mut self, name: &str) -> Result<(), Fault> {
+        let mut reader = self.open(name, ">").await?;
+        let last = reader.last_sequence().await?;
+        // A service that calls the broker itself may do so before its commit.
+        sleep(self.options.wait).await;
+        if let Some(start) = self.read_tables().await? {
+            reader.skip_to(start).await?;
+        }
+        let tables_read = Instant::now();
+        self.expect_rows(i64::try_from(last).unwrap_or(i64::MAX)).await?;
+        self.read_stream(&mut reader).await?;
+        sleep(self.options.wait.saturating_sub(tables_read.elapsed())).await;
+        self.read_stream(&mut reader).await?;
+        self.find_expired(&mut reader).await
+    }
+
+    async fn file(&mut self, dump: Dump) -> Result<(), Failure> {
+        self.report.against = format!("file {}", dump.path().display());
+        dump.read(self.reporter, &mut |message| self.collector.message(message))?;
+        self.read_tables().await?;
+        Ok(self.expect_rows(i64::MAX).await?)
+    }
+
+    async fn open(&mut self, stream: &str, subjects: &str) -> Result<BulkReader, Fault> {
+        self.report.against = format!("stream {stream}");
+        let reader = Box::pin(BulkReader::open(&self.config.nats, stream, subjects)).await.map_err(|fault| {
+            if fault.code != STREAM_MISSING || !self.collector.other_relay {
+                return fault;
+            }
+            halt(VERIFY, format!("stream {stream:?} does not exist")).hint("check the name after --against stream:")
+        })?;
+        if reader.removes_consumed() {
+            let what =
+                format!("stream {stream:?} removes consumed messages, so it cannot show which events it received");
+            return Err(halt(VERIFY, what).hint("use a stream with the retention policy \"limits\""));
+        }
+        Ok(reader)
+    }
+
+    /// Reads the rows. Returns a time before which none of their messages was stored, if one is known.
+    async fn read_tables(&mut self) -> Result<Option<Timestamp>, Fault> {
+        let Options { since, until, .. } = self.options;
+        let options = ScanOptions { since, until, with_others: self.collector.other_relay };
+        let mut start = since.map(|since| before(since, CLOCK_MARGIN));
+        for (number, (table, name)) in (0..).zip(self.config.tables()) {
+            let scan = TableScan::open(&self.config.source, self.config.making(), (name, &table.columns), options);
+            let mut scan = Box::pin(scan).await?;
+            match scan.time() {
+                RowTime::Exact => {}
+                RowTime::Local => {
+                    self.zone_margin = ZONE_MARGIN;
+                    self.report.notes.push(format!(
+                        "the times in {name} have no time zone and are read as UTC: if they are local times, begin --since earlier by the \
+                         difference"
+                    ));
+                }
+                RowTime::Unknown => {
+                    start = None;
+                    self.report.notes.push(format!(
+                        "{name} has no column with the time of the insert (outbox.columns.created_at): all its rows are compared, and if \
+                         the stream has removed old messages, missing events count as expired"
+                    ));
+                }
+            }
+            if self.collector.other_relay && table.columns.sequence.is_none() {
+                self.report.notes.push(format!("{name} has no column with the order of its rows (outbox.columns.sequence): the order is not checked"));
+            }
+            let mut progress = self.reporter.begin("reading the outbox (pages)");
+            while scan.read(&mut |row| self.collector.row(number, row)).await? {
+                let (done, pages) = scan.progress();
+                progress.show(done, pages);
+            }
+        }
+        Ok(start.map(|start| before(start, self.zone_margin)))
+    }
+
+    /// Reads the stream up to its present end.
+    async fn read_stream(&mut self, reader: &mut BulkReader) -> Result<(), Fault> {
+        let (first, last) = (reader.position(), reader.last_sequence().await?);
+        let (mut progress, mut count) = (self.reporter.begin("reading the stream"), 0_u64);
+        let mut take = |message: &StreamMessage<'_>| {
+            count += 1;
+            self.has_subjects &= message.subject.is_some();
+            if count.is_multiple_of(256) {
+                progress.show(message.sequence + 1 - first, last + 1 - first);
+            }
+            self.collector.message(message)
+        };
+        reader.read_to(last, &mut take).await
+    }
+
+    /// Requires a row for the messages of another relay up to a sequence.
+    async fn expect_rows(&mut self, up_to: i64) -> Result<(), Fault> {
+        let RelayOptions { outbox, retention, source, .. } = self.config;
+        // Logical messages have no rows.
+        self.limits.rows_up_to = outbox.message_prefix.is_none().then_some(up_to);
+        if retention.mode.is_some() {
+            // A message is younger than its row, by the lag of its relay.
+            let removed = before(server_time(&source.connect).await?, retention.keep);
+            self.limits.cleaned = Some(removed.0.saturating_add(micros(self.options.max_lag)));
+        }
+        Ok(())
+    }
+
+    /// Call this last, because messages also expire while the stream is read.
+    async fn find_expired(&mut self, reader: &mut BulkReader) -> Result<(), Fault> {
+        let expiry = reader.expiry().await?;
+        // A row is at least as old as its message, so the database's clock is sufficient.
+        let now = server_time(&self.config.source.connect).await?;
+        if let Some(most) = expiry.per_subject {
+            let then = if self.collector.subjects.is_some() && self.has_subjects {
+                "older events of a subject that has so many count as expired"
+            } else {
+                "the subjects of the rows in it are not known, so events that this limit removed count as missing"
+            };
+            self.report.notes.push(format!("the stream keeps only the last {most} messages of each subject: {then}"));
+        }
+        if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
+            let limit = Timestamp(limit.0.saturating_add(micros(self.zone_margin)));
+            self.limits.expired = Some(limit.0);
+            if self.options.since <= Some(limit) {
+                self.report.notes.push(format!(
+                    "the stream's limits remove old messages, so missing events are found only after {}",
+                    time_text(limit)
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn before(time: Timestamp, span: Duration) -> Timestamp {
+    Timestamp(time.0.saturating_sub(micros(span)))
+}
+
+fn micros(span: Duration) -> i64 {
+    i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
+}

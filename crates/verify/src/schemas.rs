@@ -1,0 +1,156 @@
+//! Validates payloads with the JSON Schemas of a folder: `<aggregate_type>/<event_type>/<version>.json`.
+
+mod hyphens;
+mod schema;
+
+use std::collections::{BTreeMap, HashMap};
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use jsonschema::{Retrieve, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde_json::Value;
+use waljet_fault::Fault;
+use waljet_tls::read_text;
+
+use self::schema::{Schema, Verdict};
+use crate::error::VERIFY;
+use waljet_job::halt;
+
+/// The characters of a path that are encoded in a URL.
+const IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
+/// The longest description of a violation, in characters. It contains names from the payload.
+const MAX_DESCRIPTION: usize = 300;
+
+/// The schemas of a folder.
+pub struct Schemas {
+    /// By aggregate type, event type and version.
+    index: HashMap<String, HashMap<String, BTreeMap<String, Schema>>>,
+    /// The first schema that could not decide about a payload, and why.
+    undecided: OnceLock<String>,
+}
+
+impl Schemas {
+    /// Reads and compiles all schemas, so that a wrong one is reported before anything is compared.
+    pub fn load(folder: &Path) -> Result<Self, Fault> {
+        let folder = std::path::absolute(folder).map_err(|error| unreadable(folder, error))?;
+        let mut files = Vec::new();
+        find_files(&folder, 3, &mut files)?;
+        // A file that is not JSON is reported when a schema needs it.
+        let with_id = |schema: Value| {
+            let id = jsonschema::uri::from_str(schema["$id"].as_str()?.trim_end_matches('#')).ok()?;
+            Some((id.as_str().to_owned(), schema))
+        };
+        let by_id = files.iter().filter_map(|path| with_id(read_json(path).ok()?)).collect();
+        let local = LocalFiles { by_id: Arc::new(by_id) };
+        let mut schemas = Self { index: HashMap::new(), undecided: OnceLock::new() };
+        for path in &files {
+            let name = path.strip_prefix(&folder).unwrap_or(path).with_extension("");
+            let parts: Vec<String> = name.iter().map(|part| part.to_string_lossy().into_owned()).collect();
+            let Ok([aggregate_type, event_type, version]) = <[String; 3]>::try_from(parts) else { continue };
+            let url = format!("file://{}", utf8_percent_encode(&path.to_string_lossy(), IN_URL));
+            let compiled = read_json(path).map_err(|error| error as Box<dyn Error>);
+            let compiled =
+                compiled.and_then(|schema| Schema::compile(&url, &schema, local.clone())).map_err(|error| {
+                    halt(VERIFY, format!("schema {path:?} cannot be used")).cause(error.to_string()).hint(
+                    "correct the schema; each schema that it refers to must be a file, found by its path or its $id",
+                )
+                })?;
+            schemas.index.entry(aggregate_type).or_default().entry(event_type).or_default().insert(version, compiled);
+        }
+        if schemas.index.is_empty() {
+            return Err(halt(VERIFY, format!("folder {folder:?} contains no schema"))
+                .hint("name the files <aggregate_type>/<event_type>/<version>.json, such as order/created/1.json"));
+        }
+        Ok(schemas)
+    }
+
+    /// Returns how a payload violates its schema: an empty text if it is valid, `None` if there is no schema. If the version is not known,
+    /// any version of the type is sufficient.
+    pub(super) fn violation(
+        &self,
+        (aggregate_type, event_type): (&str, &str),
+        version: Option<&str>,
+        payload: &[u8],
+    ) -> Option<String> {
+        if self.undecided.get().is_some() {
+            // The run will fail, and each further payload could take as long.
+            return None;
+        }
+        let versions = self.index.get(aggregate_type)?.get(event_type)?;
+        let value = if payload.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(payload) };
+        let mut last = None;
+        for (name, schema) in versions.iter().filter(|(name, _)| version.is_none_or(|version| version == *name)) {
+            let file = || format!("{aggregate_type}/{event_type}/{name}.json");
+            let what = match value.as_ref().map(|value| schema.verdict(value, payload.len())) {
+                Ok(Verdict::Valid) => return Some(String::new()),
+                Ok(Verdict::Invalid(what)) => what,
+                Ok(Verdict::Undecided(why)) => {
+                    self.undecided.get_or_init(|| format!("schema {:?} cannot be used: {why}", file()));
+                    return None;
+                }
+                Err(error) => format!("the payload cannot be read as JSON: {error}"),
+            };
+            last = Some(format!("violates schema {}: {what}", file()));
+        }
+        last.map(|text| text.chars().take(MAX_DESCRIPTION).collect())
+    }
+
+    /// Fails if a schema could not decide about a payload. That is not the fault of the event.
+    pub(super) fn check_decided(&self) -> Result<(), Fault> {
+        let hint = "write the pattern without look-around and back-references, or without a repetition in a repetition";
+        self.undecided.get().map_or(Ok(()), |what| Err(halt(VERIFY, what.clone()).hint(hint)))
+    }
+}
+
+/// Adds the JSON files of a folder and its subfolders, except hidden ones and examples.
+fn find_files(folder: &Path, depth: u32, files: &mut Vec<PathBuf>) -> Result<(), Fault> {
+    for entry in folder.read_dir().map_err(|error| unreadable(folder, error))? {
+        let path = entry.map_err(|error| unreadable(folder, error))?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.starts_with('.') || name.ends_with(".example.json") {
+            continue;
+        }
+        if path.is_dir() && depth > 1 {
+            find_files(&path, depth - 1, files)?;
+        } else if name.ends_with(".json") {
+            files.push(path);
+        }
+    }
+    Ok(())
+}
+
+fn unreadable(folder: &Path, error: std::io::Error) -> Fault {
+    halt(VERIFY, format!("folder {folder:?} cannot be read")).cause(error).hint("check the path that --schemas names")
+}
+
+fn read_json(path: &Path) -> Result<Value, Box<dyn Error + Send + Sync>> {
+    // A device or a pipe may never answer.
+    if !path.metadata()?.is_file() {
+        return Err("it is not a regular file".into());
+    }
+    let mut schema = serde_json::from_str(&read_text(path)?)?;
+    hyphens::escape_in(&mut schema);
+    Ok(schema)
+}
+
+/// Resolves references without the network.
+#[derive(Clone)]
+struct LocalFiles {
+    by_id: Arc<HashMap<String, Value>>,
+}
+
+impl Retrieve for LocalFiles {
+    fn retrieve(&self, url: &Uri<String>) -> Result<Value, Box<dyn Error + Send + Sync>> {
+        let url = url.as_str();
+        match url.strip_prefix("file://") {
+            Some(path) => read_json(Path::new(&*percent_decode_str(path).decode_utf8()?)),
+            None => Ok(self
+                .by_id
+                .get(url)
+                .ok_or("schemas are never downloaded, and no file in the folder has this $id")?
+                .clone()),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Sorts more records than fit into memory: sorted runs go to one temporary file, and are merged from there.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::marker::PhantomData;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+use waljet_fault::Fault;
+
+use super::pace;
+use crate::error::VERIFY;
+use waljet_job::halt;
+
+/// The memory for one run, and for the read buffers of all runs together.
+const MEMORY: usize = 8 * 1024 * 1024;
+/// The largest buffer for the file.
+const BUFFER: usize = 64 * 1024;
+
+/// Takes records in any order, and returns them in the order of their keys.
+#[derive(Debug)]
+pub(super) struct Sorter<T> {
+    memory: usize,
+    /// The encoded records of the current run, and their keys.
+    records: Vec<u8>,
+    index: Vec<(u128, Range<usize>)>,
+    /// Created with the first full run, so that a small comparison needs no disk.
+    file: Option<File>,
+    runs: Vec<Range<u64>>,
+    count: u64,
+    kind: PhantomData<T>,
+}
+
+impl<T: Message + Default> Sorter<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            memory: MEMORY,
+            records: Vec::new(),
+            index: Vec::new(),
+            file: None,
+            runs: Vec::new(),
+            count: 0,
+            kind: PhantomData,
+        }
+    }
+
+    /// Returns the number of records.
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Adds a record.
+    pub(super) fn push(&mut self, key: u128, record: &T) -> Result<(), Fault> {
+        pace::step();
+        let start = self.records.len();
+        record.encode(&mut self.records).map_err(failed)?;
+        self.index.push((key, start..self.records.len()));
+        self.count += 1;
+        if self.records.len() + size_of_val(self.index.as_slice()) >= self.memory {
+            self.write_run().map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Passes all records to `take`, in the order of their keys.
+    pub(super) fn drain(mut self, mut take: impl FnMut(u128, T) -> Result<(), Fault>) -> Result<(), Fault> {
+        let mut take = |key, record: &[u8]| {
+            pace::step();
+            take(key, T::decode(record).map_err(failed)?)
+        };
+        if self.file.is_some() {
+            self.write_run().map_err(failed)?;
+        }
+        let Some(file) = &self.file else {
+            self.index.sort_unstable_by_key(|(key, _)| *key);
+            return self.index.into_iter().try_for_each(|(key, range)| take(key, &self.records[range]));
+        };
+        drop((self.records, self.index));
+        let buffer = (self.memory / self.runs.len()).clamp(512, BUFFER);
+        let mut runs: Vec<_> =
+            self.runs.into_iter().map(|left| BufReader::with_capacity(buffer, Run { file, left })).collect();
+        let mut heads = BinaryHeap::new();
+        for (number, run) in runs.iter_mut().enumerate() {
+            heads.extend(read_key(run).map_err(failed)?.map(|key| Reverse((key, number))));
+        }
+        let mut record = Vec::new();
+        while let Some(mut head) = heads.peek_mut() {
+            let Reverse((key, number)) = *head;
+            read_record(&mut runs[number], &mut record).map_err(failed)?;
+            take(key, &record)?;
+            match read_key(&mut runs[number]).map_err(failed)? {
+                Some(key) => *head = Reverse((key, number)),
+                None => drop(PeekMut::pop(head)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the current run to the file: the key, the length and the bytes of each record.
+    fn write_run(&mut self) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(temporary_file()?),
+        };
+        self.index.sort_unstable_by_key(|(key, _)| *key);
+        let start = file.stream_position()?;
+        let mut writer = BufWriter::with_capacity(BUFFER, file);
+        for (key, range) in self.index.drain(..) {
+            pace::step();
+            writer.write_all(&key.to_le_bytes())?;
+            writer.write_all(&(range.len() as u32).to_le_bytes())?;
+            writer.write_all(&self.records[range])?;
+        }
+        writer.flush()?;
+        self.runs.push(start..writer.stream_position()?);
+        self.records.clear();
+        Ok(())
+    }
+}
+
+/// The part of a run that was not read yet.
+struct Run<'a> {
+    file: &'a File,
+    left: Range<u64>,
+}
+
+impl Read for Run<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let most = (self.left.end - self.left.start).min(buffer.len() as u64) as usize;
+        let read = self.file.read_at(&mut buffer[..most], self.left.start)?;
+        self.left.start += read as u64;
+        Ok(read)
+    }
+}
+
+fn read_key(run: &mut impl BufRead) -> io::Result<Option<u128>> {
+    if run.fill_buf()?.is_empty() {
+        return Ok(None);
+    }
+    let mut key = [0; 16];
+    run.read_exact(&mut key)?;
+    Ok(Some(u128::from_le_bytes(key)))
+}
+
+fn read_record(run: &mut impl Read, record: &mut Vec<u8>) -> io::Result<()> {
+    let mut length = [0; 4];
+    run.read_exact(&mut length)?;
+    record.resize(u32::from_le_bytes(length) as usize, 0);
+    run.read_exact(record)
+}
+
+/// Returns the folder for the file. `/tmp` comes last, because many systems keep it in memory.
+fn folder() -> PathBuf {
+    let on_disk = Path::new("/var/tmp");
+    if std::env::var_os("TMPDIR").is_none() && on_disk.is_dir() { on_disk.to_owned() } else { std::env::temp_dir() }
+}
+
+/// Creates a file and removes its name, so that it disappears however the process ends.
+fn temporary_file() -> io::Result<File> {
+    let path = folder().join(format!("waljet-verify-{:016x}", fastrand::u64(..)));
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    std::fs::remove_file(path)?;
+    Ok(file)
+}
+
+fn failed(error: impl Into<io::Error>) -> Fault {
+    halt(VERIFY, format!("could not use a temporary file in {:?}", folder()))
+        .cause(error.into())
+        .hint("set the variable TMPDIR to a writable folder with 400 bytes of space for each event, or compare fewer with --since")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_records_come_back_in_order_with_and_without_a_file() {
+        for (memory, count) in [(MEMORY, 0), (MEMORY, 3000), (2000, 3000), (1, 50)] {
+            let mut random = fastrand::Rng::with_seed(count);
+            let keys = (0..count).map(|_| random.u128(..700));
+            let mut all: Vec<(u128, String)> = keys.map(|key| (key, "x".repeat(key as usize))).collect();
+            let mut sorter = Sorter { memory, ..Sorter::new() };
+            for (key, record) in &all {
+                sorter.push(*key, record).unwrap();
+                assert!(sorter.records.len() < memory);
+            }
+            assert_eq!(sorter.file.is_some(), memory < MEMORY);
+            let mut sorted = Vec::new();
+            let take = |key, record| {
+                sorted.push((key, record));
+                Ok(())
+            };
+            sorter.drain(take).unwrap();
+            all.sort();
+            assert!(sorted == all);
+        }
+    }
+}
