@@ -4,15 +4,13 @@
 //! So each position is stored *before* it is reported to PostgreSQL, and a slot past the stored position was moved by somebody else. See
 //! `docs/decisions/0007`.
 
-use std::fmt;
 use std::future::{Future, ready};
-use std::str::FromStr;
 
-use waljet_event::{Position, Timestamp};
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use crate::error::GAP_PENDING;
-use crate::{Confirmed, LastCommit, Visible};
+use crate::{Confirmed, LastCommit, StreamMark, Visible};
 
 /// Up to which position all events are stored, and in which stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,58 +32,6 @@ pub struct Checkpoint {
     pub gap: Option<String>,
     /// When the checkpoint was made.
     pub at: Timestamp,
-}
-
-/// The state of a stream at some time. It shows whether a stream was recreated or lost messages since then.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamMark {
-    /// Its name.
-    pub stream: String,
-    /// When it was created, as the broker writes it.
-    pub created: String,
-    /// A sequence that the stream had reached.
-    pub last_sequence: u64,
-    /// The last event that the stream acknowledged. If a stream lost its latest messages, other messages may have their sequences now.
-    pub event: Option<StoredEvent>,
-}
-
-/// An event with its sequence in the stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoredEvent {
-    /// The sequence.
-    pub sequence: u64,
-    /// The position of the event, from the header of its message.
-    pub position: Position,
-}
-
-impl fmt::Display for StoredEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.sequence, self.position)
-    }
-}
-
-impl FromStr for StoredEvent {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let (sequence, position) = text.split_once(' ').ok_or(())?;
-        Ok(Self { sequence: sequence.parse().map_err(drop)?, position: position.parse().map_err(drop)? })
-    }
-}
-
-impl StreamMark {
-    /// Takes newer information about the same stream, or replaces everything if it is another stream.
-    pub(crate) fn learn(&mut self, later: &Self) {
-        if (&self.stream, &self.created) == (&later.stream, &later.created) {
-            self.last_sequence = self.last_sequence.max(later.last_sequence);
-            let sequence = |event: &Option<StoredEvent>| event.map(|event| event.sequence);
-            if sequence(&later.event) > sequence(&self.event) {
-                self.event = later.event;
-            }
-        } else {
-            self.clone_from(later);
-        }
-    }
 }
 
 /// Which stored checkpoints a save may replace.
@@ -214,13 +160,11 @@ mod tests {
         assert_eq!(permits(at(1, Some("a")), at(2, Some("b"))), Ok(true));
         assert!(Replace::Anything.permits(&at(2, Some("a")), &at(1, None)).is_ok_and(|permitted| permitted));
     }
+
     #[test]
-    fn the_last_commit_and_event_survive_printing_and_parsing() {
-        let position = "7431:1:0/16B3748:12".parse().unwrap_or_else(|_| unreachable!("it is a position"));
-        let event = StoredEvent { sequence: 7, position };
-        assert_eq!(event.to_string().parse(), Ok(event));
+    fn the_last_commit_survives_printing_and_parsing() {
         let commit = LastCommit { lsn: Lsn(0x16B_3748), at: Timestamp(-5) };
         assert_eq!(commit.to_string().parse(), Ok(commit));
-        assert!("7".parse::<StoredEvent>().is_err() && "0/1".parse::<LastCommit>().is_err());
+        assert!("0/1".parse::<LastCommit>().is_err());
     }
 }

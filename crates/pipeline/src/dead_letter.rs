@@ -12,6 +12,7 @@
 
 mod open;
 mod record;
+mod search;
 mod witness;
 mod worker;
 
@@ -23,13 +24,14 @@ use std::time::Duration;
 pub(crate) use open::OpenLetters;
 pub use open::Waiting;
 pub use record::{Change, DeadLetterRecord, Decision, Edit, HistoryEntry, Scope, TEXT_FIELDS};
+pub use search::LetterSearch;
 use serde::{Deserialize, Serialize};
 use waljet_event::{Lsn, OrderingKey, Position, Timestamp};
 use waljet_fault::{Code, Fault};
 pub use witness::{Counted, Witnessed};
 pub(crate) use worker::{Answer, Job, Worker};
 
-use crate::{IdDigest, RawEvent};
+use crate::{IdDigest, RawEvent, StreamMark};
 
 /// What happens to later events with the ordering key of a dead letter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -246,6 +248,39 @@ pub trait DeadLetters: Send + Sync + 'static {
     /// Any fault of the store.
     fn settle(&self, outcomes: &[(u64, Outcome)]) -> impl Future<Output = Result<(), Fault>> + Send;
 
+    /// Reads the state of the stream after the last dead letter was published. No position moves for a dead letter, and
+    /// the checkpoint may go back with the broker. So only this mark shows that the stream has lost one.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the store. One that does not exist has no mark.
+    fn published(&self) -> impl Future<Output = Result<Option<StreamMark>, Fault>> + Send;
+
+    /// Stores that mark. It is stored before the results that it covers.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the store.
+    fn set_published(&self, mark: &StreamMark) -> impl Future<Output = Result<(), Fault>> + Send;
+
+    /// Returns whether the store has lost dead letters. Those in the database go back together with their events.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the store.
+    fn went_back(&self) -> impl Future<Output = Result<bool, Fault>> + Send {
+        ready(Ok(false))
+    }
+
+    /// Continues with what the store has now: an operator has decided about its loss.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the store.
+    fn accept_loss(&self) -> impl Future<Output = Result<(), Fault>> + Send {
+        ready(Ok(()))
+    }
+
     /// Removes dead letters that were settled more than `keep` ago, and payloads of those that were settled more than `keep_payload` ago.
     ///
     /// # Errors
@@ -281,6 +316,14 @@ impl DeadLetters for NoDeadLetters {
     }
 
     fn settle(&self, _: &[(u64, Outcome)]) -> impl Future<Output = Result<(), Fault>> + Send {
+        ready(Ok(()))
+    }
+
+    fn published(&self) -> impl Future<Output = Result<Option<StreamMark>, Fault>> + Send {
+        ready(Ok(None))
+    }
+
+    fn set_published(&self, _: &StreamMark) -> impl Future<Output = Result<(), Fault>> + Send {
         ready(Ok(()))
     }
 

@@ -28,6 +28,7 @@
 #![forbid(unsafe_code)]
 
 mod beat;
+mod broker_view;
 pub mod changes;
 pub mod checkpoint;
 pub mod clean_up;
@@ -49,12 +50,14 @@ pub mod retry;
 pub mod sink;
 pub mod source;
 pub mod status;
+mod stream_mark;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 pub use beat::{beats, next_beat};
+pub use broker_view::BrokerView;
 pub use changes::{Change, Changes, Part};
-pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace, StoredEvent, StreamMark, pending_gap};
+pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace, pending_gap};
 pub use dead_letter::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters,
     OpenDeadLetter, Outcome, Waiting,
@@ -88,3 +91,4 @@ pub use retry::{Backoff, DEFAULT_RETRY_MAX, DEFAULT_RETRY_MIN, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, Stored};
 pub use source::{ColumnLayout, Frame, Horizon, Moves, Source, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, Monitor, MonitorOptions, Status};
+pub use stream_mark::{StoredEvent, StreamMark, StreamReading};

@@ -22,7 +22,7 @@ use std::collections::HashSet;
 use std::future::Future;
 
 use tracing::{info, warn};
-use waljet_event::{Lsn, Position, Timestamp};
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
 use self::loss::Loss;
@@ -32,11 +32,12 @@ use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
 pub use self::plan::{Policy, SlotPosition, closes};
 pub use self::remains::Remains;
 pub use self::rows::{KnownId, RowId, Rows};
+use crate::broker_view::Comparison;
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
 use crate::{
-    Checkpoint, Checkpoints, Confirmed, IdDigest, Identity, LastCommit, Replace, StreamMark, Visible, notes,
-    publication_changed,
+    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, Identity, LastCommit, Replace, StreamMark,
+    Visible, notes, publication_changed,
 };
 
 /// What a recovery finds at its start.
@@ -119,18 +120,6 @@ pub trait Site: Rows {
     /// Returns whether two [fingerprints](Identity::publication) of the publication describe the same tables.
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool;
 
-    /// Reads the state of the stream.
-    fn stream(&self) -> impl Future<Output = Result<StreamMark, Fault>>;
-
-    /// Reads the message at a sequence of the stream, in the form that [`StreamMark::check`] takes.
-    fn event_at(&self, sequence: u64) -> impl Future<Output = Result<Option<Option<Position>>, Fault>>;
-
-    /// Returns whether the store of dead letters has lost some.
-    fn dead_letters_went_back(&self) -> impl Future<Output = Result<bool, Fault>>;
-
-    /// Lets the store of dead letters continue with what it has now.
-    fn accept_dead_letters(&self) -> impl Future<Output = Result<(), Fault>>;
-
     /// Reads the state of the server and the slot.
     fn look(&mut self) -> impl Future<Output = Result<Found, Fault>>;
 
@@ -157,32 +146,22 @@ pub trait Passes {
     fn advance(&mut self, to: Lsn) -> impl Future<Output = Result<(), Fault>>;
 }
 
-/// Reads the state of the stream, and gives a new leader the time to reach the last known one.
-async fn read_stream<S: Site>(site: &S, seen: Option<&StreamMark>) -> Result<StreamMark, Fault> {
-    let mut now = site.stream().await?;
-    for pause in StreamMark::PAUSES {
-        if !seen.is_some_and(|seen| seen.is_ahead_of(&now.created, now.last_sequence)) {
-            break;
+/// Returns what checkpoint and dead letters know about the stream, and compares the broker with it. If the broker does
+/// not answer, a lost slot is created again nevertheless, so that new events are safe.
+async fn compare_broker(
+    broker: &impl BrokerView,
+    stored: Option<&Checkpoint>,
+) -> Result<(Option<StreamMark>, Option<Comparison>), Fault> {
+    let published = broker.dead_letters().published().await;
+    let of_checkpoint = stored.and_then(|stored| stored.stream.as_ref());
+    let seen = StreamMark::latest(of_checkpoint, published.as_ref().ok().and_then(Option::as_ref));
+    match Comparison::of(broker, seen.as_ref()).await {
+        Ok(compared) => published.map(|_| (seen, Some(compared))),
+        Err(fault) => {
+            warn!(code = %fault.code, error = fault.summary(), "the stream could not be read");
+            Ok((seen, None))
         }
-        tokio::time::sleep(pause).await;
-        now = site.stream().await?;
     }
-    Ok(now)
-}
-
-/// Returns whether the stream lost events that the relay knows. Several things may have happened, and the relay stopped at the first one.
-async fn went_back<S: Site>(site: &S, seen: &StreamMark, now: &StreamMark) -> Result<bool, Fault> {
-    if seen.stream != now.stream {
-        return Ok(false);
-    }
-    let found = match seen.to_look_for(now) {
-        Some(event) => site.event_at(event.sequence).await?,
-        None => None,
-    };
-    if seen.check(now, found).is_ok() {
-        return Ok(false);
-    }
-    Ok(!seen.may_have_expired(now, found) || site.stream_is_whole().await?)
 }
 
 /// A recovery whose snapshot was taken.
@@ -195,7 +174,6 @@ pub struct Recovery {
     pass_store: PassStore,
     publication: Option<String>,
     dead_letters_ahead: HashSet<IdDigest>,
-    not_restored: Option<u64>,
 }
 
 impl Recovery {
@@ -209,19 +187,11 @@ impl Recovery {
         // The slot comes first: a running relay stores a position before it moves the slot.
         let found = site.look().await?;
         let stored = site.store().load().await?;
-        // If the stream cannot be read, a lost slot is created again nevertheless, so that new events are safe.
-        let seen = stored.as_ref().and_then(|stored| stored.stream.as_ref());
-        let stream = read_stream(site, seen).await;
-        let stream = stream
-            .inspect_err(|fault| warn!(code = %fault.code, error = fault.summary(), "the stream could not be read"))
-            .ok();
-        let stream_lost = match seen.zip(stream.as_ref()) {
-            Some((seen, now)) => went_back(site, seen, now).await?,
-            None => false,
-        };
+        let (seen, compared) = compare_broker(&site.broker(), stored.as_ref()).await?;
+        let stream = compared.as_ref().map(|compared| compared.now.clone());
         // The events of lost dead letters are missing just as those that the stream lost.
-        let letters_lost = stream.is_some() && site.dead_letters_went_back().await?;
-        let stream_lost = stream_lost || letters_lost;
+        let lost = compared.filter(|compared| compared.loss.is_some());
+        let (stream_lost, letters_lost) = (lost.is_some(), lost.as_ref().is_some_and(|lost| lost.letters_lost));
         let of_store = stored.as_ref().map(|checkpoint| Stored {
             checkpoint,
             own_wal: site.store().own_wal(),
@@ -276,17 +246,14 @@ impl Recovery {
         ids.check(site, known.as_ref()).await?;
         rows::check_comparable(site, known.as_ref()).await?;
         // Once the recovery is stored, nothing shows any more what the stream had.
-        let not_restored = match seen.zip(stream.as_ref()).filter(|_| stream_lost) {
-            Some((seen, now)) => {
-                Loss { seen, visible, now }.report(site, &found, (kept.as_ref(), known.as_ref())).await
-            }
-            None => None,
-        };
+        if let (Some(seen), Some(Comparison { now, .. })) = (&seen, &lost) {
+            Loss { seen, visible, now }.report(site, &found, (kept.as_ref(), known.as_ref())).await;
+        }
         // The next start repeats it for the same reason.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
         let reason = if history == Past::Lost { AFTER_LOSS } else { "" };
         let server = &found.server;
-        let stream = stream.or_else(|| held.as_ref().and_then(|held| held.stream.clone()));
+        let stream = stream.or(seen);
         let unread = || Checkpoint {
             confirmed: Confirmed { history: server.history, lsn: Lsn::ZERO },
             last_commit: None,
@@ -309,7 +276,7 @@ impl Recovery {
         };
         site.store().save(&pending, Replace::Anything).await?;
         if letters_lost {
-            site.accept_dead_letters().await?;
+            site.broker().dead_letters().accept_loss().await?;
         }
         if kept.is_none() {
             site.drop_slot().await?;
@@ -329,14 +296,7 @@ impl Recovery {
             pass_store,
             publication: found.server.publication,
             dead_letters_ahead,
-            not_restored,
         }))
-    }
-
-    /// Returns how many of the messages that the stream lost have no row any more, if they were counted.
-    #[must_use]
-    pub fn not_restored(&self) -> Option<u64> {
-        self.not_restored
     }
 
     /// Returns the ids of the open dead letters whose rows are read, for
@@ -388,13 +348,17 @@ impl Recovery {
             warn!(up_to = %end, "the slot is moved past WAL that cannot be decoded: events in it whose rows were deleted are lost");
         }
         site.check_alone().await?;
-        let seen = pass_store.stream();
-        let stream = read_stream(site, seen.as_ref()).await?;
-        if let Some(seen) = seen
-            && went_back(site, &seen, &stream).await?
-        {
+        let broker = site.broker();
+        let Comparison { now: stream, loss, .. } = Comparison::of(&broker, pass_store.stream().as_ref()).await?;
+        if loss.is_some() {
             let what = format!("stream {:?} lost messages during the catch-up", stream.stream);
             return Err(Fault::new(CATCH_UP, what).into());
+        }
+        // Dead letters that the stream had lost are at its end now. Until here, their old mark has shown the loss to
+        // each new start, even if the checkpoint went back once more.
+        let dead_letters = broker.dead_letters();
+        if dead_letters.published().await?.is_some() {
+            dead_letters.set_published(&stream).await?;
         }
         let (confirmed, visible, stream) = (snapshot.at, Some(snapshot.visible), Some(stream));
         // A slot that was created for the recovery never goes back before its beginning. An existing one may, and would send events again

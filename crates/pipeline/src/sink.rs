@@ -9,7 +9,7 @@ use serde::Serialize;
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 
-use crate::dead_letter::Place;
+use crate::dead_letter::LetterSearch;
 use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 
 /// A lane to one stream. Messages in it cannot overtake each other.
@@ -74,8 +74,8 @@ pub trait Sink: Send {
     /// As for [`send`](Self::send).
     fn flush(&mut self) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Returns which of these ids the stream contains after a sequence. Messages that were sent before a generation ended may still
-    /// arrive later.
+    /// Returns which of these ids the stream contains after a sequence, each with its own sequence. Messages that were
+    /// sent before a generation ended may still arrive later.
     ///
     /// # Errors
     ///
@@ -88,10 +88,9 @@ pub trait Sink: Send {
         &mut self,
         ids: &HashSet<IdDigest>,
         sequence: u64,
-    ) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>> + Send;
+    ) -> impl Future<Output = Result<HashMap<IdDigest, u64>, Fault>> + Send;
 
-    /// Returns which of these dead letters the stream has, by their numbers, each with its sequence. They are
-    /// identified by their places: an id may have been edited, or may belong to another event, too.
+    /// Returns which of these dead letters the stream has, by their numbers, each with its sequence.
     ///
     /// # Errors
     ///
@@ -102,7 +101,7 @@ pub trait Sink: Send {
     /// May be cancelled.
     fn find_dead_letters(
         &mut self,
-        numbers: &HashMap<Place, u64>,
+        search: &LetterSearch,
     ) -> impl Future<Output = Result<Vec<(u64, u64)>, Fault>> + Send;
 
     /// Waits for the next acknowledgement.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry};
-use waljet_pipeline::clean_up::BrokerState;
+use waljet_pipeline::clean_up::check_broker;
 use waljet_pipeline::error::CATCH_UP_BLIND;
 use waljet_pipeline::recovery::{Policy, after_lost_checkpoint, closes};
 use waljet_pipeline::testing::{
@@ -33,6 +33,8 @@ const BACKUPS: usize = 3;
 enum Mistake {
     /// A catch-up takes the ids of published dead letters for stored.
     PublishedCountsAsStored,
+    /// Only the checkpoint shows what the stream had.
+    UnwatchedRetry,
     /// Nothing notices that a bucket of dead letters went back.
     UnwatchedBucket,
     /// A missing checkpoint counts as a first start.
@@ -99,8 +101,10 @@ impl World {
         let checkpoints = MemoryCheckpoints::new(0.0, seed);
         let checkpoints = if random.bool() { checkpoints.in_the_database() } else { checkpoints };
         let servers = Repair::new(&database, &broker, &checkpoints, seed);
-        if mistake == Some(Mistake::PublishedCountsAsStored) {
-            servers.dead_letters.name_published_ones();
+        match mistake {
+            Some(Mistake::PublishedCountsAsStored) => servers.dead_letters.name_published_ones(),
+            Some(Mistake::UnwatchedRetry) => servers.dead_letters.forget_published_ones(),
+            _ => {}
         }
         database.set_dead_letters(servers.dead_letters.clone(), []);
         let (letters_in_database, has_limits) = (random.bool(), random.bool());
@@ -198,18 +202,15 @@ impl World {
 
     /// Deletes rows, as a job does that runs whatever the relay is doing.
     async fn clean_up(&self) {
-        let Repair { database, broker, checkpoints, .. } = &self.servers;
+        let Repair { database, checkpoints, .. } = &self.servers;
         let Some(checkpoint) = checkpoints.stored().filter(|checkpoint| checkpoint.gap.is_none()) else { return };
         let (Some(visible), Some(seen)) = (&checkpoint.visible, &checkpoint.stream) else { return };
         let slot = database.slot_confirmed();
         let fits =
             slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(slot));
         let open = self.open_dead_letters();
-        let dead_letters_went_back = self.servers.witnessed().went_back().await.unwrap();
-        let stream = broker.mark();
-        let found = seen.to_look_for(&stream).and_then(|event| broker.event_at(event.sequence));
-        let state = BrokerState { stream, found, is_whole: broker.is_whole(), dead_letters_went_back };
-        let is_confirmed = state.confirms(seen).is_ok() || self.mistake == Some(Mistake::BlindCleanUp);
+        let is_confirmed =
+            self.mistake == Some(Mistake::BlindCleanUp) || check_broker(&&self.servers, seen).await.is_ok();
         if is_confirmed && (fits || checkpoints.in_database()) {
             database.delete_rows(visible, self.keep, &open);
         }
@@ -245,7 +246,7 @@ impl World {
         let backup = self.backups.remove(index);
         // Later backups belong to a history that ends here.
         self.backups.truncate(index);
-        let Repair { database, broker, checkpoints, .. } = &self.servers;
+        let Repair { database, broker, .. } = &self.servers;
         let messages = broker.mark().last_sequence;
         let name = ["database", "broker", "stream", "buckets", "new stream", "wiped broker"][usize::from(what)];
         self.log.push(format!("{name}: from {messages} messages to {}, at {}", backup.messages, backup.wal_end.0));
@@ -256,10 +257,6 @@ impl World {
             return self.restore_stores(&backup, true);
         }
         self.without_row.extend(database.deleted_rows());
-        // A limit that the docs state: a dead letter is safe once a checkpoint was stored after its retry.
-        let saved = checkpoints.stored().and_then(|stored| stored.stream).map_or(0, |stream| stream.last_sequence);
-        let published = self.servers.dead_letters.published().into_iter();
-        self.reported.extend(published.filter(|(_, sequence)| *sequence > saved).map(|(id, _)| id));
         match what {
             1 | 2 => broker.go_back(usize::try_from(messages - backup.messages).unwrap(), 0),
             4 | 5 => broker.recreate(0),
@@ -382,8 +379,8 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
 
 #[test]
 fn the_simulation_detects_each_trust_that_loses_events() {
-    use Mistake::{BlindCleanUp, PublishedCountsAsStored, UnwatchedBucket, WipeIsFirstStart};
-    for mistake in [PublishedCountsAsStored, UnwatchedBucket, WipeIsFirstStart, BlindCleanUp] {
+    use Mistake::{BlindCleanUp, PublishedCountsAsStored, UnwatchedBucket, UnwatchedRetry, WipeIsFirstStart};
+    for mistake in [PublishedCountsAsStored, UnwatchedBucket, UnwatchedRetry, WipeIsFirstStart, BlindCleanUp] {
         let loses = |seed, mistake| !run(seed, mistake).findings().lost.is_empty();
         assert!((0..500).any(|seed| loses(seed, Some(mistake)) && !loses(seed, None)), "{mistake:?} loses nothing");
     }

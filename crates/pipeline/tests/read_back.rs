@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
-use waljet_pipeline::dead_letter::Place;
+use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, SimulatedSink, SourceFaults, Transaction, monitor, options,
 };
@@ -41,11 +41,11 @@ impl Sink for Slow {
         self.0.flush().await
     }
 
-    async fn find_dead_letters(&mut self, numbers: &HashMap<Place, u64>) -> Result<Vec<(u64, u64)>, Fault> {
-        self.0.find_dead_letters(numbers).await
+    async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
+        self.0.find_dead_letters(search).await
     }
 
-    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashSet<IdDigest>, Fault> {
+    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
         self.0.find(ids, sequence).await
     }
 

@@ -139,7 +139,7 @@ pub fn assemble_with<S: Source, C: Checkpoints>(
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     let (republish, dead_letters) = match parts.run {
         Run::Copy { republish, .. } => (Some(*republish), RelayDeadLetters::None(NoDeadLetters)),
-        Run::Endless | Run::UpToEnd => (None, RelayDeadLetters::for_relay(config, gap == Gap::Accept)),
+        Run::Endless | Run::UpToEnd => (None, RelayDeadLetters::new(config)),
     };
     let options = PipelineOptions {
         outbox: config.outbox.clone(),

@@ -9,7 +9,7 @@ use waljet_fault::{Check, Fault};
 use waljet_jetstream::DeadLetterBucket;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Outcome, Scope, Witnessed};
 use waljet_pipeline::{
-    DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, RawEvent,
+    DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, RawEvent, StreamMark,
 };
 use waljet_postgres::DeadLetterTable;
 
@@ -41,21 +41,6 @@ impl RelayDeadLetters {
                 Self::Nats(Box::new(Witnessed::new(bucket, Store::witness(config), stream, now)))
             }
         }
-    }
-
-    /// Returns whether the store has lost dead letters. Those in the database go back together with their events.
-    pub async fn went_back(&self) -> Result<bool, Fault> {
-        let Self::Nats(bucket) = self else { return Ok(false) };
-        Box::pin(bucket.went_back()).await
-    }
-
-    /// Takes the configured store for a relay, whose operator may have accepted that it lost dead letters.
-    pub fn for_relay(config: &RelayOptions, accepts_gap: bool) -> Self {
-        let store = Self::new(config);
-        if let (Self::Nats(bucket), true) = (&store, accepts_gap) {
-            bucket.accept_at_load();
-        }
-        store
     }
 
     /// Checks whether it can be used.
@@ -218,6 +203,30 @@ impl DeadLetters for RelayDeadLetters {
             Self::Nats(store) => store.settle(outcomes).await,
             Self::None(store) => store.settle(outcomes).await,
         }
+    }
+
+    async fn published(&self) -> Result<Option<StreamMark>, Fault> {
+        match self {
+            Self::Postgres(store) => store.published().await,
+            Self::Nats(store) => store.published().await,
+            Self::None(store) => store.published().await,
+        }
+    }
+
+    async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
+        match self {
+            Self::Postgres(store) => store.set_published(mark).await,
+            Self::Nats(store) => store.set_published(mark).await,
+            Self::None(store) => store.set_published(mark).await,
+        }
+    }
+
+    async fn went_back(&self) -> Result<bool, Fault> {
+        if let Self::Nats(store) = self { Box::pin(store.went_back()).await } else { Ok(false) }
+    }
+
+    async fn accept_loss(&self) -> Result<(), Fault> {
+        if let Self::Nats(store) = self { Box::pin(store.accept_loss()).await } else { Ok(()) }
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {

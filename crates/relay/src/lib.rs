@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod assemble;
+mod broker;
 pub mod catch_up;
 pub mod checkpoint;
 pub mod dead_letters;

@@ -10,7 +10,6 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 use waljet_event::History;
 use waljet_fault::{Code, Fault};
-use waljet_pipeline::clean_up::BrokerState;
 use waljet_pipeline::dead_letter::Scope;
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, OutboxTable};
@@ -18,6 +17,7 @@ use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, OldPartitions, PartitionChanges, SharedControl, TableName};
 
 use crate::assemble::Views;
+use crate::broker::Broker;
 use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::RETENTION;
@@ -130,21 +130,12 @@ async fn clean(
 
 /// Checks that the broker still has what the checkpoint counts as stored. Otherwise a catch-up needs the rows.
 pub async fn check_broker(config: &RelayOptions, checkpoint: &Checkpoint) -> Result<(), Fault> {
-    let (nats, name) = (&config.nats, config.stream.stream.as_str());
+    let name = config.stream.stream.as_str();
     let Some(seen) = checkpoint.stream.as_ref().filter(|seen| seen.stream == name) else {
         let what = format!("the stored checkpoint does not show which rows are in stream {name:?}");
         return Err(halt(RETENTION, what).hint("let the relay run for some seconds first: waljet run"));
     };
-    let client = waljet_jetstream::connect(nats).await?;
-    let stream = waljet_jetstream::mark(&client, nats, (name, &config.stream.subject_space)).await?;
-    let found = match seen.to_look_for(&stream) {
-        Some(event) => waljet_jetstream::event_at(&client, nats, name, event.sequence).await?,
-        None => None,
-    };
-    let is_whole = waljet_jetstream::is_whole(&client, nats, name).await?;
-    let dead_letters_went_back = RelayDeadLetters::new(config).went_back().await?;
-    let confirmed = BrokerState { stream, found, is_whole, dead_letters_went_back }.confirms(seen);
-    confirmed.map_err(|fault| Fault { message: format!("no row is deleted: {}", fault.message), ..fault })
+    waljet_pipeline::clean_up::check_broker(&Broker::new(config, None), seen).await
 }
 
 /// Returns the ids of the open dead letters, and of the events that wait for them.

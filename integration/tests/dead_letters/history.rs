@@ -5,9 +5,16 @@ use waljet_integration::{
     LIMIT, broker, insert, keep_database, keep_streams, newest, oldest, run_ends, slot_free, sql_on,
     take_database_back, take_streams_back,
 };
-use waljet_testbed::{Rig, STREAM};
+use waljet_testbed::{Rig, STREAM, wait_for};
 
-use super::{REFUSED, does, list, stored, wait_for_dead_letters};
+use super::{REFUSED, does, list, other, stored, wait_for_dead_letters};
+
+/// Starts servers whose database can be copied and restored.
+async fn durable() -> Result<Rig> {
+    let mut options = waljet_integration::options(&waljet_testbed::Pair::newest()?)?;
+    options.postgres.durability = waljet_testbed::Durability::Durable;
+    Rig::start(options).await
+}
 
 async fn stop(rig: &mut Rig) -> Result<()> {
     rig.relay()?.terminate(LIMIT)?;
@@ -21,11 +28,15 @@ async fn park(rig: &Rig) -> Result<()> {
     wait_for_dead_letters(rig, 1, 3).await
 }
 
-async fn edit_and_retry(rig: &Rig) -> Result<()> {
+async fn retry(rig: &Rig) -> Result<()> {
     let number = list(rig, &[]).await?[0]["letter"].to_string();
     does(rig, &["edit", &number, "--set", "headers={}", "--reason", "a typo"]).await?;
     does(rig, &["retry", &number, "--wait", "90s"]).await?;
-    wait_for_dead_letters(rig, 0, 0).await?;
+    wait_for_dead_letters(rig, 0, 0).await
+}
+
+async fn edit_and_retry(rig: &Rig) -> Result<()> {
+    retry(rig).await?;
     stored(rig, 5).await?;
     rig.compare().await?.check_by_key()
 }
@@ -60,11 +71,81 @@ async fn a_broker_that_goes_back_loses_neither_open_nor_published_dead_letters()
     Ok(())
 }
 
+/// The checkpoint goes back with the broker, so only the table of dead letters knows what was published since.
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_that_the_broker_lost_with_its_checkpoint_are_restored() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.set("checkpoint.store", "nats")?;
+    rig.set("retention.keep", "0s")?;
+    rig.up().await?;
+    other(&rig, 1).await?;
+    other(&rig, 2).await?;
+    park(&rig).await?;
+    other(&rig, 3).await?;
+    // If the stream has removed a message, a catch-up trusts the rows that the checkpoint shows, as clean-up does.
+    wait_for("the checkpoint to show all rows", LIMIT, async || {
+        let report: serde_json::Value = serde_json::from_slice(&rig.waljet(&["retention", "--json"]).await?.stdout)?;
+        Ok::<_, anyhow::Error>(report[0]["due"] == 3)
+    })
+    .await?;
+    broker(&rig).await?.get_stream(STREAM).await?.purge().keep(2).await?;
+    let kept = keep_streams(&rig).await?;
+    retry(&rig).await?;
+    stored(&rig, 6).await?;
+    stop(&mut rig).await?;
+    take_streams_back(&rig, &kept).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    wait_for_dead_letters(&rig, 1, 3).await?;
+    retry(&rig).await?;
+    let comparison = rig.compare().await?;
+    ensure!((comparison.lost, comparison.duplicated) == (1, 0), "{comparison}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_that_a_catch_up_has_restored_are_found_and_an_accepted_loss_is_over() -> Result<()> {
+    let mut rig = durable().await?;
+    rig.set("checkpoint.store", "nats")?;
+    rig.up().await?;
+    insert(&rig, 1..=1).await?;
+    park(&rig).await?;
+    stop(&mut rig).await?;
+    let (database, streams) = (keep_database(&rig).await?, keep_streams(&rig).await?);
+    rig.start_relay()?;
+    edit_and_retry(&rig).await?;
+    stop(&mut rig).await?;
+
+    take_streams_back(&rig, &streams).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    wait_for_dead_letters(&rig, 1, 3).await?;
+    rig.ready().await?;
+    edit_and_retry(&rig).await?;
+    stop(&mut rig).await?;
+
+    // The first dead letters are open again, and the stream has their events at the positions of the catch-up.
+    take_database_back(&rig, &database).await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    insert(&rig, 6..=6).await?;
+    stored(&rig, 6).await?;
+    wait_for_dead_letters(&rig, 0, 0).await?;
+    rig.compare().await?.check_by_key()?;
+    stop(&mut rig).await?;
+
+    // A loss that the operator has accepted does not stop the next start.
+    take_streams_back(&rig, &streams).await?;
+    for (version, arguments) in [(7, &["run", "--accept-gap"][..]), (8, &["run"])] {
+        rig.start_relay_with(arguments)?;
+        rig.ready().await?;
+        insert(&rig, version..=version).await?;
+        stored(&rig, (version - 5).into()).await?;
+        stop(&mut rig).await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_that_a_restore_opens_again_are_found_in_the_stream() -> Result<()> {
-    let mut options = waljet_integration::options(&waljet_testbed::Pair::newest()?)?;
-    options.postgres.durability = waljet_testbed::Durability::Durable;
-    let mut rig = Rig::start(options).await?;
+    let mut rig = durable().await?;
     rig.up().await?;
     insert(&rig, 1..=1).await?;
     park(&rig).await?;

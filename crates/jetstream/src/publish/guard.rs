@@ -29,7 +29,7 @@ use memchr::memmem::Finder;
 use tokio::time::Instant;
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Ack, StoredEvent, StreamMark};
+use waljet_pipeline::{Ack, StoredEvent, StreamMark, StreamReading};
 
 use crate::connect::answer::{ApiError, parse};
 use crate::connect::api::StreamInfo;
@@ -306,7 +306,8 @@ impl Guard {
             event,
         };
         let known = mark(created, request.last_sequence, request.event);
-        let what = match known.check(&mark(&info.created, info.state.last_seq, None), found) {
+        let now = mark(&info.created, info.state.last_seq, None);
+        let what = match known.check(&StreamReading { now, found, has_removed: false }) {
             Err(fault) => fault.message,
             // Nothing is lost, but the generation depends on the settings of the old stream.
             Ok(()) if info.created != *created => format!("stream {stream:?} was recreated while it was empty"),

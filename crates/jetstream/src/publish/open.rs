@@ -6,7 +6,7 @@ use async_nats::Client;
 use tokio::time::{Instant, timeout};
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Opened, PublisherMode, ReadBack, StreamMark};
+use waljet_pipeline::{Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::client::{Connection, Reconnect, addresses};
@@ -209,10 +209,7 @@ impl JetStreamSink {
             Some(event) => tail::read_event(api, &seen.stream, event.sequence).await?,
             None => None,
         };
-        if front_removed(info) && seen.may_have_expired(&now, found) {
-            return Ok(());
-        }
-        seen.check(&now, found)
+        seen.check(&StreamReading { now, found, has_removed: front_removed(info) })
     }
 
     /// Chooses the mode.

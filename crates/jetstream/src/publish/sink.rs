@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep_until};
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::dead_letter::Place;
+use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark};
 
 use crate::connect::client::Violation;
@@ -66,15 +66,15 @@ impl Sink for JetStreamSink {
         }
     }
 
-    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashSet<IdDigest>, Fault> {
+    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
         let place = (self.stream.stream.as_str(), self.stream.subject_space.as_str());
         readback::find_behind(&api, place, ids, sequence).await
     }
 
-    async fn find_dead_letters(&mut self, numbers: &HashMap<Place, u64>) -> Result<Vec<(u64, u64)>, Fault> {
+    async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        readback::find_dead_letters(&api, (&self.stream.stream, &self.stream.subject_space), numbers).await
+        readback::find_dead_letters(&api, (&self.stream.stream, &self.stream.subject_space), search).await
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {

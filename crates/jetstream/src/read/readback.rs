@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 use tokio::time::{Duration, Instant};
 use waljet_event::Position;
 use waljet_fault::Fault;
-use waljet_pipeline::dead_letter::Place;
+use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{IdDigest, ReadBack, Stored};
 
 use crate::connect::api::{Api, StreamInfo};
@@ -109,7 +109,7 @@ pub(crate) async fn read_copies(
     Ok((Stored { ids, ..Stored::default() }, read_back))
 }
 
-/// Returns which of these ids are in messages after a sequence, with or without a position.
+/// Returns which of these ids are in messages after a sequence, with or without a position, each with its sequence.
 ///
 /// # Errors
 ///
@@ -119,13 +119,13 @@ pub(crate) async fn find_behind(
     (stream, space): (&str, &str),
     wanted: &HashSet<IdDigest>,
     sequence: u64,
-) -> Result<HashSet<IdDigest>, Fault> {
+) -> Result<HashMap<IdDigest, u64>, Fault> {
     let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
-    let mut ids = HashSet::new();
+    let mut ids = HashMap::new();
     let range = (sequence + 1).max(info.state.first_seq)..=info.state.last_seq;
     if !range.is_empty() {
         let take = |message: &stored::Stored| {
-            ids.extend(message.id.filter(|id| wanted.contains(id)));
+            ids.extend(message.id.filter(|id| wanted.contains(id)).map(|id| (id, message.sequence)));
             if ids.len() == wanted.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         Scan::new(api, stream, space, &info).read(range, take).await?;
@@ -141,18 +141,19 @@ pub(crate) async fn find_behind(
 pub(crate) async fn find_dead_letters(
     api: &Api,
     (stream, space): (&str, &str),
-    numbers: &HashMap<Place, u64>,
+    search: &LetterSearch,
 ) -> Result<Vec<(u64, u64)>, Fault> {
     let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
     let (first, last, mut found) = (info.state.first_seq.max(1), info.state.last_seq, Vec::new());
-    let Some(oldest) = numbers.keys().map(|(lsn, ..)| *lsn).min().filter(|_| first <= last) else { return Ok(found) };
+    let Some(oldest) = search.oldest().filter(|_| first <= last) else { return Ok(found) };
     let mut scan = Scan::new(api, stream, space, &info);
     // A dead letter is published after the events that were committed before it.
     let before = |message: &stored::Stored| message.position.is_some_and(|position| position.commit_lsn < oldest);
     let start = scan.in_front(first..=last, before).await?.saturating_sub(DISORDER as u64).clamp(first, last);
     let take = |message: &stored::Stored| {
-        let place = message.late.zip(message.commit_time).map(|(late, at)| (late.commit_lsn, late.ordinal, at));
-        found.extend(place.and_then(|place| numbers.get(&place)).map(|number| (*number, message.sequence)));
+        let place = message.position.or(message.late).zip(message.commit_time);
+        let number = place.and_then(|(position, at)| search.number_of(message.id, position, at));
+        found.extend(number.map(|number| (number, message.sequence)));
         ControlFlow::Continue(())
     };
     scan.read(start..=last, take).await?;

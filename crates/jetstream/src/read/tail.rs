@@ -71,7 +71,7 @@ pub async fn mark(client: &Client, nats: &NatsOptions, place: (&str, &str)) -> R
     })
 }
 
-/// Reads the position of the message at a sequence, in the form that [`StreamMark::check`] takes.
+/// Reads the position of the message at a sequence, in the form of [`waljet_pipeline::StreamReading::found`].
 ///
 /// # Errors
 ///

@@ -5,6 +5,7 @@
 //! <stream>.<slot>.<number>.part.<version>.<n>  the event in parts, because it may be larger than a message; each version has its own name
 //! <stream>.<slot>.relay                        which run of a relay stores dead letters: one that was suspended meanwhile must not
 //! <stream>.<slot>.count                        how often dead letters were stored, to detect a bucket that went back
+//! <stream>.<slot>.published                    the state of the stream after the last dead letter was published
 //! <stream>.<slot>.<number>.ask                 exists until the relay has read the decision of an operator
 //! ```
 
@@ -12,6 +13,7 @@ mod operator;
 mod record;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +24,9 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::dead_letter::Counted;
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
-use waljet_pipeline::{DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome};
+use waljet_pipeline::{
+    DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome, StreamMark,
+};
 
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
@@ -205,6 +209,19 @@ impl DeadLetterBucket {
         Err(Fault::new(error::FENCE, format!("dead letter {number} was stored at the same time")))
     }
 
+    /// Reads a value that belongs to no single dead letter. A bucket that does not exist has none.
+    async fn shared<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
+        match self.bucket.settle(self.bucket.get(&format!("{}.{name}", self.prefix), missing).await).await {
+            Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(None),
+            found => Ok(found?.and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok())),
+        }
+    }
+
+    async fn set_shared(&self, name: &str, value: String) -> Result<(), Fault> {
+        let written = self.bucket.put(&format!("{}.{name}", self.prefix), None, value.into()).await;
+        self.bucket.settle(written).await.map(drop)
+    }
+
     fn relay_key(&self) -> String {
         format!("{}.relay", self.prefix)
     }
@@ -264,15 +281,11 @@ fn missing() -> Fault {
 
 impl Counted for DeadLetterBucket {
     async fn count(&self) -> Result<u64, Fault> {
-        match self.bucket.settle(self.bucket.get(&format!("{}.count", self.prefix), missing).await).await {
-            Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(0),
-            found => Ok(found?.and_then(|count| std::str::from_utf8(&count.value).ok()?.parse().ok()).unwrap_or(0)),
-        }
+        Ok(self.shared("count").await?.unwrap_or(0))
     }
 
     async fn set_count(&self, count: u64) -> Result<(), Fault> {
-        let written = self.bucket.put(&format!("{}.count", self.prefix), None, count.to_string().into()).await;
-        self.bucket.settle(written).await.map(drop)
+        self.set_shared("count", count.to_string()).await
     }
 }
 
@@ -364,6 +377,14 @@ impl DeadLetters for DeadLetterBucket {
             }
         };
         self.bucket.settle(try_join_all(outcomes.iter().map(settle)).await.map(drop)).await
+    }
+
+    async fn published(&self) -> Result<Option<StreamMark>, Fault> {
+        self.shared("published").await
+    }
+
+    async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
+        self.set_shared("published", mark.to_string()).await
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {

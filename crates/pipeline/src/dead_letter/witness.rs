@@ -5,14 +5,14 @@
 //! below that copy has lost dead letters.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use super::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
-use crate::delivery::history::stream_went_back;
+use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark};
 
 /// Stands for the stream in the copy of the count. No stream can have this name.
@@ -37,47 +37,18 @@ pub struct Witnessed<D, C> {
     clock: fn() -> Timestamp,
     /// The highest count that the store is known to have had.
     known: AtomicU64,
-    /// Whether the operator has accepted a loss, and that is not stored yet.
-    accepted: AtomicBool,
 }
 
 impl<D: Counted, C: Checkpoints> Witnessed<D, C> {
     /// Watches a store. `witness` keeps the copy of the count, and must not be used for anything else.
     #[must_use]
     pub fn new(store: D, witness: C, stream: &str, clock: fn() -> Timestamp) -> Self {
-        let (known, accepted) = (AtomicU64::new(0), AtomicBool::new(false));
-        Self { store, witness, stream: stream.to_owned(), clock, known, accepted }
+        Self { store, witness, stream: stream.to_owned(), clock, known: AtomicU64::new(0) }
     }
 
     /// Returns the store itself.
     pub fn store(&self) -> &D {
         &self.store
-    }
-
-    /// Makes the next [`load`](DeadLetters::load) accept what the store has lost until then.
-    pub fn accept_at_load(&self) {
-        self.accepted.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether the store has lost dead letters.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the two stores.
-    pub async fn went_back(&self) -> Result<bool, Fault> {
-        Ok(self.witnessed().await? > self.store.count().await?)
-    }
-
-    /// Continues with what the store has now.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the two stores.
-    pub async fn accept(&self) -> Result<(), Fault> {
-        if self.went_back().await? {
-            self.tell_witness(self.store.count().await?).await?;
-        }
-        Ok(())
     }
 
     async fn witnessed(&self) -> Result<u64, Fault> {
@@ -124,10 +95,6 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for Witnessed<D, C> {
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        if self.accepted.load(Ordering::Relaxed) {
-            self.accept().await?;
-            self.accepted.store(false, Ordering::Relaxed);
-        }
         // Another relay may have accepted a loss since the last time.
         self.known.store(self.witnessed().await?, Ordering::Relaxed);
         self.compare().await?;
@@ -156,6 +123,25 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for Witnessed<D, C> {
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
         self.store.settle(outcomes).await
+    }
+
+    async fn published(&self) -> Result<Option<StreamMark>, Fault> {
+        self.store.published().await
+    }
+
+    async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
+        self.store.set_published(mark).await
+    }
+
+    async fn went_back(&self) -> Result<bool, Fault> {
+        Ok(self.witnessed().await? > self.store.count().await?)
+    }
+
+    async fn accept_loss(&self) -> Result<(), Fault> {
+        if self.went_back().await? {
+            self.tell_witness(self.store.count().await?).await?;
+        }
+        Ok(())
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {

@@ -11,14 +11,15 @@ use tracing::debug;
 use waljet_fault::Fault;
 
 use super::{DeadLetter, DeadLetters, OpenDeadLetter, Outcome};
+use crate::StreamMark;
 
 /// A request to the store. After a failure, the same request is repeated.
 #[derive(Debug)]
 pub(crate) enum Job {
     /// Store dead letters; the numbers are those of their entries in the window.
     Put(Vec<u64>, Vec<DeadLetter>),
-    /// Store the results of dead letters.
-    Settle(Vec<(u64, Outcome)>),
+    /// Store the results of dead letters, after the mark of the published ones if it has changed.
+    Settle(Vec<(u64, Outcome)>, Option<StreamMark>),
     /// Read the dead letters that are ready to be sent; the second value is the stream's last sequence.
     Take(Vec<u64>, u64),
     /// Read the decisions of operators.
@@ -31,7 +32,7 @@ impl Job {
     fn name(&self) -> &'static str {
         match self {
             Self::Put(..) => "put",
-            Self::Settle(_) => "settle",
+            Self::Settle(..) => "settle",
             Self::Take(..) => "take",
             Self::Decisions => "decisions",
             Self::Forget(..) => "forget",
@@ -41,7 +42,7 @@ impl Job {
     fn dead_letters(&self) -> usize {
         match self {
             Self::Put(entries, _) => entries.len(),
-            Self::Settle(outcomes) => outcomes.len(),
+            Self::Settle(outcomes, _) => outcomes.len(),
             Self::Take(numbers, _) => numbers.len(),
             Self::Decisions | Self::Forget(..) => 0,
         }
@@ -121,7 +122,12 @@ impl<D: DeadLetters> Worker<D> {
 async fn work<D: DeadLetters>(store: &D, job: &Job) -> Result<Answer, Fault> {
     match job {
         Job::Put(_, dead_letters) => store.put(dead_letters).await.map(Answer::Open),
-        Job::Settle(outcomes) => store.settle(outcomes).await.map(|()| Answer::Done),
+        Job::Settle(outcomes, mark) => {
+            if let Some(mark) = mark {
+                store.set_published(mark).await?;
+            }
+            store.settle(outcomes).await.map(|()| Answer::Done)
+        }
         Job::Take(numbers, sequence) => store.take(numbers, *sequence).await.map(Answer::Taken),
         Job::Decisions => store.decisions().await.map(Answer::Open),
         Job::Forget(keep, keep_payload) => store.forget(*keep, *keep_payload).await.map(|()| Answer::Done),

@@ -6,19 +6,14 @@
 //!  found   ── A ── X ── Y ── Z       it has another transaction there, or none: it went back to A
 //! ```
 //!
-//! A stream is identified by the last event that it acknowledged, with its sequence. If the stream loses its latest messages, the next
-//! published messages get the same sequences.
-//!
 //! A database that was restored, or whose volume went back to a snapshot, soon has as much WAL as before, so positions do not show this.
 //! But its slot went back, too. So if the slot is before the last known transaction, reading begins with that transaction, and nothing is
 //! confirmed until it was received. If the slot is past it, the relay had confirmed it, so the transaction existed.
 
-use std::time::Duration;
-
-use waljet_event::{Lsn, Position, Timestamp, headers};
+use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::Fault;
 
-use crate::{LastCommit, StoredEvent, StreamMark, error};
+use crate::{LastCommit, error};
 
 /// What is known about the history of the database, and what the current connection must still prove.
 #[derive(Debug, Default)]
@@ -105,80 +100,6 @@ pub fn database_went_back(what: &str) -> Fault {
     Fault::new(error::DATABASE_CHANGED, message).hint(
         "waljet run --catch-up publishes what the database has and the stream lacks; events that the database lost stay in the stream",
     )
-}
-
-impl StreamMark {
-    /// The pauses before a stream is read again while its known state [is ahead](Self::is_ahead_of).
-    pub const PAUSES: [Duration; 10] = [Duration::from_millis(500); 10];
-
-    /// Returns whether the same stream has an earlier last sequence now. That proves no loss yet: a new leader has perhaps not applied its
-    /// whole log.
-    #[must_use]
-    pub fn is_ahead_of(&self, created: &str, last_sequence: u64) -> bool {
-        self.created == created && last_sequence < self.last_sequence
-    }
-
-    /// Returns whether an event of a stream with this creation time was stored already in the known state.
-    #[must_use]
-    pub fn includes(&self, created: &str, event: StoredEvent) -> bool {
-        self.event == Some(event) || (self.created == created && event.sequence <= self.last_sequence)
-    }
-
-    /// Returns the event that must be read from the stream as it is `now`, if the stream's last event does not show enough.
-    #[must_use]
-    pub fn to_look_for(&self, now: &Self) -> Option<StoredEvent> {
-        self.event.filter(|event| now.event != Some(*event))
-    }
-
-    /// Returns whether the stream may be the same one although its creation time differs: it ends at the same sequence,
-    /// and has no message left that could show more. This counts only if the stream has removed messages. A new stream
-    /// that was told to continue the sequences has not.
-    #[must_use]
-    pub fn may_have_expired(&self, now: &Self, found: Option<Option<Position>>) -> bool {
-        now.last_sequence == self.last_sequence && now.event.is_none() && found.is_none()
-    }
-
-    /// Compares the stream with its state `now`. `found` is the position of the message at the sequence of the last known event. It is
-    /// `None` if that message no longer exists; this proves nothing, because age, limits and consumers remove messages.
-    ///
-    /// Another creation time counts only if the event is not there. Older servers report the time of a restart as the creation time of a
-    /// stream that was edited after it.
-    ///
-    /// # Errors
-    ///
-    /// The stream was recreated, or lost messages that it had acknowledged.
-    pub fn check(&self, now: &Self, found: Option<Option<Position>>) -> Result<(), Fault> {
-        let Self { stream, created, last_sequence, event } = self;
-        // An empty stream cannot have lost anything.
-        if *last_sequence == 0 {
-            return Ok(());
-        }
-        let has_event = event.is_some_and(|event| now.event == Some(event) || found == Some(Some(event.position)));
-        let what = if now.created != *created && !has_event {
-            format!("stream {stream:?} was recreated: it was created at {created}, now at {}", now.created)
-        } else if now.last_sequence < *last_sequence {
-            format!(
-                "stream {stream:?} went back: its last sequence was {last_sequence}, now it is {}",
-                now.last_sequence
-            )
-        } else if let (Some(StoredEvent { sequence, position }), Some(found)) = (event, found)
-            && found != Some(*position)
-        {
-            format!(
-                "stream {stream:?} lost messages: at sequence {sequence} it had the event at {position}, and has another message now"
-            )
-        } else {
-            return Ok(());
-        };
-        Err(stream_went_back(what))
-    }
-}
-
-/// Creates the fault for a stream that lost acknowledged messages.
-pub(crate) fn stream_went_back(message: String) -> Fault {
-    Fault::new(error::STREAM_WENT_BACK, message).hint(
-            "waljet run --catch-up publishes from the table what the stream lost; waljet run --accept-gap continues without it",
-        )
 }
 
 #[cfg(test)]

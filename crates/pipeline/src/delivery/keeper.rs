@@ -15,13 +15,13 @@ use tracing::{error, info, warn};
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::{Action, Code, Fault};
 
-use crate::checkpoint::{Checkpoint, Checkpoints, Replace, StreamMark};
+use crate::checkpoint::{Checkpoint, Checkpoints, Replace};
 use crate::error::{
     CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, STREAM_AHEAD,
 };
 use crate::retry::Backoff;
 use crate::status::Monitor;
-use crate::{Confirmed, FailureLog, Horizon, LastCommit, checkpoint};
+use crate::{Confirmed, FailureLog, Horizon, LastCommit, StreamMark, checkpoint};
 
 /// The position of an idle relay moves with the WAL of other sessions. Only after this much WAL is it stored at once: each save writes
 /// WAL itself, up to a page and a little more.

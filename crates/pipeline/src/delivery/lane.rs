@@ -191,7 +191,7 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
     async fn return_dead_letters(&mut self) -> Result<Result<(), Fault>, Fault> {
         if let Some((ids, sequence)) = self.queue.may_be_stored() {
             match self.queue.meanwhile(self.sink.find(&ids, sequence)).await? {
-                Some(Ok(ids)) => self.queue.found_stored_before(&ids),
+                Some(Ok(sequences)) => self.queue.found_stored_before(&sequences),
                 Some(Err(fault)) => return Ok(Err(fault)),
                 None => return Ok(Ok(())),
             }

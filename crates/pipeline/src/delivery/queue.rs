@@ -193,7 +193,8 @@ impl Queue {
         sink: &mut K,
         from: &Position,
     ) -> Result<Option<Result<Opened, Fault>>, Fault> {
-        let seen = self.stream.clone();
+        let published = self.dead_letters.in_transit.published.as_ref().filter(|_| !self.accept_gap);
+        let seen = StreamMark::latest(self.stream.as_ref(), published);
         self.meanwhile(sink.open(from, seen.as_ref())).await
     }
 

@@ -75,6 +75,16 @@ impl Claim {
         }
     }
 
+    /// Leaves out the stream's last event if it comes from the cluster that the database was copied from. The
+    /// checkpoint was copied with it, and shows that this is the database's own stream.
+    #[must_use]
+    pub fn own_part(&self, now: StreamMark) -> StreamMark {
+        let is_same = |seen: &StreamMark| seen.created == now.created || seen.event == now.event;
+        let is_own = self.checkpoint.stream.as_ref().is_some_and(is_same);
+        let event = now.event.filter(|event| !is_own || event.position.history.system_id == self.history.system_id);
+        StreamMark { event, ..now }
+    }
+
     /// Returns the checkpoint as the round before all others.
     pub(super) fn first(&self) -> Result<Round, Fault> {
         let snapshot = compare_checkpoint(&self.checkpoint, self.history)?.to_owned();

@@ -22,17 +22,17 @@ pub(super) struct Loss<'a> {
 }
 
 impl Loss<'_> {
-    /// Logs how many of the lost messages have no row any more, and returns that number. The recovery does not read the
-    /// rows that are visible in `stored`.
+    /// Logs how many of the lost messages have no row any more. The recovery does not read the rows that
+    /// are visible in `stored`.
     pub(super) async fn report(
         self,
         site: &impl Rows,
         found: &Found,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
-    ) -> Option<u64> {
+    ) {
         let (stream, lost) = (site.names().0, self.messages());
         if lost == 0 {
-            return Some(0);
+            return;
         }
         // The count is for the operator. The recovery does not depend on it.
         let rows = if found.rows_have_xid { self.rows(site, found, (kept, stored)).await.ok() } else { None };
@@ -50,7 +50,6 @@ impl Loss<'_> {
                 "the stream lost {lost} messages; those whose rows were deleted cannot be restored, and their number is not known"
             ),
         }
-        missing
     }
 
     /// Returns how many messages were lost: those after the last one that is known to have survived.

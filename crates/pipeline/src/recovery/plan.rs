@@ -4,12 +4,12 @@ use waljet_event::Lsn;
 use waljet_fault::{Action, Code, Fault};
 
 use super::{Found, KeptSlot};
-use crate::delivery::history::stream_went_back;
 use crate::error::{
     CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, OTHER_DATABASES_STREAM, POLL_ROWS, POLL_START,
     PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD,
     STREAM_WENT_BACK, WAL_BEHIND, WAL_REMOVED,
 };
+use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, notes};
 
 /// The beginning of the stored gap while a recovery may have published something.

@@ -15,7 +15,7 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 
 use super::Rows;
-use crate::{IdDigest, Visible};
+use crate::{BrokerView, IdDigest, Visible};
 
 /// The first transaction id that PostgreSQL gives out.
 const FIRST_TRANSACTION: u64 = 3;
@@ -36,7 +36,7 @@ pub(super) async fn stored_before(
     checkpoint: Option<&Visible>,
     letters_lost: bool,
 ) -> Result<Option<Visible>, Fault> {
-    if site.stream_is_whole().await? {
+    if site.broker().is_whole().await? {
         return Ok(None);
     }
     let Remains { events, lost_dead_letters } = site.remains().await?;

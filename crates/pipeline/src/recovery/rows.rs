@@ -13,7 +13,7 @@ use waljet_fault::{Action, Fault};
 use super::plan::Past;
 use super::{KeptSlot, Remains};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
-use crate::{Checkpoint, IdDigest, Identity, Visible};
+use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
 
 /// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A restore takes longer.
 const CLOCK_DIFFERENCE: i64 = 100_000;
@@ -59,8 +59,8 @@ pub trait Rows {
     /// A table has none.
     fn check_order(&self) -> Result<(), Fault>;
 
-    /// Returns whether the stream still has all messages that it received.
-    fn stream_is_whole(&self) -> impl Future<Output = Result<bool, Fault>>;
+    /// Returns the broker.
+    fn broker(&self) -> impl BrokerView;
 
     /// Reads what the stream has after the last message that it removed.
     fn remains(&self) -> impl Future<Output = Result<Remains, Fault>>;
@@ -102,12 +102,12 @@ pub(super) async fn certainly_stored(
 ) -> Result<Option<Visible>, Fault> {
     let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
     if may_be_of_another_history
-        && (site.stream_is_whole().await? || site.may_reuse_xids(snapshot, checkpoint.at).await?)
+        && (site.broker().is_whole().await? || site.may_reuse_xids(snapshot, checkpoint.at).await?)
     {
         return Ok(None);
     }
     if site.has_copied_rows(snapshot).await? {
-        if site.stream_is_whole().await? {
+        if site.broker().is_whole().await? {
             return Ok(None);
         }
         warn!(
@@ -142,7 +142,7 @@ pub(super) async fn nothing_is_missing(
 /// Refuses to compare all rows with a stream that has removed messages, because their events would be sent again.
 pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
     site.check_order()?;
-    if stored.is_some() || site.stream_is_whole().await? {
+    if stored.is_some() || site.broker().is_whole().await? {
         return Ok(());
     }
     let (stream, tables) = site.names();

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use waljet_event::{Position, headers};
+use waljet_event::{Position, Timestamp, headers};
 use waljet_fault::{Action, Code, Fault};
 
-use crate::dead_letter::Place;
+use crate::dead_letter::LetterSearch;
 use crate::recovery::Remains;
 use crate::{
     Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, Stored, StoredEvent,
-    StreamMark,
+    StreamMark, StreamReading,
 };
 
 /// The probabilities of the broker's faults.
@@ -87,6 +87,7 @@ struct State {
 struct Record {
     id: String,
     position: Option<Position>,
+    commit_time: Timestamp,
     /// Messages that were stored together have the same number.
     batch: u64,
     /// Whether its header says that the transaction was not stored as a whole.
@@ -112,6 +113,7 @@ struct InFlight {
 struct Message {
     id: String,
     position: Position,
+    commit_time: Timestamp,
     split: bool,
     late: bool,
 }
@@ -314,10 +316,16 @@ impl State {
         self.seen.retain(|_, (_, sequence)| *sequence <= kept as u64);
         (self.wire, self.acks) = (Vec::new(), Vec::new());
         for _ in 0..others {
-            let (id, batch) = (format!("other-{}", self.stream.len()), self.stream.len() as u64);
-            self.stream.push(Record { id, position: None, batch, split: false, late: false, removed: false });
+            self.store_foreign();
         }
         self.ended = self.generations;
+    }
+
+    /// Stores a message of another publisher.
+    fn store_foreign(&mut self) {
+        let (id, batch) = (format!("other-{}", self.stream.len()), self.stream.len() as u64);
+        let (position, commit_time) = (None, Timestamp(0));
+        self.stream.push(Record { id, position, commit_time, batch, split: false, late: false, removed: false });
     }
 
     fn mark(&self) -> StreamMark {
@@ -360,9 +368,7 @@ impl State {
             }
             let other_publisher = self.faults.other_publisher;
             if self.chance(other_publisher) {
-                let id = format!("other-{}", self.stream.len());
-                let batch = self.stream.len() as u64;
-                self.stream.push(Record { id, position: None, batch, split: false, late: false, removed: false });
+                self.store_foreign();
             }
         }
     }
@@ -393,8 +399,9 @@ impl State {
         }
         let batch = self.stream.len() as u64;
         let torn = arrived.len() < sent;
-        for Message { id, position, split, late } in arrived {
-            self.stream.push(Record { id: id.clone(), position: Some(position), batch, split, late, removed: false });
+        for Message { id, position, commit_time, split, late } in arrived {
+            let position = Some(position);
+            self.stream.push(Record { id: id.clone(), position, commit_time, batch, split, late, removed: false });
             self.seen.insert(id, (now, self.stream.len() as u64));
         }
         if torn {
@@ -495,7 +502,8 @@ impl Sink for SimulatedSink {
         let mark = state.mark();
         if let Some(seen) = seen {
             let found = seen.to_look_for(&mark).and_then(|event| state.at(event.sequence));
-            seen.check(&mark, found)?;
+            let has_removed = state.stream.iter().any(|record| record.removed);
+            seen.check(&StreamReading { now: mark.clone(), found, has_removed })?;
         }
         state.generations += 1;
         self.generation = Some(state.generations);
@@ -540,10 +548,10 @@ impl Sink for SimulatedSink {
         }
         let broken = state.chance(faults.disconnect);
         let Placement { last, whole, .. } = placement;
-        let (id, position) = (message.id.to_string(), message.position);
+        let (id, position, commit_time) = (message.id.to_string(), message.position, message.commit_time);
         let arrived = !state.chance(faults.message_lost);
         let late = message.headers.get(headers::DEAD_LETTER).is_some();
-        self.batch.push(arrived.then_some(Message { id, position, split: !whole, late }));
+        self.batch.push(arrived.then_some(Message { id, position, commit_time, split: !whole, late }));
         // A batch without its last message is never answered, and never stored.
         if last && (arrived || state.fence == Fence::Torn) {
             // Messages that were sent before the connection broke may still arrive, even much later.
@@ -576,22 +584,21 @@ impl Sink for SimulatedSink {
         Ok(())
     }
 
-    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashSet<IdDigest>, Fault> {
+    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
         tokio::time::sleep(Duration::from_millis(5)).await;
         let mut state = self.broker.lock();
         state.deliver();
-        let behind = state.stream.iter().skip(usize::try_from(sequence).unwrap_or(usize::MAX));
-        Ok(behind.map(|record| IdDigest::of(&record.id)).filter(|id| ids.contains(id)).collect())
+        let all = state.stream.iter().map(|record| IdDigest::of(&record.id)).zip(1..);
+        Ok(all.filter(|(id, stored_at)| *stored_at > sequence && ids.contains(id)).collect())
     }
 
-    async fn find_dead_letters(&mut self, numbers: &HashMap<Place, u64>) -> Result<Vec<(u64, u64)>, Fault> {
+    async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
         tokio::time::sleep(Duration::from_millis(5)).await;
-        let numbers: HashMap<_, _> = numbers.iter().map(|((lsn, ordinal, _), n)| ((*lsn, *ordinal), *n)).collect();
         let mut state = self.broker.lock();
         state.deliver();
         let found = |(record, sequence): (&Record, u64)| {
-            let position = record.position.filter(|_| record.late && !record.removed)?;
-            Some((*numbers.get(&(position.commit_lsn, position.ordinal))?, sequence))
+            let position = record.position.filter(|_| !record.removed)?;
+            Some((search.number_of(Some(IdDigest::of(&record.id)), position, record.commit_time)?, sequence))
         };
         Ok(state.stream.iter().zip(1..).filter_map(found).collect())
     }

@@ -248,6 +248,11 @@ impl Database {
         self.lock().wal_end()
     }
 
+    /// Reads its clock.
+    pub(super) fn now(&self) -> Timestamp {
+        Timestamp(self.lock().started.elapsed().as_micros().try_into().unwrap_or(i64::MAX))
+    }
+
     /// Ends the current connection.
     pub fn disconnect(&self) {
         self.lock().disconnects += 1;

@@ -9,7 +9,9 @@ use waljet_fault::{Code, Fault};
 
 use crate::dead_letter::Counted;
 use crate::error::DEAD_LETTERS_TAKEN;
-use crate::{DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome, RawEvent};
+use crate::{
+    DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome, RawEvent, StreamMark,
+};
 
 /// A store that survives the pipelines that use it.
 #[derive(Clone, Debug)]
@@ -19,6 +21,7 @@ pub struct MemoryDeadLetters(Arc<Mutex<State>>);
 struct State {
     dead_letters: BTreeMap<u64, Record>,
     count: u64,
+    published: Option<StreamMark>,
     failing: f64,
     /// How long a request takes.
     slow: Duration,
@@ -26,6 +29,8 @@ struct State {
     taken: bool,
     /// Whether it names published dead letters among those that a catch-up must skip, which is wrong.
     names_published: bool,
+    /// Whether it keeps no mark of the stream, which is wrong, too.
+    forgets_published: bool,
     random: fastrand::Rng,
 }
 
@@ -59,10 +64,12 @@ impl MemoryDeadLetters {
         Self(Arc::new(Mutex::new(State {
             dead_letters: BTreeMap::new(),
             count: 0,
+            published: None,
             failing,
             slow,
             taken: false,
             names_published: false,
+            forgets_published: false,
             random,
         })))
     }
@@ -79,10 +86,10 @@ impl MemoryDeadLetters {
     pub fn restore(&self, backup: &Self) {
         let content = {
             let backup = backup.lock();
-            (backup.dead_letters.clone(), backup.count)
+            (backup.dead_letters.clone(), backup.count, backup.published.clone())
         };
         let mut state = self.lock();
-        (state.dead_letters, state.count) = content;
+        (state.dead_letters, state.count, state.published) = content;
     }
 
     /// Makes the store wrong on purpose: a catch-up skips the rows of published dead letters, too.
@@ -90,9 +97,13 @@ impl MemoryDeadLetters {
         self.lock().names_published = true;
     }
 
+    /// Makes the store wrong on purpose: only the checkpoint shows that the stream has lost a dead letter.
+    pub fn forget_published_ones(&self) {
+        self.lock().forgets_published = true;
+    }
+
     /// Returns the event ids of the published dead letters, with their sequences.
-    #[must_use]
-    pub fn published(&self) -> Vec<(String, u64)> {
+    pub(super) fn sequences(&self) -> Vec<(String, u64)> {
         let state = self.lock();
         state
             .dead_letters
@@ -190,7 +201,7 @@ impl MemoryDeadLetters {
 
 impl State {
     fn put(&mut self, dead_letter: &DeadLetter) -> OpenDeadLetter {
-        let same = |record: &Record| record.dead_letter.position == dead_letter.position;
+        let same = |record: &Record| record.dead_letter.place() == dead_letter.place();
         if let Some((number, record)) = self.dead_letters.iter().find(|(_, record)| same(record)) {
             return record.open(*number);
         }
@@ -282,6 +293,14 @@ impl DeadLetters for MemoryDeadLetters {
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
         self.request(|state| outcomes.iter().for_each(|(number, outcome)| state.settle(*number, outcome))).await
+    }
+
+    async fn published(&self) -> Result<Option<StreamMark>, Fault> {
+        Ok(self.lock().published.clone())
+    }
+
+    async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
+        self.request(|state| state.published = (!state.forgets_published).then(|| mark.clone())).await
     }
 
     async fn forget(&self, _: Duration, _: Duration) -> Result<(), Fault> {

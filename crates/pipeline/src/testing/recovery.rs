@@ -16,8 +16,8 @@ use crate::recovery::{
     SlotPosition, Snapshot,
 };
 use crate::{
-    Confirmed, DeadLetterOptions, DeadLetterState, DeadLetters, Frame, IdDigest, Identity, Pipeline, PipelineOptions,
-    PipelineParts, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
+    BrokerView, Confirmed, DeadLetterOptions, DeadLetterState, DeadLetters, Frame, IdDigest, Identity, Pipeline,
+    PipelineOptions, PipelineParts, Resume, Source, SourceChange, StreamMark, Visible, WindowOptions,
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
@@ -132,24 +132,6 @@ impl Site for Repair {
         before == now || self.flaw == Some(Flaw::IgnoresRename)
     }
 
-    async fn stream(&self) -> Result<StreamMark, Fault> {
-        let is_stale = self.stale_readings.replace(self.stale_readings.get().saturating_sub(1)) > 0;
-        let mark = self.broker.mark();
-        Ok(StreamMark { last_sequence: mark.last_sequence.saturating_sub(is_stale.into()), ..mark })
-    }
-
-    async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
-        Ok(self.broker.event_at(sequence))
-    }
-
-    async fn dead_letters_went_back(&self) -> Result<bool, Fault> {
-        self.witnessed().went_back().await
-    }
-
-    async fn accept_dead_letters(&self) -> Result<(), Fault> {
-        self.witnessed().accept().await
-    }
-
     async fn look(&mut self) -> Result<Found, Fault> {
         let state = self.database.lock();
         let slot = SlotPosition { confirmed: state.slot_confirmed, usable: true };
@@ -190,6 +172,26 @@ impl Site for Repair {
     }
 }
 
+impl BrokerView for &Repair {
+    async fn stream(&self) -> Result<StreamMark, Fault> {
+        let is_stale = self.stale_readings.replace(self.stale_readings.get().saturating_sub(1)) > 0;
+        let mark = self.broker.mark();
+        Ok(StreamMark { last_sequence: mark.last_sequence.saturating_sub(is_stale.into()), ..mark })
+    }
+
+    async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
+        Ok(self.broker.event_at(sequence))
+    }
+
+    async fn is_whole(&self) -> Result<bool, Fault> {
+        Ok(self.broker.is_whole())
+    }
+
+    fn dead_letters(&self) -> impl DeadLetters {
+        self.witnessed()
+    }
+}
+
 /// The simulated table has uuids and no copied rows.
 impl Rows for Repair {
     fn names(&self) -> (&str, String) {
@@ -200,12 +202,12 @@ impl Rows for Repair {
         Ok(())
     }
 
-    async fn stream_is_whole(&self) -> Result<bool, Fault> {
-        Ok(self.broker.is_whole())
+    fn broker(&self) -> impl BrokerView {
+        self
     }
 
     async fn remains(&self) -> Result<Remains, Fault> {
-        Ok(self.broker.remains(&self.dead_letters.published()))
+        Ok(self.broker.remains(&self.dead_letters.sequences()))
     }
 
     async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
@@ -285,7 +287,9 @@ impl Passes for Publisher {
                 (sent.map(|tx| (tx.clone(), !state.frames(tx).is_empty())).collect(), to)
             }
         };
-        let mut source = ListSource::new(self.database.lock().identity(), &transactions, to);
+        // Rows have no commit time. They get the time of their catch-up.
+        let at = if pass == Pass::Tables { self.database.now() } else { Timestamp(0) };
+        let mut source = ListSource::new(self.database.lock().identity(), &transactions, (to, at));
         let mut sink = self.broker.sink_by_id();
         if self.flaw == Some(Flaw::ForgetsStream) && pass == Pass::Tables {
             (sink, source.identity.slot_confirmed) = (self.broker.sink(), Lsn(to.0 - 1));
@@ -337,10 +341,10 @@ struct ListSource {
 }
 
 impl ListSource {
-    fn new(identity: Identity, transactions: &[(Transaction, bool)], to: Lsn) -> Self {
+    fn new(identity: Identity, transactions: &[(Transaction, bool)], (to, at): (Lsn, Timestamp)) -> Self {
         let sent = transactions.iter().filter(|(_, sent)| *sent);
         let layout = frame(to, SourceChange::Layout(Box::new(layout(OUTBOX))));
-        let changes = sent.flat_map(|(tx, _)| frames(tx, Timestamp(0), &HashSet::new()));
+        let changes = sent.flat_map(|(tx, _)| frames(tx, at, &HashSet::new()));
         let frames = std::iter::once(layout).chain(changes).chain([Frame::Keepalive { wal_end: to }]).collect();
         Self {
             identity: Identity { slot_confirmed: Lsn::ZERO, publication: None, ..identity },

@@ -489,13 +489,19 @@ const TAKE_OVER: Duration = Duration::from_millis(500);
 
 /// Returns the fault for a slot that another session reads.
 pub(crate) async fn active(control: &Control, name: &str, pid: i32, action: Action) -> Fault {
-    let sql = format!("SELECT application_name, client_addr FROM pg_stat_replication WHERE pid = {pid}");
+    let sql = format!(
+        "SELECT application_name, application_name = current_setting('application_name') AS is_relay \
+         FROM pg_stat_replication WHERE pid = {pid}"
+    );
     let row = control.rows("read who uses the slot", &sql).await.ok().and_then(|rows| rows.into_iter().next());
     let of = row.as_ref().and_then(|row| optional(row, "application_name")).filter(|name| !name.is_empty());
     let who = of.map_or_else(|| format!("pid {pid}"), |name| format!("pid {pid} ({name})"));
-    Fault::acting(SLOT_ACTIVE, action, format!("slot {name:?} is read by {who}"))
-        .hint(format!("stop that reader, or SELECT pg_terminate_backend({pid});"))
-        .retry_within(TAKE_OVER)
+    let hint = if action == Action::Retry && row.is_some_and(|row| flag(&row, "is_relay")) {
+        "nothing has to be done: this relay stands by, and takes over when the other one ends".to_owned()
+    } else {
+        format!("stop that reader, or SELECT pg_terminate_backend({pid});")
+    };
+    Fault::acting(SLOT_ACTIVE, action, format!("slot {name:?} is read by {who}")).hint(hint).retry_within(TAKE_OVER)
 }
 
 /// Returns the fault for a slot that does not exist.

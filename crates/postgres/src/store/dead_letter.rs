@@ -14,9 +14,9 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
-use waljet_pipeline::IdDigest;
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
+use waljet_pipeline::{IdDigest, StreamMark};
 
 use crate::connect::control::{Control, flag};
 use crate::connect::options::ConnectOptions;
@@ -203,6 +203,24 @@ impl DeadLetterTable {
         Ok(result)
     }
 
+    /// Runs a statement about the mark of the published dead letters, and returns the text of its row. The mark is a
+    /// second row beside the relay's token, so it needs no privilege of its own. No slot has a slash in its name.
+    async fn query_mark(&self, sql: &str, value: Option<&str>) -> Result<Option<String>, Fault> {
+        let name = format!("{}/published", self.slot);
+        let mut session = self.session().await?;
+        let result = step(async {
+            let transaction = session.control.transaction().await?;
+            let row = match value {
+                Some(value) => transaction.query_opt(sql, &[&name, &value]).await?,
+                None => transaction.query_opt(sql, &[&name]).await?,
+            };
+            let text = row.map(|row| row.get(0));
+            transaction.commit().await.map(|()| text)
+        })
+        .await;
+        self.finish(session, "read or store where dead letters were published", result).await
+    }
+
     /// Closes the connection until it is needed again, because most relays have no dead letters.
     async fn disconnect(&self) {
         *self.session.lock().await = None;
@@ -323,6 +341,20 @@ impl DeadLetters for DeadLetterTable {
         let mut session = self.session().await?;
         let result = settle(&mut session, outcomes).await;
         self.finish(session, "store the results of dead letters", result).await
+    }
+
+    async fn published(&self) -> Result<Option<StreamMark>, Fault> {
+        let fault = match self.query_mark("SELECT token FROM waljet.dead_letter_relay WHERE slot = $1", None).await {
+            Ok(text) => return Ok(text.and_then(|text| text.parse().ok())),
+            Err(fault) => self.explain_unused(fault).await,
+        };
+        if fault.code == DEAD_LETTERS_MISSING { Ok(None) } else { Err(fault) }
+    }
+
+    async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
+        let sql = "INSERT INTO waljet.dead_letter_relay (slot, token) VALUES ($1, $2) \
+                   ON CONFLICT (slot) DO UPDATE SET token = EXCLUDED.token";
+        self.query_mark(sql, Some(&mark.to_string())).await.map(drop)
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {

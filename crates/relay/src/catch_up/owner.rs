@@ -1,8 +1,8 @@
 //! What lets only one relay at a time run a catch-up, and how that relay stores its checkpoint.
 
 use waljet_fault::Fault;
-use waljet_pipeline::poll::{Compare, Lease, Tables, keep_lease, recovery_start};
-use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace, StreamMark};
+use waljet_pipeline::poll::{Claim, Compare, Lease, Tables, keep_lease, recovery_start};
+use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControl};
 
@@ -21,7 +21,7 @@ pub(super) enum Owner {
 pub(super) struct Leased {
     pub(super) database: PolledDatabase,
     server: Identity,
-    stream: Option<StreamMark>,
+    claim: Claim,
     compare: Compare,
 }
 
@@ -37,12 +37,7 @@ impl Owner {
         database.prepare_backfill().await?;
         let claim = database.claim().await?;
         let compare = if database.is_covered_by(&claim.checkpoint).await? { compare } else { Compare::All };
-        Ok(Self::Poll(Box::new(Leased {
-            database,
-            server: claim.identity(),
-            stream: claim.checkpoint.stream,
-            compare,
-        })))
+        Ok(Self::Poll(Box::new(Leased { database, server: claim.identity(), claim, compare })))
     }
 
     /// Returns the identity of the server.
@@ -63,17 +58,9 @@ impl Owner {
         known.iter().chain(std::iter::repeat(&None))
     }
 
-    /// Leaves out the stream's last event if it comes from the cluster that the database was copied from. The checkpoint was copied with
-    /// it, and shows that this is the database's own stream.
-    pub(super) fn own_part(&self, stream: StreamMark) -> StreamMark {
-        let Self::Poll(leased) = self else { return stream };
-        let is_same = |seen: &StreamMark| seen.created == stream.created || seen.event == stream.event;
-        let is_own = leased.stream.as_ref().is_some_and(is_same);
-        let system_id = leased.server.history.system_id;
-        StreamMark {
-            event: stream.event.filter(|event| !is_own || event.position.history.system_id == system_id),
-            ..stream
-        }
+    /// Returns what a polling relay found when it took the lease.
+    pub(super) fn claim(&self) -> Option<&Claim> {
+        if let Self::Poll(leased) = self { Some(&leased.claim) } else { None }
     }
 
     /// Checks that this relay is still the owner.

@@ -7,7 +7,7 @@ use waljet_fault::{Fault, Finding};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::recovery::{KeptSlot, KnownId, Remains, RowId, Rows};
-use waljet_pipeline::{DeadLetters, EventIds, Found, IdDigest, Selection, Visible, survey};
+use waljet_pipeline::{BrokerView, DeadLetters, EventIds, Found, IdDigest, Selection, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{
     RowOptions, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
@@ -15,6 +15,7 @@ use waljet_postgres::{
 };
 
 use super::site::{OLDER_TRANSACTIONS, Servers};
+use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
 use waljet_job::halt;
 
@@ -75,9 +76,8 @@ impl Rows for Servers {
         Err(halt(CATCH_UP, what).hint("set outbox.columns.sequence to a column that grows with each insert"))
     }
 
-    async fn stream_is_whole(&self) -> Result<bool, Fault> {
-        let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::is_whole(&client, &self.config.nats, &self.config.stream.stream).await
+    fn broker(&self) -> impl BrokerView {
+        Broker::new(&self.config, self.owner.claim())
     }
 
     async fn remains(&self) -> Result<Remains, Fault> {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{info, warn};
-use waljet_event::{Lsn, Position, Timestamp};
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::recovery::{Found, KeptSlot, Site, SlotPosition, Snapshot};
-use waljet_pipeline::{OutboxTable, StreamMark, Visible};
+use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{
@@ -16,7 +16,6 @@ use waljet_postgres::{
 
 use super::owner::Owner;
 use crate::RelayOptions;
-use crate::dead_letters::RelayDeadLetters;
 use waljet_job::now;
 
 /// How long transactions that are older than the snapshot are waited for.
@@ -67,27 +66,6 @@ impl Site for Servers {
 
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool {
         are_same_tables(before, now)
-    }
-
-    async fn stream(&self) -> Result<StreamMark, Fault> {
-        let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::mark(&client, &self.config.nats, self.subjects())
-            .await
-            .map(|stream| self.owner.own_part(stream))
-    }
-
-    async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
-        let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::event_at(&client, &self.config.nats, &self.config.stream.stream, sequence).await
-    }
-
-    async fn dead_letters_went_back(&self) -> Result<bool, Fault> {
-        RelayDeadLetters::new(&self.config).went_back().await
-    }
-
-    async fn accept_dead_letters(&self) -> Result<(), Fault> {
-        let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(&self.config) else { return Ok(()) };
-        Box::pin(bucket.accept()).await
     }
 
     async fn look(&mut self) -> Result<Found, Fault> {

@@ -9,14 +9,14 @@ use waljet_event::{OrderingKey, Position};
 use waljet_fault::{Action, Fault};
 
 use super::Queue;
-use crate::dead_letter::{Job, OpenLetters, Place};
+use crate::dead_letter::{Job, LetterSearch, OpenLetters};
 use crate::delivery::window::Entry;
 use crate::error::{DEAD_LETTERS_FULL, PARKED};
 use crate::message::compose::Composer;
 use crate::retry::Backoff;
 use crate::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, FailureLog, IdDigest, KnownDeadLetters, Outcome,
-    PublisherMode,
+    PublisherMode, StreamMark,
 };
 
 /// How often to read the decisions of operators while there are dead letters. If reading takes longer, the pause is as long as the
@@ -63,8 +63,12 @@ pub(crate) struct DeadLetterTracker {
 pub(super) struct InTransit {
     /// Whether the content of the store was read.
     pub(super) loaded: bool,
-    /// The numbers of the open dead letters that were read from the store, until they are compared with the stream.
-    pub(super) to_compare: HashMap<Place, u64>,
+    /// The open dead letters that were read from the store, until they are compared with the stream.
+    pub(super) to_compare: LetterSearch,
+    /// The stream after the last dead letter was published.
+    pub(super) published: Option<StreamMark>,
+    /// That mark, if the store has an older one.
+    pub(super) mark_to_store: Option<StreamMark>,
     /// Whether another relay has taken over the dead letters, according to the store.
     pub(super) taken_over: bool,
     /// Dead letters that were sent and whose id the broker already had, or the id of another event in the same batch.
@@ -208,7 +212,8 @@ impl DeadLetterTracker {
 
     fn next_settle(&mut self) -> Option<Job> {
         let most = self.in_transit.settled.len().min(MAX_DEAD_LETTERS);
-        (most > 0).then(|| Job::Settle(self.in_transit.settled.drain(..most).collect()))
+        let mark = self.in_transit.mark_to_store.take();
+        (most > 0 || mark.is_some()).then(|| Job::Settle(self.in_transit.settled.drain(..most).collect(), mark))
     }
 
     fn next_take(&mut self, sequence: Option<u64>) -> Option<Job> {

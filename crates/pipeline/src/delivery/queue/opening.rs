@@ -120,8 +120,6 @@ impl Queue {
         let first = !std::mem::replace(&mut self.takeover.tail_checked, true);
         if first {
             self.check_tail(&opened)?;
-            // The operator accepted only the gaps detected so far.
-            self.accept_gap = false;
         }
         let stored = opened.stored.ids.len();
         let Opened { stream, mode, last_sequence, .. } = &opened;
@@ -139,6 +137,11 @@ impl Queue {
             last_sequence: *last_sequence,
             event: opened.tail,
         };
+        // The operator accepted only the gaps detected so far.
+        if std::mem::take(&mut self.accept_gap) && self.dead_letters.in_transit.published.is_some() {
+            self.dead_letters.in_transit.published = Some(mark.clone());
+            self.dead_letters.in_transit.mark_to_store = Some(mark.clone());
+        }
         match &mut self.stream {
             Some(known) => known.learn(&mark),
             None => self.stream = Some(mark),

@@ -12,10 +12,11 @@ use super::Queue;
 use super::dead_letters::{DeadLetterTracker, InTransit};
 use super::opening::LOOK_AGAIN;
 use super::outcome::same_id;
-use crate::dead_letter::{Answer, Job, Place};
+use crate::dead_letter::{Answer, Job, LetterSearch, Place};
 use crate::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, SAME_ID};
 use crate::{
     DeadLetter, DeadLetterState, DeadLetters, IdDigest, OpenDeadLetter, OutboundMessage, Outcome, PublisherMode, Sink,
+    StoredEvent, StreamMark,
 };
 
 impl Queue {
@@ -51,19 +52,27 @@ impl Queue {
         self.begin_from = Some(from);
         while !self.dead_letters.in_transit.loaded {
             let handovers = self.dead_letters.handovers;
-            let Some(known) = self.meanwhile(store.load(&from, self.dead_letters.options.by_id)).await? else {
-                return Ok(false);
+            let (accepts_gap, by_id) = (self.accept_gap, self.dead_letters.options.by_id);
+            let load = async {
+                if accepts_gap {
+                    store.accept_loss().await?;
+                }
+                // A catch-up has compared the mark itself, and replaces it only at its end.
+                let published = if by_id { None } else { store.published().await? };
+                Ok::<_, Fault>((published, store.load(&from, by_id).await?))
             };
+            let Some(known) = self.meanwhile(load).await? else { return Ok(false) };
             match known {
                 // Another relay had the slot meanwhile, and may have moved events to the dead letters.
                 _ if handovers != self.dead_letters.handovers => {}
-                Ok(mut known) => {
+                Ok((published, mut known)) => {
                     let open = std::mem::take(&mut known.open);
                     if !open.is_empty() {
                         info!(dead_letters = open.len(), "there are dead letters: waljet dead-letters list");
                     }
                     self.take_open(open, &std::mem::take(&mut known.events));
                     self.dead_letters.known = known;
+                    self.dead_letters.in_transit.published = published;
                     self.dead_letters.in_transit.loaded = true;
                     self.dead_letters.backoff.reset();
                     self.monitor.dead_letters_work();
@@ -90,15 +99,13 @@ impl Queue {
     /// Takes the open dead letters that the store has, with their events.
     fn take_open(&mut self, letters: Vec<OpenDeadLetter>, events: &[(Place, Option<IdDigest>)]) {
         let DeadLetterTracker { open, in_transit, rows_to_come, keys_ahead, .. } = &mut self.dead_letters;
-        let both = || letters.iter().zip(events);
-        in_transit.to_compare = both().map(|(letter, (place, _))| (*place, letter.number)).collect();
-        // The row with such an id is taken for the other event, so it never shows where the dead letter is.
-        let has_own_id =
-            |letter: &OpenDeadLetter| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name();
-        *keys_ahead = both()
-            .filter(|(letter, _)| has_own_id(letter))
-            .filter_map(|(letter, (_, id))| id.filter(|id| rows_to_come.contains(id)).zip(letter.key))
-            .collect();
+        keys_ahead.clear();
+        for (letter, (place, id)) in letters.iter().zip(events) {
+            // A row or message with such an id is taken for the other event, so it never shows where the dead letter is.
+            let id = id.filter(|_| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name());
+            in_transit.to_compare.add(letter.number, *place, id);
+            keys_ahead.extend(id.filter(|id| rows_to_come.contains(id)).zip(letter.key));
+        }
         open.load(letters);
         keys_ahead.values().for_each(|key| open.lie_ahead(*key));
     }
@@ -118,9 +125,9 @@ impl Queue {
         if !found.is_empty() {
             info!(dead_letters = found.len(), "open dead letters are in the stream already, and are closed");
         }
-        self.dead_letters.in_transit.to_compare = HashMap::new();
+        self.dead_letters.in_transit.to_compare = LetterSearch::default();
         for (number, sequence) in found {
-            self.retry_stored(number, sequence);
+            self.retry_stored(number, sequence, None);
         }
         Ok(Ok(()))
     }
@@ -137,7 +144,8 @@ impl Queue {
 
     /// Returns whether results of dead letters are not stored yet.
     pub(crate) fn has_unstored_results(&self) -> bool {
-        !self.dead_letters.in_transit.settled.is_empty() || self.dead_letters.in_transit.failed.is_some()
+        let InTransit { settled, mark_to_store, failed, .. } = &self.dead_letters.in_transit;
+        !settled.is_empty() || mark_to_store.is_some() || failed.is_some()
     }
 
     /// Forgets everything about dead letters, because another relay had the slot. That relay also stores those that this one was about to
@@ -201,7 +209,7 @@ impl Queue {
                     self.leave(entry);
                 }
             }
-            (Job::Settle(outcomes), _) => {
+            (Job::Settle(outcomes, _), _) => {
                 for (number, outcome) in outcomes {
                     if !matches!(outcome, Outcome::Refused { .. }) {
                         debug!(dead_letter = number, ?outcome, "dead letter settled");
@@ -258,20 +266,17 @@ impl Queue {
         Some((sent().filter_map(|(_, dead_letter)| dead_letter.event.id_digest()).collect(), behind))
     }
 
-    /// Takes the ids that the stream contains after that sequence.
-    pub(crate) fn found_stored_before(&mut self, ids: &HashSet<IdDigest>) {
-        let DeadLetterTracker { open, in_transit: InTransit { returning, settled, known_ids, .. }, .. } =
-            &mut self.dead_letters;
-        returning.retain_mut(|(number, dead_letter)| {
-            let sent = dead_letter.sent_after.take().is_some();
-            let there = sent && dead_letter.event.id_digest().is_some_and(|id| ids.contains(&id));
-            if there {
-                known_ids.remove(number);
-                open.stored(*number);
-                settled.push((*number, Outcome::Stored(None)));
+    /// Takes the ids that the stream contains after that sequence, with their own sequences.
+    pub(crate) fn found_stored_before(&mut self, sequences: &HashMap<IdDigest, u64>) {
+        for (number, mut dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.returning) {
+            let id = dead_letter.sent_after.take().and_then(|_| dead_letter.event.id_digest());
+            if let Some(sequence) = id.and_then(|id| sequences.get(&id)) {
+                self.dead_letters.in_transit.known_ids.remove(&number);
+                self.retry_stored(number, *sequence, None);
+            } else {
+                self.dead_letters.in_transit.returning.push((number, dead_letter));
             }
-            !there
-        });
+        }
     }
 
     /// Moves dead letters into the lane, if that is still possible.
@@ -337,11 +342,18 @@ impl Queue {
             .push((dead_letter, Outcome::Refused { code: fault.code, error: fault.summary() }));
     }
 
-    /// Notes that a dead letter is in the stream.
-    pub(super) fn retry_stored(&mut self, dead_letter: u64, sequence: u64) {
+    /// Notes that a dead letter is in the stream. `position` is that of the message at the sequence, if it is known.
+    pub(super) fn retry_stored(&mut self, dead_letter: u64, sequence: u64, position: Option<Position>) {
         self.dead_letters.open.stored(dead_letter);
-        self.dead_letters.in_transit.settled.push((dead_letter, Outcome::Stored(Some(sequence))));
-        // No position moves for a dead letter. The checkpoint must still show a stream that loses it.
+        let InTransit { settled, published, mark_to_store, .. } = &mut self.dead_letters.in_transit;
+        settled.push((dead_letter, Outcome::Stored(Some(sequence))));
+        if let Some(stream) = &self.stream {
+            let event = position.map(|position| StoredEvent { sequence, position }).or(stream.event);
+            let mark = StreamMark { last_sequence: sequence, event, ..stream.clone() };
+            published.get_or_insert_with(|| mark.clone()).learn(&mark);
+            mark_to_store.clone_from(published);
+        }
+        // A store in the broker goes back together with the stream. Then the checkpoint shows it.
         self.progress.send_if_modified(|progress| {
             let stream = progress.stream.as_mut().filter(|stream| stream.last_sequence < sequence);
             stream.map(|stream| stream.last_sequence = sequence).is_some()

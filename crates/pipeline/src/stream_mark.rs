@@ -1,0 +1,212 @@
+//! Detects a stream that was recreated, or has lost its latest messages.
+//!
+//! The next messages get the sequences of the lost ones. So a stream is identified by the last event that it
+//! acknowledged, with its sequence.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use waljet_event::Position;
+use waljet_fault::Fault;
+
+use crate::error::STREAM_WENT_BACK;
+
+/// The state of a stream at some time. It shows whether a stream was recreated or lost messages since then.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamMark {
+    /// Its name.
+    pub stream: String,
+    /// When it was created, as the broker writes it.
+    pub created: String,
+    /// A sequence that the stream had reached.
+    pub last_sequence: u64,
+    /// The last event that the stream acknowledged.
+    pub event: Option<StoredEvent>,
+}
+
+/// An event with its sequence in the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredEvent {
+    /// The sequence.
+    pub sequence: u64,
+    /// The position of the event, from the header of its message.
+    pub position: Position,
+}
+
+/// What was read from a stream, to compare it with an earlier mark.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamReading {
+    /// The state of the stream now.
+    pub now: StreamMark,
+    /// The position of the message that the earlier mark [names](StreamMark::to_look_for). `None` if there is no such
+    /// message. That proves nothing, because age, limits and consumers remove messages.
+    pub found: Option<Option<Position>>,
+    /// Whether the stream is known to have removed messages.
+    pub has_removed: bool,
+}
+
+impl StreamMark {
+    /// The pauses before a stream is read again while its known state [is ahead](Self::is_ahead_of).
+    pub const PAUSES: [Duration; 10] = [Duration::from_millis(500); 10];
+
+    /// Combines the mark of the checkpoint with that of the [published](crate::DeadLetters::published) dead letters.
+    /// Either store may have gone back, and then the other one knows more.
+    #[must_use]
+    pub fn latest(checkpoint: Option<&Self>, published: Option<&Self>) -> Option<Self> {
+        let Some(mut latest) = checkpoint.cloned() else { return published.cloned() };
+        // A mark with another creation time that the checkpoint has passed says nothing about today's stream.
+        let counts = |mark: &&Self| {
+            mark.stream == latest.stream
+                && (mark.created == latest.created || mark.last_sequence > latest.last_sequence)
+        };
+        if let Some(published) = published.filter(counts) {
+            latest.learn(published);
+        }
+        Some(latest)
+    }
+
+    /// Takes newer information about the same stream, or replaces everything if it is another stream.
+    pub(crate) fn learn(&mut self, later: &Self) {
+        if (&self.stream, &self.created) == (&later.stream, &later.created) {
+            self.last_sequence = self.last_sequence.max(later.last_sequence);
+            let sequence = |event: &Option<StoredEvent>| event.map(|event| event.sequence);
+            if sequence(&later.event) > sequence(&self.event) {
+                self.event = later.event;
+            }
+        } else {
+            self.clone_from(later);
+        }
+    }
+
+    /// Returns whether the same stream has an earlier last sequence now. That proves no loss yet: a new leader has
+    /// perhaps not applied its whole log.
+    #[must_use]
+    pub fn is_ahead_of(&self, created: &str, last_sequence: u64) -> bool {
+        self.created == created && last_sequence < self.last_sequence
+    }
+
+    /// Returns whether an event of a stream with this creation time was stored already in the known state.
+    #[must_use]
+    pub fn includes(&self, created: &str, event: StoredEvent) -> bool {
+        self.event == Some(event) || (self.created == created && event.sequence <= self.last_sequence)
+    }
+
+    /// Returns the event that must be read from the stream as it is `now`, if its last event does not show enough.
+    #[must_use]
+    pub fn to_look_for(&self, now: &Self) -> Option<StoredEvent> {
+        self.event.filter(|event| now.event != Some(*event))
+    }
+
+    /// Checks that the stream is still the same one, and has lost nothing. A message that a limit removed is not lost.
+    ///
+    /// Older servers report the time of a restart as the creation time of a stream that was edited. So another creation
+    /// time does not count if the event is still there, or if all events have expired.
+    ///
+    /// # Errors
+    ///
+    /// [`STREAM_WENT_BACK`]: the stream was recreated, or lost messages that it had acknowledged.
+    pub fn check(&self, reading: &StreamReading) -> Result<(), Fault> {
+        let Self { stream, created, last_sequence, event } = self;
+        let StreamReading { now, found, has_removed } = reading;
+        // A new stream that was told to continue the sequences looks the same, but has removed nothing.
+        let has_expired = *has_removed && now.last_sequence == *last_sequence && now.event.is_none() && found.is_none();
+        if *last_sequence == 0 || has_expired {
+            return Ok(());
+        }
+        let has_event = event.is_some_and(|event| now.event == Some(event) || *found == Some(Some(event.position)));
+        let what = if now.created != *created && !has_event {
+            format!("was recreated: it was created at {created}, now at {}", now.created)
+        } else if now.last_sequence < *last_sequence {
+            format!("went back: its last sequence was {last_sequence}, now it is {}", now.last_sequence)
+        } else if let (Some(StoredEvent { sequence, position }), Some(found)) = (event, found)
+            && *found != Some(*position)
+        {
+            format!("lost messages: at sequence {sequence} it had the event at {position}, and has another message now")
+        } else {
+            return Ok(());
+        };
+        Err(stream_went_back(format!("stream {stream:?} {what}")))
+    }
+}
+
+/// Creates the fault for a stream that lost acknowledged messages.
+pub(crate) fn stream_went_back(message: String) -> Fault {
+    Fault::new(STREAM_WENT_BACK, message).hint(
+        "waljet run --catch-up publishes from the table what the stream lost; \
+         waljet run --accept-gap continues without it",
+    )
+}
+
+impl fmt::Display for StreamMark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.stream, self.created, self.last_sequence)?;
+        self.event.map_or(Ok(()), |event| write!(f, " {event}"))
+    }
+}
+
+impl FromStr for StreamMark {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let mut words = text.splitn(4, ' ');
+        Ok(Self {
+            stream: words.next().ok_or(())?.to_owned(),
+            created: words.next().ok_or(())?.to_owned(),
+            last_sequence: words.next().ok_or(())?.parse().map_err(drop)?,
+            event: words.next().map(str::parse).transpose()?,
+        })
+    }
+}
+
+impl fmt::Display for StoredEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.sequence, self.position)
+    }
+}
+
+impl FromStr for StoredEvent {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let (sequence, position) = text.split_once(' ').ok_or(())?;
+        Ok(Self { sequence: sequence.parse().map_err(drop)?, position: position.parse().map_err(drop)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mark(text: &str) -> StreamMark {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_mark_survives_printing_and_parsing() {
+        for text in ["S 2026-01-01T00:00:00Z 9 7 7431:1:0/16B3748:12", "S 2026-01-01T00:00:00Z 9"] {
+            assert_eq!(mark(text).to_string(), text);
+        }
+        assert!(["", "S then", "S then 9 7"].iter().all(|text| text.parse::<StreamMark>().is_err()));
+    }
+
+    #[test]
+    fn published_dead_letters_count_where_the_checkpoint_does_not_know_them() {
+        let latest = |published| StreamMark::latest(Some(&mark("S a 7 5 1:1:0/20:0")), Some(&mark(published))).unwrap();
+        assert_eq!(latest("S a 9 9 1:1:0/10:0"), mark("S a 9 9 1:1:0/10:0"));
+        // Another publisher wrote the last message.
+        assert_eq!(latest("S a 6 6 1:1:0/10:0"), mark("S a 7 6 1:1:0/10:0"));
+        for old in ["S a 3 3 1:1:0/10:0", "S b 7 7 1:1:0/10:0", "OTHER a 9 9 1:1:0/10:0"] {
+            assert_eq!(latest(old), mark("S a 7 5 1:1:0/20:0"), "{old}");
+        }
+    }
+
+    #[test]
+    fn another_creation_time_is_a_loss_unless_all_events_have_expired() {
+        let is_same = |now, has_removed| {
+            mark("S a 7 7 1:1:0/20:0").check(&StreamReading { now: mark(now), found: None, has_removed }).is_ok()
+        };
+        assert!(is_same("S b 7", true) && is_same("S b 7 7 1:1:0/20:0", false));
+        assert!(!is_same("S b 7", false) && !is_same("S b 8", true));
+    }
+}

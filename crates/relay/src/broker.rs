@@ -1,0 +1,52 @@
+//! The stream and the dead letters of a relay, as recovery and clean-up ask for them.
+
+use tokio::sync::OnceCell;
+use waljet_event::Position;
+use waljet_fault::Fault;
+use waljet_jetstream::Client;
+use waljet_pipeline::poll::Claim;
+use waljet_pipeline::{BrokerView, DeadLetters, StreamMark};
+
+use crate::RelayOptions;
+use crate::dead_letters::RelayDeadLetters;
+
+/// Asks over one connection, which it makes for the first question.
+pub(crate) struct Broker<'a> {
+    config: &'a RelayOptions,
+    /// What a polling relay found when it began a catch-up.
+    claim: Option<&'a Claim>,
+    client: OnceCell<Client>,
+}
+
+impl<'a> Broker<'a> {
+    pub(crate) fn new(config: &'a RelayOptions, claim: Option<&'a Claim>) -> Self {
+        Self { config, claim, client: OnceCell::new() }
+    }
+
+    async fn client(&self) -> Result<&Client, Fault> {
+        self.client.get_or_try_init(|| Box::pin(waljet_jetstream::connect(&self.config.nats))).await
+    }
+}
+
+impl BrokerView for Broker<'_> {
+    async fn stream(&self) -> Result<StreamMark, Fault> {
+        let RelayOptions { nats, stream, .. } = self.config;
+        let now = waljet_jetstream::mark(self.client().await?, nats, (&stream.stream, &stream.subject_space)).await?;
+        Ok(match self.claim {
+            Some(claim) => claim.own_part(now),
+            None => now,
+        })
+    }
+
+    async fn event_at(&self, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
+        waljet_jetstream::event_at(self.client().await?, &self.config.nats, &self.config.stream.stream, sequence).await
+    }
+
+    async fn is_whole(&self) -> Result<bool, Fault> {
+        waljet_jetstream::is_whole(self.client().await?, &self.config.nats, &self.config.stream.stream).await
+    }
+
+    fn dead_letters(&self) -> impl DeadLetters {
+        RelayDeadLetters::new(self.config)
+    }
+}
