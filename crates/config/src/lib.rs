@@ -77,14 +77,6 @@ pub struct Config {
     pub log: Log,
 }
 
-impl std::ops::Deref for Config {
-    type Target = RelayOptions;
-
-    fn deref(&self) -> &RelayOptions {
-        &self.relay
-    }
-}
-
 /// How the log is written.
 #[derive(Clone, Debug)]
 pub struct Log {
@@ -184,22 +176,22 @@ mod tests {
     #[test]
     fn a_database_is_all_that_a_configuration_needs() {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
-        assert_eq!(config.source.slot, "waljet");
-        let [table] = config.outbox.tables.as_slice() else { panic!("one table") };
+        assert_eq!(config.relay.source.slot, "waljet");
+        let [table] = config.relay.outbox.tables.as_slice() else { panic!("one table") };
         assert_eq!((table.to_string().as_str(), &table.columns), ("public.outbox", &Columns::waljet()));
-        let columns = &config.source.tables[0];
+        let columns = &config.relay.source.tables[0];
         assert_eq!((columns.columns.len(), columns.assumed.len()), (5, 3));
-        assert_eq!(config.nats, NatsOptions::default());
-        assert_eq!(config.stream, StreamOptions::default());
-        assert_eq!(config.lane, LaneOptions::default());
-        assert_eq!(config.window, WindowOptions::default());
-        assert_eq!(config.retry, RetryOptions::default());
+        assert_eq!(config.relay.nats, NatsOptions::default());
+        assert_eq!(config.relay.stream, StreamOptions::default());
+        assert_eq!(config.relay.lane, LaneOptions::default());
+        assert_eq!(config.relay.window, WindowOptions::default());
+        assert_eq!(config.relay.retry, RetryOptions::default());
         let sent = FromColumn::Unclaimed;
         let headers =
             HeaderOptions { aggregate_type: sent, event_type: sent, tenant_id: sent, ..HeaderOptions::default() };
-        assert_eq!(config.headers, headers);
-        assert_eq!(config.drain_timeout, waljet_pipeline::DEFAULT_DRAIN_TIMEOUT);
-        assert_eq!(config.route.subject_space(), "outbox.>");
+        assert_eq!(config.relay.headers, headers);
+        assert_eq!(config.relay.drain_timeout, waljet_pipeline::DEFAULT_DRAIN_TIMEOUT);
+        assert_eq!(config.relay.route.subject_space(), "outbox.>");
         assert_eq!(config.admin_listen.as_deref(), Some("127.0.0.1:9464"));
     }
 
@@ -209,13 +201,13 @@ mod tests {
                     [nats]\nurl = [\"nats://a:1\", \"nats://b:2\"]\ntoken_file = \"/run/token\"\nmax_age = \"7d\"\n[nats.tls]\nfirst = true\n\
                     [admin]\nlisten = \"off\"\n";
         let config = parsed(text);
-        assert_eq!(config.source.connect.describe(), "a@b:5432/c");
-        assert_eq!(config.source.connect.password_file.as_deref(), Some(Path::new("/run/pw")));
-        assert_eq!(config.outbox.tables[0].columns, Columns::debezium());
-        assert_eq!(config.nats.servers, ["nats://a:1", "nats://b:2"]);
-        assert_eq!(config.nats.auth, Auth::Token(Secret::in_file("/run/token")));
-        assert!(config.nats.tls.first && !config.nats.tls.required);
-        assert_eq!(config.stream.max_age, Some(Duration::from_secs(7 * 86_400)));
+        assert_eq!(config.relay.source.connect.describe(), "a@b:5432/c");
+        assert_eq!(config.relay.source.connect.password_file.as_deref(), Some(Path::new("/run/pw")));
+        assert_eq!(config.relay.outbox.tables[0].columns, Columns::debezium());
+        assert_eq!(config.relay.nats.servers, ["nats://a:1", "nats://b:2"]);
+        assert_eq!(config.relay.nats.auth, Auth::Token(Secret::in_file("/run/token")));
+        assert!(config.relay.nats.tls.first && !config.relay.nats.tls.required);
+        assert_eq!(config.relay.stream.max_age, Some(Duration::from_secs(7 * 86_400)));
         assert_eq!(config.admin_listen, None);
         assert!(!format!("{:?}", parsed(text)).contains("from a file"));
     }
@@ -228,15 +220,18 @@ mod tests {
                     [headers]\ncolumns = [\"trace\", \"size:X-Size\"]\n\
                     [cloudevents]\nmode = \"structured\"\nsource = \"/s\"\nextensions = [\"Zone:zone\"]\n";
         let config = parsed(text);
-        let further: Vec<_> = config.outbox.tables.iter().map(|table| table.columns.further.join(" ")).collect();
+        let further: Vec<_> = config.relay.outbox.tables.iter().map(|table| table.columns.further.join(" ")).collect();
         assert_eq!(further, ["Zone colour size trace", "Zone region size trace"]);
-        assert_eq!(config.outbox.message_members, ["Zone", "size", "trace"]);
-        let wanted = &config.source.tables[1];
+        assert_eq!(config.relay.outbox.message_members, ["Zone", "size", "trace"]);
+        let wanted = &config.relay.source.tables[1];
         assert_eq!(wanted.columns, ["id", "stream_id", "type", "data", "region"]);
         assert_eq!(wanted.assumed, ["tenant_id"]);
-        assert_eq!(config.headers.columns[1], ("size".to_owned(), "X-Size".to_owned()));
-        assert_eq!(config.headers.cloud_events.as_ref().map(|options| options.mode), Some(CloudEventMode::Structured));
-        assert_eq!(config.stream.subject_space, "outbox.>");
+        assert_eq!(config.relay.headers.columns[1], ("size".to_owned(), "X-Size".to_owned()));
+        assert_eq!(
+            config.relay.headers.cloud_events.as_ref().map(|options| options.mode),
+            Some(CloudEventMode::Structured)
+        );
+        assert_eq!(config.relay.stream.subject_space, "outbox.>");
     }
 
     #[test]

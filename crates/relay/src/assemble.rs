@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use prometheus::Registry;
 use serde::Serialize;
-use serde_json::Value;
 use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
@@ -181,32 +180,39 @@ pub struct Views {
     stalled: AtomicBool,
 }
 
-/// What the endpoint reports, taken for each request; taking it sets the gauges.
-#[derive(Clone, Debug)]
-pub struct Snapshot {
-    /// Why the process should be restarted, if it should.
-    pub dead: Option<String>,
-    /// Why the relay is not ready, if it is not.
-    pub not_ready: Option<String>,
-    /// Whether the reason is that another relay has the slot.
-    pub standby: bool,
-    /// The whole state.
-    pub status: Value,
-}
-
-/// Where snapshots come from.
-pub type SnapshotSource = Arc<dyn Fn() -> Snapshot + Send + Sync>;
-
 /// The whole state, for `/status` and `waljet status --json`. Scripts rely on the member names.
 #[derive(Debug, Serialize)]
-struct Report {
+pub struct RelayStatus {
     version: &'static str,
+    /// What the pipeline knows.
     #[serde(flatten)]
-    pipeline: Status,
+    pub pipeline: Status,
     polling: bool,
     postgres: SourceState,
     nats: SinkWatch,
     dead_letters: usize,
+}
+
+impl RelayStatus {
+    /// Says why the process should be restarted, if it should.
+    pub fn dead(&self) -> Option<&'static str> {
+        (!self.pipeline.live).then_some("the relay does not respond")
+    }
+
+    /// Says why the relay is not ready, and how to fix it.
+    pub fn not_ready(&self) -> Option<String> {
+        not_ready(&self.pipeline)
+    }
+
+    /// Returns whether it waits because another relay has the slot.
+    pub fn is_standby(&self) -> bool {
+        self.pipeline.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE.name())
+    }
+}
+
+fn not_ready(status: &Status) -> Option<String> {
+    let hint = status.hint.as_ref().map(|hint| format!("; hint: {hint}")).unwrap_or_default();
+    status.reason.as_ref().map(|reason| format!("{reason}{hint}"))
 }
 
 /// Events that are missing in the stream and come from the table. Only the commit time of the first one is known.
@@ -252,9 +258,7 @@ impl Views {
 
     /// Why the relay is not ready, and how to fix it.
     pub fn reason(&self) -> Option<String> {
-        let status = self.monitor.status();
-        let hint = status.hint.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
-        status.reason.map(|reason| format!("{reason}{hint}"))
+        not_ready(&self.monitor.status())
     }
 
     /// Whether this relay reads the source now.
@@ -324,7 +328,7 @@ impl Views {
     }
 
     /// Takes a snapshot and sets the gauges from it.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> RelayStatus {
         let (mut status, postgres) = self.read_state();
         let stall = source_stall(&postgres, Instant::now(), &self.database).filter(|_| status.ready);
         if let Some(Stall { code, message, hint }) = stall {
@@ -338,21 +342,14 @@ impl Views {
         self.monitor.metrics.set(&status);
         self.metrics.set(postgres.slot.as_ref());
         let dead_letters = status.dead_letters.dead;
-        let standby = status.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE.name());
-        let dead = (!status.live).then(|| "the relay does not respond".to_owned());
-        let hint = status.hint.as_ref().map(|hint| format!("; hint: {hint}")).unwrap_or_default();
-        let not_ready = status.reason.as_ref().map(|reason| format!("{reason}{hint}"));
-        let report = Report {
+        RelayStatus {
             version: env!("CARGO_PKG_VERSION"),
             pipeline: status,
             polling: self.polling,
             postgres,
             nats: self.sink.borrow().clone(),
             dead_letters,
-        };
-        // A plain structure of numbers and texts always has a JSON form.
-        let status = serde_json::to_value(&report).unwrap_or_default();
-        Snapshot { dead, not_ready, standby, status }
+        }
     }
 }
 

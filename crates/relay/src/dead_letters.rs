@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
-use waljet_event::{Position, Timestamp, headers};
+use waljet_event::Position;
 use waljet_fault::{Check, Fault};
 use waljet_jetstream::DeadLetterBucket;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Outcome, Scope, Witnessed};
-use waljet_pipeline::{
-    DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, RawEvent, StreamMark,
-};
+use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, StreamMark};
 use waljet_postgres::DeadLetterTable;
 
 use crate::checkpoint::Store;
@@ -71,29 +68,12 @@ impl RelayDeadLetters {
     }
 
     /// Records what was decided about a dead letter. `false` if it is in another state by now.
-    async fn record_decision(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
+    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         match self {
             Self::Postgres(table) => table.decide(number, decision, entry).await,
             Self::Nats(bucket) => bucket.store().decide(number, decision, entry).await,
             Self::None(_) => Ok(false),
         }
-    }
-
-    /// Records that the relay has to retry or discard a dead letter. Returns whether that was possible, and the result for a person.
-    pub async fn decide(
-        &self,
-        record: &DeadLetterRecord,
-        decision: Decision,
-        entry: &HistoryEntry,
-    ) -> Result<(bool, String), Fault> {
-        let may = decision.from(record.letter.state).is_some();
-        let done = may && self.record_decision(record.number, decision, entry).await?;
-        let what = match (done, decision) {
-            (true, Decision::Retry) => "is retried as soon as the relay runs".to_owned(),
-            (true, Decision::Discard) => "is discarded".to_owned(),
-            (false, _) => why_not(record),
-        };
-        Ok((done, what))
     }
 
     /// Edits a dead letter. `false` if it is not dead any more.
@@ -104,56 +84,6 @@ impl RelayDeadLetters {
             Self::None(_) => Ok(false),
         }
     }
-}
-
-/// Creates the history entry for an action that happens now.
-pub fn history_entry(by: String, did: &str, reason: Option<&str>) -> HistoryEntry {
-    HistoryEntry { at: text_of(now()), by, did: did.to_owned(), reason: reason.map(str::to_owned), changes: Vec::new() }
-}
-
-/// Says why nothing can be decided about a dead letter.
-pub fn why_not(record: &DeadLetterRecord) -> String {
-    match record.letter.state {
-        DeadLetterState::Dead => "was changed by somebody else in the meantime: look at it again".to_owned(),
-        DeadLetterState::Parked => "waits for an earlier dead letter, and is published after that".to_owned(),
-        DeadLetterState::Retry => "is being retried already".to_owned(),
-        DeadLetterState::Stored => match record.sequence {
-            Some(sequence) => format!("is in the stream, at sequence {sequence}"),
-            None => "is in the stream".to_owned(),
-        },
-        DeadLetterState::Discarded => "was discarded; waljet replay --id publishes an event once more".to_owned(),
-    }
-}
-
-/// Returns a dead letter as lists show it. Other programs rely on the keys.
-pub fn summary(record: &DeadLetterRecord) -> Value {
-    let DeadLetterRecord { number, letter, payload_bytes, last_at, sequence, .. } = record;
-    let RawEvent { id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, .. } = &letter.event;
-    let text = |value: &Option<Bytes>| value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-    json!({
-        "letter": number,
-        "state": letter.state,
-        "reason": letter.reason,
-        "error": letter.error,
-        "id": text(id),
-        "aggregate_type": text(aggregate_type),
-        "aggregate_id": text(aggregate_id),
-        "event_type": text(event_type),
-        "tenant_id": text(tenant_id),
-        "schema_version": text(schema_version),
-        "position": letter.position.to_string(),
-        "commit_time": text_of(letter.commit_time),
-        "set_aside_at": text_of(letter.at),
-        "last_at": text_of(*last_at),
-        "attempts": letter.attempts,
-        "payload_bytes": payload_bytes,
-        "sequence": sequence,
-    })
-}
-
-/// Writes a time as everything else here does.
-pub fn text_of(time: Timestamp) -> String {
-    headers::commit_time(time).unwrap_or_else(|| "-".to_owned())
 }
 
 impl DeadLetters for RelayDeadLetters {

@@ -12,14 +12,15 @@ pub mod dead_letters;
 pub mod drive;
 pub mod error;
 pub mod gap;
-pub mod metrics;
+mod metrics;
 pub mod new_slot;
-pub mod notify;
+mod notify;
 mod options;
 pub mod preflight;
 pub mod process_state;
 pub mod replay;
 pub mod retention;
+pub mod service;
 pub mod source;
 pub mod spans;
 

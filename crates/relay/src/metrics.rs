@@ -8,7 +8,7 @@ use crate::RelayOptions;
 
 /// Gauges of the slot, of the build, and of which relay it is.
 #[derive(Debug)]
-pub struct RelayMetrics {
+pub(crate) struct RelayMetrics {
     retained: KnownGauge,
     catalog_age: KnownGauge,
     safe: KnownGauge,
@@ -22,7 +22,7 @@ impl RelayMetrics {
     /// # Errors
     ///
     /// The registry holds one of the names already.
-    pub fn register(registry: &Registry, config: &RelayOptions) -> Result<Self, Error> {
+    pub(crate) fn register(registry: &Registry, config: &RelayOptions) -> Result<Self, Error> {
         let info = |name, help, labels: &[(&str, &str)]| {
             let (names, values): (Vec<&str>, Vec<&str>) = labels.iter().copied().unzip();
             let info = IntGaugeVec::new(Opts::new(name, help), &names)?;
@@ -55,7 +55,7 @@ impl RelayMetrics {
     }
 
     /// Sets the gauges from the slot as it was last read.
-    pub fn set(&self, slot: Option<&SlotState>) {
+    pub(crate) fn set(&self, slot: Option<&SlotState>) {
         self.retained.set(slot.and_then(|slot| slot.retained_bytes).map(|bytes| bytes as f64));
         self.catalog_age.set(slot.and_then(|slot| slot.catalog_age).map(f64::from));
         self.safe.set(slot.map(safe_bytes));

@@ -1,7 +1,6 @@
 //! Compares a slot that a command creates with the checkpoint in JetStream: it may show that the database has gone back.
 
 use waljet_fault::{Action, Fault};
-use waljet_job::Reporter;
 use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControl, identify, slot};
@@ -26,15 +25,14 @@ impl BeforeNewSlot {
         Self(read.await)
     }
 
-    /// Stores a gap if the new slot shows one. That needs NATS, which the user may not have: then it only warns.
-    pub async fn compare(self, config: &RelayOptions, reporter: &dyn Reporter) {
-        if let Err(fault) = self.store_gap(config).await {
-            reporter.remark(&format!(
-                "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop --yes, \
-                 then waljet run --catch-up",
-                fault.summary()
-            ));
-        }
+    /// Stores a gap if the new slot shows one. That needs NATS, which the user may not have: then it returns a warning.
+    pub async fn compare(self, config: &RelayOptions) -> Option<String> {
+        let fault = self.store_gap(config).await.err()?;
+        Some(format!(
+            "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop \
+             --yes, then waljet run --catch-up",
+            fault.summary()
+        ))
     }
 
     async fn store_gap(self, config: &RelayOptions) -> Result<(), Fault> {

@@ -8,29 +8,30 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::assemble::{Snapshot, SnapshotSource};
+use crate::service::RelayHandle;
 
 /// The longest pause between two reports, so that `systemctl status` is up to date.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Reports the relay's state to systemd until the returned value is dropped.
-pub fn start(source: &SnapshotSource) -> JoinSet<()> {
+pub(crate) fn start(relay: &RelayHandle) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         let watchdog = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
-        tasks.spawn(keep(socket, watchdog.map(Duration::from_micros), SnapshotSource::clone(source)));
+        tasks.spawn(keep(socket, watchdog.map(Duration::from_micros), relay.clone()));
     }
     tasks
 }
 
 /// Reports in a loop; `watchdog` is the time after which systemd restarts a relay that does not report.
-async fn keep(socket: OsString, watchdog: Option<Duration>, source: SnapshotSource) {
+async fn keep(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle) {
     // Twice in that time, as sd_watchdog_enabled(3) advises.
     let mut heartbeat =
         tokio::time::interval(watchdog.map_or(PAUSE, |limit| PAUSE.min(limit / 2)).max(Duration::from_millis(1)));
     loop {
         heartbeat.tick().await;
-        if let Err(error) = send(&socket, &report(&source())) {
+        let status = relay.views().snapshot();
+        if let Err(error) = send(&socket, &report(status.dead(), status.not_ready().as_deref())) {
             warn!(%error, "the state of the relay could not be reported to systemd");
             return;
         }
@@ -38,11 +39,11 @@ async fn keep(socket: OsString, watchdog: Option<Duration>, source: SnapshotSour
 }
 
 /// Writes the report. `READY` means that the relay has started, not that events are published: an outage must not fail a start.
-fn report(snapshot: &Snapshot) -> String {
-    let status = snapshot.dead.as_ref().or(snapshot.not_ready.as_ref()).map_or("events flow", String::as_str);
+fn report(dead: Option<&str>, not_ready: Option<&str>) -> String {
+    let status = dead.or(not_ready).unwrap_or("events flow");
     // A line break would begin another variable.
     let status = status.replace(['\r', '\n'], " ");
-    let heartbeat = if snapshot.dead.is_none() { "WATCHDOG=1\n" } else { "" };
+    let heartbeat = if dead.is_none() { "WATCHDOG=1\n" } else { "" };
     format!("READY=1\n{heartbeat}STATUS={status}\n")
 }
 
@@ -59,18 +60,12 @@ fn send(socket: &OsString, report: &str) -> io::Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     #[test]
     fn a_relay_that_does_not_respond_is_silent_towards_the_watchdog() {
-        let reported = |dead: Option<&str>, not_ready: Option<&str>| {
-            let (dead, not_ready) = (dead.map(str::to_owned), not_ready.map(str::to_owned));
-            report(&Snapshot { dead, not_ready, standby: false, status: Value::Null })
-        };
-        assert_eq!(reported(None, None), "READY=1\nWATCHDOG=1\nSTATUS=events flow\n");
-        assert_eq!(reported(None, Some("no\nREADY=0")), "READY=1\nWATCHDOG=1\nSTATUS=no READY=0\n");
-        assert_eq!(reported(Some("stuck"), Some("x")), "READY=1\nSTATUS=stuck\n");
+        assert_eq!(report(None, None), "READY=1\nWATCHDOG=1\nSTATUS=events flow\n");
+        assert_eq!(report(None, Some("no\nREADY=0")), "READY=1\nWATCHDOG=1\nSTATUS=no READY=0\n");
+        assert_eq!(report(Some("stuck"), Some("x")), "READY=1\nSTATUS=stuck\n");
     }
 }

@@ -1,6 +1,5 @@
 //! The checks of both servers: made by `check`, and by `run` before it starts.
 
-use serde_json::{Value, json};
 use waljet_fault::{Action, Check, Code, Fault, Finding};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
@@ -130,11 +129,6 @@ impl Preflight {
         };
         format!("\n{}, {}; next: {next}\n", count(faults, "fault"), count(warnings, "warning"))
     }
-
-    /// Returns the checks as JSON: an array of objects.
-    pub fn to_json(&self) -> Value {
-        self.checks().map(|(end, check)| as_json(end, check)).collect()
-    }
 }
 
 /// Without the table, no SQL statement can create its publication. So the hint is `waljet init`, which creates both.
@@ -166,31 +160,6 @@ fn soften(checks: &mut [Check]) -> Vec<Check> {
         }
     }
     strict
-}
-
-/// Returns one check as JSON. Scripts rely on the member names.
-fn as_json(end: &str, check: &Check) -> Value {
-    let mut object = json!({ "end": end, "check": check.name });
-    match &check.finding {
-        Finding::Good(found) => {
-            object["result"] = json!("ok");
-            object["message"] = json!(found);
-        }
-        Finding::Warning { message, hint } => {
-            object["result"] = json!("warning");
-            object["message"] = json!(message);
-            object["hint"] = json!(hint);
-        }
-        Finding::Fault(fault) => {
-            object["result"] = json!("fault");
-            object["message"] = json!(fault.message);
-            object["code"] = json!(fault.code);
-            object["action"] = json!(fault.action);
-            object["causes"] = json!(fault.causes());
-            object["hint"] = json!(fault.hint);
-        }
-    }
-    object
 }
 
 #[cfg(test)]
@@ -246,18 +215,5 @@ mod tests {
         let strict = soften(&mut checks);
         assert!(matches!(&checks[1].finding, Finding::Warning { hint, .. } if hint == "fix it"));
         assert!(matches!(&strict[..], [Check { finding: Finding::Fault(_), .. }]));
-    }
-
-    #[test]
-    fn json_names_result_code_and_remedy() {
-        let json = preflight().to_json();
-        assert_eq!(json[0], json!({ "end": "postgres", "check": "wal_level", "result": "ok", "message": "logical" }));
-        assert_eq!(
-            json[2],
-            json!({
-                "end": "postgres", "check": "slot", "result": "fault", "message": "slot \"w\" is in use",
-                "code": "slot-active", "action": "retry", "causes": ["PID 12"], "hint": "fix it",
-            })
-        );
     }
 }

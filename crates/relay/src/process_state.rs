@@ -7,9 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde::Serialize;
-use serde_json::{Value, json};
-use waljet_event::{Timestamp, headers};
-use waljet_pipeline::{Changes, Part, Pause};
+use waljet_event::Timestamp;
+use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
 
 use waljet_job::now;
 
@@ -52,6 +51,15 @@ pub struct Sample {
     pub lag_seconds: Option<f64>,
 }
 
+/// What a process remembers, for `/status`. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+pub struct ProcessHistory {
+    started_at: Timestamp,
+    paused: Option<Paused>,
+    changes: Vec<Change>,
+    samples: Samples,
+}
+
 /// The samples in `/status`, in columns, oldest first. Scripts rely on the member names.
 #[derive(Debug, Serialize)]
 struct Samples {
@@ -78,8 +86,8 @@ impl ProcessState {
         self.changes.note(Part::Relay, None, what);
     }
 
-    /// Adds the pause and the recent history to a status.
-    pub fn add_to(&self, status: &mut Value) {
+    /// Returns the pause and the recent history.
+    pub fn history(&self) -> ProcessHistory {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let samples = Samples {
             every_seconds: EVERY.as_secs(),
@@ -89,10 +97,12 @@ impl ProcessState {
             lag_bytes: samples.iter().map(|sample| sample.lag_bytes).collect(),
             lag_seconds: samples.iter().map(|sample| sample.lag_seconds.map(tenths)).collect(),
         };
-        status["started_at"] = json!(headers::commit_time(self.started));
-        status["paused"] = json!(self.pause.current());
-        status["changes"] = json!(self.changes.latest());
-        status["samples"] = json!(samples);
+        ProcessHistory {
+            started_at: self.started,
+            paused: self.pause.current(),
+            changes: self.changes.latest(),
+            samples,
+        }
     }
 }
 
@@ -118,11 +128,9 @@ mod tests {
                 lag_seconds: Some(0.26),
             });
         }
-        let mut status = json!({ "ready": true });
-        process.add_to(&mut status);
-        let column = |name: &str| status["samples"][name].as_array().map(|column| (column.len(), column[0].clone()));
-        assert_eq!(column("unix_seconds"), Some((KEPT, json!(250.0))));
-        assert_eq!(column("lag_seconds"), Some((KEPT, json!(0.3))));
-        assert_eq!((&status["ready"], &status["paused"]), (&json!(true), &Value::Null));
+        let ProcessHistory { samples, paused, .. } = process.history();
+        assert_eq!((samples.unix_seconds.len(), samples.unix_seconds[0]), (KEPT, 250.0));
+        assert_eq!((samples.lag_seconds.len(), samples.lag_seconds[0]), (KEPT, Some(0.3)));
+        assert_eq!(paused, None);
     }
 }

@@ -1,11 +1,9 @@
 //! The command line: all commands, and the function that runs each.
 
 mod check;
-mod checks;
 mod config;
 mod consumers;
 mod dead_letters;
-mod deliver;
 mod demo;
 mod docs;
 mod init;
@@ -26,20 +24,20 @@ mod trace;
 mod verify;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::Runtime;
+use waljet_config::{Config, Inputs, load};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_job::error::START;
+use waljet_job::units::parse_duration;
+use waljet_job::{Exit, Failure, Shutdown, halt, now};
+use waljet_ops::Effect;
 
 use crate::render::data;
-use crate::telemetry;
-use waljet_config::{Config, Inputs, load};
-use waljet_job::error::{CONFIRMATION, START};
-use waljet_job::halt;
-use waljet_job::now;
-use waljet_job::units::parse_duration;
-use waljet_job::{Exit, Failure};
+use crate::{signal, telemetry};
 
 /// Publishes the events in a PostgreSQL outbox table to a NATS JetStream stream.
 ///
@@ -156,7 +154,7 @@ pub(crate) enum Command {
     /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if not
     TestConsumer(test_consumer::TestConsumer),
     /// Send the events of the stream to HTTP endpoints as signed webhooks, until a signal stops it
-    Deliver(deliver::Deliver),
+    Deliver(run::Deliver),
     /// List, show, test, pause, resume or remove the endpoints of webhooks; print a secret; send events again
     Targets(targets::Targets),
     /// Show, check or explain the configuration
@@ -174,7 +172,7 @@ pub(crate) enum Command {
 /// Runs the command.
 pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
     match &cli.command {
-        Command::Run(args) => run::run(&cli.global, args),
+        Command::Run(args) => run::relay(&cli.global, args),
         Command::Init(args) => init::run(&cli.global, args),
         Command::Check(args) => check::run(&cli.global, args),
         Command::Status(args) => status::run(&cli.global, args),
@@ -189,7 +187,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Seek(args) => seek::run(&cli.global, args),
         Command::Consumers(args) => consumers::run(&cli.global, args),
         Command::TestConsumer(args) => test_consumer::run(&cli.global, args),
-        Command::Deliver(args) => deliver::run(&cli.global, args),
+        Command::Deliver(args) => run::deliver(&cli.global, args),
         Command::Targets(args) => targets::run(&cli.global, args),
         Command::Config(command) => config::run(&cli.global, command),
         Command::Demo(args) => demo::run(args),
@@ -198,13 +196,13 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
     }
 }
 
-/// Refuses what cannot be undone, unless `--yes` is given.
-fn confirmed(yes: bool, what: &str) -> Result<(), Failure> {
-    if yes {
-        return Ok(());
-    }
-    let fault = halt(CONFIRMATION, format!("nothing was done: {what}"));
-    Err(Failure::usage([fault.hint("add --yes to do it")]))
+/// Reads `--yes`.
+fn effect(yes: bool) -> Effect {
+    if yes { Effect::Confirmed } else { Effect::DryRun }
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
 }
 
 /// Reads a time: RFC 3339, or how long ago it was.
@@ -216,6 +214,20 @@ fn time(text: &str) -> Result<Timestamp, String> {
     let ago =
         parse_duration(ago).ok_or("expected a time such as 2026-01-31T12:00:00Z, or how long ago, such as 10m")?;
     Ok(Timestamp(now().0.saturating_sub(i64::try_from(ago.as_micros()).unwrap_or(i64::MAX))))
+}
+
+/// Runs an operation to its end.
+fn wait<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    runtime()?.block_on(operation)
+}
+
+/// Runs work that a signal can stop.
+fn until_stopped<T>(work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>) -> Result<T, Failure> {
+    let runtime = runtime()?;
+    let result = runtime.block_on(async { work(signal::listen()?).await });
+    // A DNS lookup that hangs must not delay the exit.
+    runtime.shutdown_background();
+    result
 }
 
 /// Creates a runtime on this thread only. The relay is one task, and the other tasks have little to do. With several threads, wake-ups
@@ -248,12 +260,6 @@ mod tests {
             assert!((3_600_000_000..3_660_000_000).contains(&ago), "{text}: {ago}");
         }
         assert!(at("yesterday").is_err() && at("2026-01-31").is_err());
-    }
-
-    #[test]
-    fn nothing_is_done_without_yes() {
-        assert_eq!(confirmed(false, "x").err().map(|failure| failure.exit), Some(Exit::Usage));
-        assert!(confirmed(true, "x").is_ok());
     }
 
     #[test]

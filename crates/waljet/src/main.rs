@@ -1,13 +1,10 @@
-//! The program: reads the command line and the configuration, connects source, pipeline and sink, and reports the result.
+//! The program: reads the command line, calls the relay or an operation, and prints the result.
 //!
-//! This crate must not contain a delivery rule; it only connects the parts.
+//! This crate has arguments, text output, signals and the log. It must not contain any rule.
 
 #![forbid(unsafe_code)]
 
-mod admin;
 mod cli;
-mod consumers;
-mod deliver;
 mod error;
 mod progress;
 mod render;

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use waljet_job::Reporter;
+use waljet_ops::init::{Step, StepReporter};
 
-use crate::render::note;
+use crate::render::{data, note};
 use crate::stderr;
 
 /// How often a plain line is written.
@@ -24,7 +25,7 @@ pub(crate) struct Terminal;
 
 impl Reporter for Terminal {
     fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
-        Box::new(Progress::new(step))
+        Box::new(Progress::new(step, false))
     }
 
     fn remark(&self, text: &str) {
@@ -32,12 +33,31 @@ impl Reporter for Terminal {
     }
 }
 
+impl StepReporter for Terminal {
+    fn step(&self, step: Step<'_>) {
+        // The work goes on if nobody reads about it.
+        let _ = data(&format!("{step}\n"));
+    }
+}
+
+/// Reports to the log of a running process.
+#[derive(Debug)]
+pub(crate) struct Log;
+
+impl Reporter for Log {
+    fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
+        Box::new(Progress::new(step, true))
+    }
+
+    fn remark(&self, text: &str) {
+        tracing::info!("{text}");
+    }
+}
+
 /// Shows the progress of one piece of work.
 #[derive(Debug)]
-pub(crate) struct Progress {
+struct Progress {
     what: &'static str,
-    /// Writes a line.
-    write_line: fn(&str, u64, u64),
     /// Whether lines go to the log, which already reports what the relay waits for.
     logs: bool,
     /// Whether a bar is drawn: where standard error is a terminal.
@@ -50,28 +70,15 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Begins to show `what`.
-    pub(crate) fn new(what: &'static str) -> Self {
-        Self::with_writer(what, |what, done, of| note(&format!("{what}: {done} of {of}")))
+    fn new(what: &'static str, logs: bool) -> Self {
+        Self { what, logs, draws: io::stderr().is_terminal(), bar: None, written: Instant::now(), waits: None }
     }
 
-    /// The same, with lines of the log.
-    pub(crate) fn logged(what: &'static str) -> Self {
-        let mut progress = Self::with_writer(what, |what, done, of| tracing::info!(done, of, "{what}"));
-        progress.logs = true;
-        progress
-    }
-
-    /// The same, with lines that are written by `write_line`.
-    pub(crate) fn with_writer(what: &'static str, write_line: fn(&str, u64, u64)) -> Self {
-        Self {
-            what,
-            write_line,
-            logs: false,
-            draws: io::stderr().is_terminal(),
-            bar: None,
-            written: Instant::now(),
-            waits: None,
+    fn write_line(&self, done: u64, of: u64) {
+        if self.logs {
+            tracing::info!(done, of, "{}", self.what);
+        } else {
+            note(&format!("{}: {done} of {of}", self.what));
         }
     }
 
@@ -100,17 +107,17 @@ impl waljet_job::Progress for Progress {
             bar.set_position(done);
         } else if self.written.elapsed() >= WRITE {
             self.written = Instant::now();
-            (self.write_line)(self.what, done, of);
+            self.write_line(done, of);
         }
     }
 
-    fn finish(self: Box<Self>, done: u64, of: u64) {
-        let (write_line, what, logs) = (self.write_line, self.what, self.logs);
-        drop(self);
+    fn finish(mut self: Box<Self>, done: u64, of: u64) {
+        self.bar.take().inspect(|bar| bar.finish_and_clear());
+        let what = self.what;
         match of {
-            0 if logs => tracing::info!("{what}: there was nothing to publish"),
+            0 if self.logs => tracing::info!("{what}: there was nothing to publish"),
             0 => note(&format!("{what}: there was nothing to publish")),
-            _ => write_line(what, done, of),
+            _ => self.write_line(done, of),
         }
     }
 
@@ -147,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_terminal_gets_no_bar_for_0_of_0() {
-        let mut progress = Progress::logged("catch-up");
+        let mut progress = Progress::new("catch-up", true);
         progress.draws = true;
         progress.show(0, 0);
         assert!(progress.bar.is_none());

@@ -6,17 +6,35 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 pub(crate) use waljet_fault::plain_text;
 use waljet_fault::{Fault, plain_output};
-use waljet_job::{Exit, Failure};
+use waljet_job::{Exit, Failure, halt};
+use waljet_ops::{Outcome, json_text};
 
 use crate::error::OUTPUT;
 use crate::stderr::Stderr;
-use waljet_job::halt;
 
 /// A longer cell moves the rest of its own row, instead of making all rows that long.
 const WIDEST_COLUMN: usize = 120;
+
+/// Prints the outcome of an operation: its report as JSON or as `text`, then its remarks.
+///
+/// The text may have colours. So each text of users in it has to be [plain](plain_text), as the cells of a [`table`] are.
+pub(crate) fn print<R: Serialize>(
+    outcome: Outcome<R>,
+    json: bool,
+    text: impl FnOnce(&R) -> String,
+) -> Result<Exit, Failure> {
+    let Outcome { report, remarks, exit, faults } = outcome;
+    match verbatim(&if json { json_text(&report) } else { text(&report) }) {
+        Err(failure) if failure.exit != Exit::Done => return Err(failure),
+        // A closed pipe must not hide a fault.
+        _ => remarks.iter().for_each(|remark| note(remark)),
+    }
+    if faults.is_empty() { Ok(exit) } else { Err(Failure { exit, faults }) }
+}
 
 /// Writes data to standard output. A closed pipe counts as success.
 pub(crate) fn data(text: &str) -> Result<(), Failure> {
@@ -33,33 +51,6 @@ pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
         }
         Err(error) => Err(halt(OUTPUT, "write the result to standard output").cause(error).into()),
     }
-}
-
-/// Formats JSON so that a person can read it, too. Each member and each object in an array has its own line. An array of plain values stays
-/// on one line.
-pub(crate) fn json_text(value: &Value) -> String {
-    fn write(value: &Value, indent: usize, text: &mut String) {
-        let (open, close, lines): (_, _, Vec<String>) = match value {
-            Value::Object(members) if !members.is_empty() => {
-                let line = |(name, value): (&String, &Value)| {
-                    let mut line = format!("{}: ", json!(name));
-                    write(value, indent + 2, &mut line);
-                    line
-                };
-                ('{', '}', members.iter().map(line).collect())
-            }
-            Value::Array(items) if items.iter().any(Value::is_object) => {
-                ('[', ']', items.iter().map(ToString::to_string).collect())
-            }
-            plain => return text.push_str(&plain.to_string()),
-        };
-        let margin = " ".repeat(indent);
-        let _ = write!(text, "{open}\n{margin}  {}\n{margin}{close}", lines.join(&format!(",\n{margin}  ")));
-    }
-    let mut text = String::new();
-    write(value, 0, &mut text);
-    text.push('\n');
-    plain_output(&text).into_owned()
 }
 
 /// Writes a remark for a person to standard error.
@@ -160,6 +151,26 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     text
 }
 
+/// Writes a table with a head and one row for each item.
+pub(crate) fn table_of<T, const N: usize>(head: [&str; N], items: &[T], row: impl Fn(&T) -> [String; N]) -> String {
+    let rows = items.iter().map(|item| row(item).to_vec());
+    table(&[head.map(str::to_owned).to_vec()].into_iter().chain(rows).collect::<Vec<_>>())
+}
+
+/// Writes lines of a name and a value, with the values aligned.
+pub(crate) fn lines<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    table(&lines.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect::<Vec<_>>())
+}
+
+/// Writes a value as in JSON, but a text without quotes, and a missing value as `-`.
+pub(crate) fn word(value: &impl Serialize) -> String {
+    match serde_json::to_value(value).unwrap_or_default() {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text,
+        other => other.to_string(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use waljet_fault::{Action, Code};
@@ -170,14 +181,6 @@ mod tests {
         Fault::acting(Code::halt("slot-active"), Action::Halt, "slot \"waljet\" is in use by PID 12")
             .cause(io::Error::other("ERROR 55006"))
             .hint("stop the other relay")
-    }
-
-    #[test]
-    fn json_for_people_has_what_belongs_together_on_a_line() {
-        let value = json!({ "a": { "b": [1, 2], "c": {} }, "d": [{ "e": "\"" }, { "e": null }], "f": [] });
-        let expected = "{\n  \"a\": {\n    \"b\": [1,2],\n    \"c\": {}\n  },\n  \"d\": [\n    {\"e\":\"\\\"\"},\n    {\"e\":null}\n  ],\n  \"f\": []\n}\n";
-        assert_eq!(json_text(&value), expected);
-        assert_eq!(serde_json::from_str::<Value>(&json_text(&value)).unwrap(), value);
     }
 
     #[test]

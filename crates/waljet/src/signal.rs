@@ -4,7 +4,6 @@
 use std::io::{self, IsTerminal};
 
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinHandle;
 use waljet_fault::Fault;
 
 use waljet_job::error::START;
@@ -15,7 +14,7 @@ use waljet_job::{Phase, Shutdown, Trigger, halt};
 /// # Errors
 ///
 /// The handlers could not be installed.
-pub(crate) fn listen() -> Result<(Shutdown, JoinHandle<()>), Fault> {
+pub(crate) fn listen() -> Result<Shutdown, Fault> {
     let install = |kind| signal(kind).map_err(|error| halt(START, "install the signal handlers").cause(error));
     let mut terminate = install(SignalKind::terminate())?;
     let (mut interrupt, mut quit) = (install(SignalKind::interrupt())?, install(SignalKind::quit())?);
@@ -23,7 +22,7 @@ pub(crate) fn listen() -> Result<(Shutdown, JoinHandle<()>), Fault> {
     let (mut first, mut second) = (install(SignalKind::user_defined1())?, install(SignalKind::user_defined2())?);
     let had_terminal = has_terminal();
     let (trigger, shutdown) = Trigger::new();
-    let task = tokio::spawn(async move {
+    tokio::spawn(async move {
         loop {
             let (name, ends) = tokio::select! {
                 _ = terminate.recv() => ("SIGTERM", true),
@@ -44,7 +43,7 @@ pub(crate) fn listen() -> Result<(Shutdown, JoinHandle<()>), Fault> {
             }
         }
     });
-    Ok((shutdown, task))
+    Ok(shutdown)
 }
 
 /// Explains why a signal to reload needs no action.

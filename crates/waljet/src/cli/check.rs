@@ -3,16 +3,11 @@
 use std::io;
 
 use clap::Args;
-use waljet_deliver::error::SETTINGS;
-use waljet_fault::Finding;
-use waljet_postgres::SharedControl;
-
-use super::{Global, runtime};
-use crate::admin::client;
-use crate::deliver::checks;
-use crate::render::{Style, data, verbatim};
 use waljet_job::{Exit, Failure};
-use waljet_relay::preflight::Preflight;
+use waljet_ops::check::{CheckResult, Verdict, check};
+
+use super::{Global, wait};
+use crate::render::{Style, plain_text, print, table};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
@@ -25,30 +20,62 @@ pub(crate) struct Check {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let (preflight, runs) = runtime()?.block_on(async {
-        let mut preflight = Preflight::make(&config, &SharedControl::default()).await;
-        preflight.compare_checkpoint(&config).await;
-        // A fault of a server is already reported, and one cause gives one message.
-        if config.deliver.is_used() {
-            let explained = preflight.has_fault();
-            let is_new = |check: &waljet_fault::Check| {
-                !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
-            };
-            preflight.deliver = checks::check(&config).await.into_iter().filter(is_new).collect();
-        }
-        let runs = match &config.admin_listen {
-            Some(listen) if !args.json => client::probe(listen, "/livez").await.is_ok(),
-            _ => false,
+    print(wait(check(&config))?, args.json, |checks| text(&checks.results, Style::of(&io::stdout())) + &checks.summary)
+}
+
+/// Writes one line for each check, with its causes and its hint below it.
+fn text(results: &[CheckResult], style: Style) -> String {
+    let row = |CheckResult { end, check, message, verdict }: &CheckResult| {
+        let (word, message) = match verdict {
+            Verdict::Ok => ("ok", message.clone()),
+            Verdict::Warning { .. } => ("warn", message.clone()),
+            Verdict::Fault { code, .. } => ("FAULT", format!("{message} [{code}]")),
         };
-        (preflight, runs)
-    });
-    if args.json {
-        data(&format!("{:#}\n", preflight.to_json()))?;
-    } else {
-        verbatim(
-            &(super::checks::checks_text(&preflight.checks().collect::<Vec<_>>(), Style::of(&io::stdout()))
-                + &preflight.summary(runs)),
-        )?;
+        vec![word.to_owned(), (*end).to_owned(), check.clone(), message]
+    };
+    let mut text = String::new();
+    for (result, line) in results.iter().zip(table(&results.iter().map(row).collect::<Vec<_>>()).lines()) {
+        let (word, rest) = line.split_once(' ').unwrap_or_default();
+        let (word, causes, hint) = match &result.verdict {
+            Verdict::Ok => (style.green(word), &[][..], None),
+            Verdict::Warning { hint } => (style.yellow(word), &[][..], Some(hint)),
+            Verdict::Fault { causes, hint, .. } => (style.red(word), &causes[..], hint.as_ref()),
+        };
+        text.push_str(&format!("{word} {rest}\n"));
+        for (label, remark) in causes.iter().map(|cause| ("cause:", cause)).chain(hint.map(|hint| ("hint:", hint))) {
+            text.push_str(&format!("       {} {}\n", style.bold(label), plain_text(remark)));
+        }
     }
-    Ok(if preflight.has_fault() { Exit::CheckFault } else { Exit::Done })
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_fault::{Check, Code, Fault};
+
+    use super::*;
+
+    #[test]
+    fn each_check_is_a_line_with_its_remedy_below() {
+        let fault = |code, message: &str| Fault::new(Code::halt(code), message).hint("fix it");
+        let checks = [
+            ("postgres", &Check::good("wal_level", "logical")),
+            ("postgres", &Check::warning("slot limit", "max_slot_wal_keep_size is not set", "ALTER SYSTEM ...")),
+            ("postgres", &Check::fault("slot", fault("slot-active", "slot \"w\" is in use").cause("PID 12"))),
+            ("nats", &Check::fault("stream", fault("stream-sealed", "stream \"O\" is sealed"))),
+        ]
+        .map(|(end, check)| CheckResult::new(end, check));
+        let expected = "\
+ok     postgres  wal_level   logical
+warn   postgres  slot limit  max_slot_wal_keep_size is not set
+       hint: ALTER SYSTEM ...
+FAULT  postgres  slot        slot \"w\" is in use [slot-active]
+       cause: PID 12
+       hint: fix it
+FAULT  nats      stream      stream \"O\" is sealed [stream-sealed]
+       hint: fix it
+";
+        assert_eq!(text(&checks, Style::Plain), expected);
+        assert!(text(&checks, Style::Colour).starts_with("\u{1b}[1;32mok\u{1b}[0m     postgres"));
+    }
 }

@@ -1,17 +1,13 @@
 //! `waljet consumers`: list, rewind and remove the consumers of the crate `waljet-consumer`.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use waljet_event::Timestamp;
-use waljet_postgres::ConnectOptions;
-
-use super::{Global, confirmed, load_quietly, runtime, time};
-use crate::consumers::{Reader, Report, database_name, find, gap, stream_of};
-use crate::error::CONSUMER;
-use crate::render::{data, json_text, note, plain_text, table};
 use waljet_config::{Config, typed_database};
-use waljet_job::halt;
+use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
+use waljet_ops::consumers::{self, ConsumerState};
+
+use super::{Global, effect, load_quietly, time, wait};
+use crate::render::{lines, print, table_of};
 
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]
@@ -55,140 +51,64 @@ struct Named {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
-    let (config, databases) = load(global, args.database.as_deref())?;
-    runtime()?.block_on(async {
-        match &args.command {
-            None => list(&config, &databases, args).await,
-            Some(Command::Rewind(wanted)) => Box::pin(rewind(&config, &databases, wanted, args)).await,
-            Some(Command::Remove(wanted)) => remove(&databases, wanted, args).await,
+    let (_, consumers) = load(global, args.database.as_deref())?;
+    match &args.command {
+        None => print(wait(consumers.list())?, args.json, |all| list(all)),
+        Some(Command::Rewind(Rewind { since, consumer: Named { name, yes } })) => {
+            print(wait(consumers.rewind(name, *since, effect(*yes)))?, args.json, rewind)
         }
-    })?;
-    Ok(Exit::Done)
+        Some(Command::Remove(Named { name, yes })) => {
+            print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
+        }
+    }
 }
 
-/// Returns the configuration and the databases of consumers. With `--database`, the configuration needs no database of its own.
-pub(super) fn load(global: &Global, database: Option<&str>) -> Result<(Config, Vec<ConnectOptions>), Failure> {
+/// Returns the configuration and the consumers. With `--database`, the configuration needs no database of its own.
+pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consumers::Consumers), Failure> {
+    let database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
     let mut inputs = global.inputs();
-    let Some(url) = database else {
-        let config = load_quietly(&inputs)?;
-        let mut databases = config.consumer_databases.clone();
-        if databases.is_empty() {
-            databases.push(config.source.connect.clone());
-        }
-        return Ok((config, databases));
-    };
-    let database = typed_database(url).map_err(|fault| Failure::usage([fault]))?;
-    let config = load_quietly(&inputs).or_else(|_| {
-        inputs.flags.push(("postgres.url", "--database", url.to_owned()));
+    let config = load_quietly(&inputs).or_else(|failure| {
+        inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
         load_quietly(&inputs)
     })?;
-    Ok((config, vec![database]))
+    let consumers = consumers::Consumers::new(&config, database);
+    Ok((config, consumers))
 }
 
-/// Prints what can be read, even if a server does not answer.
-async fn list(config: &Config, databases: &[ConnectOptions], args: &Consumers) -> Result<(), Failure> {
-    let (mut reports, mut faults) = (Vec::new(), Vec::new());
-    for database in databases {
-        let (found, fault) = Reader::new(database, &config.nats).read().await;
-        if found.is_empty() && fault.is_none() {
-            let database = plain_text(&database_name(database));
-            note(&format!(
-                "{database} has no consumers of the crate waljet-consumer; --database URL names another database"
-            ));
-        }
-        reports.extend(found);
-        faults.extend(fault);
+const NOT_RUNNING: &str = "not running";
+
+fn list(all: &[ConsumerState]) -> String {
+    if all.is_empty() {
+        return String::new();
     }
-    let head = ["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"];
-    let head = (!reports.is_empty()).then(|| head.map(str::to_owned).to_vec());
-    args.print(&json!(reports), &head.into_iter().chain(reports.iter().map(row)).collect::<Vec<_>>())?;
-    if reports.iter().any(|report| report.dead_letters > 0) {
-        note("waljet dead-letters list --consumer NAME shows the dead letters");
-    }
-    if faults.is_empty() { Ok(()) } else { Err(Failure { exit: Exit::Failed, faults }) }
+    table_of(["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"], all, |of| {
+        let lag = match (of.gap, of.lag_messages.zip(of.lag_seconds)) {
+            (Some(code), _) => format!("events may be missing [{code}]"),
+            (None, Some((0, _))) => "0".to_owned(),
+            (None, Some((messages, seconds))) => format!("{messages} messages, {seconds:.0} s"),
+            (None, None) => "-".to_owned(),
+        };
+        let owner = of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned();
+        let [position, waiting, dead] = [of.position, of.waiting, of.dead_letters].map(|number| number.to_string());
+        [of.name.clone(), of.database.clone(), of.stream.clone(), owner, position, lag, waiting, dead]
+    })
 }
 
-fn row(report: &Report) -> Vec<String> {
-    let lag = match (report.gap, report.lag_messages.zip(report.lag_seconds)) {
-        (Some(code), _) => format!("events may be missing [{code}]"),
-        (None, Some((0, _))) => "0".to_owned(),
-        (None, Some((messages, seconds))) => format!("{messages} messages, {seconds:.0} s"),
-        (None, None) => "-".to_owned(),
-    };
-    let owner = report.owner.as_deref().unwrap_or("not running");
-    let mut row = [&report.name, &report.database, &report.stream, owner].map(plain_text).to_vec();
-    row.extend([report.position.to_string(), lag, report.waiting.to_string(), report.dead_letters.to_string()]);
-    row
+fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound }: &consumers::Rewind) -> String {
+    let verb = if *rewound { "moved" } else { "would move" };
+    lines([
+        ("consumer", name.clone()),
+        ("stream", stream.clone()),
+        ("position", format!("{verb} from {from} to {to}")),
+        ("messages", format!("{messages} to read again, including those of other subjects")),
+    ])
 }
 
-async fn rewind(
-    config: &Config,
-    databases: &[ConnectOptions],
-    wanted: &Rewind,
-    args: &Consumers,
-) -> Result<(), Failure> {
-    let Named { name, yes } = &wanted.consumer;
-    let (tables, consumer) = find(databases, name).await?;
-    let client = waljet_jetstream::connect(&config.nats).await?;
-    let stream = stream_of(&client, &config.nats, &consumer).await?;
-    // A new position would hide the gap.
-    if let Some(code) = gap(&consumer, &stream).await? {
-        let what =
-            format!("stream {:?} does not continue at the position of consumer {name:?} ({code})", consumer.stream);
-        let hint =
-            "check that nats.url names the consumer's server; if so, start the service: its error says how to continue";
-        return Err(halt(CONSUMER, what).hint(hint).into());
-    }
-    let after = stream.last_before(wanted.since).await?;
-    if after > 0 && after < stream.first {
-        note(&format!(
-            "the stream has no messages before sequence {}; waljet replay publishes older events. If more messages expire \
-             before the consumer has read them again, it stops at a gap, and its waiting events and dead letters among them are lost",
-            stream.first
-        ));
-    }
-    if *yes {
-        tables.rewind(&consumer, after, stream.stored_at(after).await?).await?;
-    }
-    let (from, to) = (consumer.position, after.min(consumer.position));
-    let verb = if *yes { "moved" } else { "would move" };
-    args.print(
-        &json!({ "name": name, "stream": consumer.stream, "from": from, "to": to, "messages": from - to, "rewound": yes }),
-        &[
-            line("consumer", name),
-            line("stream", &consumer.stream),
-            line("position", &format!("{verb} from {from} to {to}")),
-            line("messages", &format!("{} to read again, including those of other subjects", from - to)),
-        ],
-    )?;
-    confirmed(*yes, &format!("consumer {name:?} would repeat the effects of its events after sequence {after}"))
-}
-
-async fn remove(databases: &[ConnectOptions], Named { name, yes }: &Named, args: &Consumers) -> Result<(), Failure> {
-    let (tables, consumer) = find(databases, name).await?;
-    if *yes {
-        tables.remove(&consumer).await?;
-    }
-    let (owner, waiting, dead_letters) = (consumer.owner, consumer.waiting, consumer.dead_letters);
-    args.print(
-        &json!({ "name": name, "owner": owner, "waiting": waiting, "dead_letters": dead_letters, "removed": yes }),
-        &[
-            line(if *yes { "removed" } else { "consumer" }, name),
-            line("owner", owner.as_deref().unwrap_or("not running")),
-            line("waiting", &waiting.to_string()),
-            line("dead letters", &dead_letters.to_string()),
-        ],
-    )?;
-    note("if the service starts after the removal, it is a new consumer and processes the events of the stream again");
-    confirmed(*yes, &format!("consumer {name:?} would be removed with {} unprocessed events", waiting + dead_letters))
-}
-
-impl Consumers {
-    fn print(&self, value: &Value, rows: &[Vec<String>]) -> Result<(), Failure> {
-        data(&if self.json { json_text(value) } else { table(rows) })
-    }
-}
-
-fn line(name: &str, value: &str) -> Vec<String> {
-    vec![name.to_owned(), plain_text(value)]
+fn removal(of: &consumers::Removal) -> String {
+    lines([
+        (if of.removed { "removed" } else { "consumer" }, of.name.clone()),
+        ("owner", of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned()),
+        ("waiting", of.waiting.to_string()),
+        ("dead letters", of.dead_letters.to_string()),
+    ])
 }

@@ -96,7 +96,19 @@ fn every_key_that_a_message_a_hint_or_a_page_names_exists() {
 fn every_error_of_the_log_has_a_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut files = Vec::new();
-    for part in ["pipeline", "postgres", "jetstream", "config", "consumer-test", "job", "relay", "verify", "waljet"] {
+    for part in [
+        "pipeline",
+        "postgres",
+        "jetstream",
+        "admin",
+        "config",
+        "ops",
+        "consumer-test",
+        "job",
+        "relay",
+        "verify",
+        "waljet",
+    ] {
         collect(&root.join("crates").join(part).join("src"), "rs", &mut files);
     }
     let mut count = 0;
@@ -138,7 +150,19 @@ fn what_does_not_exist_is_found() {
 fn texts() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut files = Vec::new();
-    for part in ["pipeline", "postgres", "jetstream", "config", "consumer-test", "job", "relay", "verify", "waljet"] {
+    for part in [
+        "pipeline",
+        "postgres",
+        "jetstream",
+        "admin",
+        "config",
+        "ops",
+        "consumer-test",
+        "job",
+        "relay",
+        "verify",
+        "waljet",
+    ] {
         collect(&root.join("crates").join(part).join("src"), "rs", &mut files);
     }
     let mut texts = Vec::new();

@@ -1,23 +1,17 @@
 //! `waljet replay`: publishes events of a range again, while the relay runs.
 
 use std::num::NonZeroU32;
-use std::time::Instant;
 
 use clap::{ArgGroup, Args};
-use serde_json::{Value, json};
-use waljet_event::{Lsn, Timestamp, headers};
-use waljet_pipeline::Survey;
-
-use super::{Global, confirmed, runtime, time};
-use crate::progress::Progress;
-use crate::render::{data, note, table};
-use crate::signal;
-use waljet_job::Progress as _;
+use waljet_event::{Lsn, Timestamp};
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
-use waljet_relay::drive::Ended;
-use waljet_relay::replay;
-use waljet_relay::replay::{Asked, From, Prepared};
+use waljet_ops::replay::{self, Commit, Plan};
+use waljet_relay::replay::{Asked, From};
+
+use super::{Global, time, until_stopped};
+use crate::progress::Terminal;
+use crate::render::{data, lines, print, word};
 
 /// Publish events of a range once more, as copies.
 #[derive(Debug, Args)]
@@ -103,144 +97,47 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         run: args.run.clone(),
         publish: args.yes,
     };
-    runtime()?.block_on(async {
-        let (mut shutdown, _signals) = signal::listen()?;
-        let mut counting = Progress::new("counting");
-        let mut first = None;
-        let on_progress = |at: Lsn, to: Lsn| {
-            let first = *first.get_or_insert(at);
-            counting.show(at.bytes_since(first).min(to.bytes_since(first)), to.bytes_since(first));
-        };
-        let prepared = tokio::select! {
+    until_stopped(async |mut shutdown| {
+        let replay = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Exit::Failed),
-            prepared = Box::pin(replay::prepare(&config, asked, on_progress)) => prepared?,
+            replay = replay::prepare(&config.relay, asked, &Terminal) => replay?,
         };
-        drop(counting);
-        let mut report = report(&prepared);
-        let events = prepared.survey.events;
-        if events == 0 || !args.yes {
-            data(&if args.json { format!("{report:#}\n") } else { text(&prepared) })?;
-            if events == 0 {
-                let removed =
-                    if prepared.is_from_wal() { "" } else { ": the table has no such rows, or they were removed" };
-                note(&format!("there is nothing to publish{removed}"));
-                return Ok(Exit::Done);
-            }
-            if let Some(fault) = &prepared.hindrance {
-                note(&format!(
-                    "not possible while the relay runs: {}; {}",
-                    fault.message,
-                    fault.hint.as_deref().unwrap_or_default()
-                ));
-            }
-            let stream = prepared.destination().0;
-            confirmed(args.yes, &format!("{events} events would be published to stream {stream:?} once more"))?;
+        if !args.yes || replay.plan.events == 0 {
+            return print(replay.dry_run(), args.json, text);
         }
+        // A person reads the plan while it is carried out.
         if !args.json {
-            data(&text(&prepared))?;
+            data(&text(&replay.plan))?;
         }
-        let (run, again, began) = (prepared.run().to_owned(), prepared.again(), Instant::now());
-        let mut progress = Box::new(Progress::new("replay"));
-        let published = Box::pin(prepared.publish(&mut shutdown, |views| {
-            progress.show(views.settled().min(events), events);
-            progress.waits_for(views.reason());
-        }));
-        let show_how_to_continue = || note(&format!("to continue without duplicates: waljet replay {again} --yes"));
-        let (ended, views) = match published.await {
-            Ok(published) => published,
-            Err(failure) => {
-                show_how_to_continue();
-                return Err(failure);
-            }
-        };
-        drop(progress);
-        let (counts, settled) = (views.events(), views.settled());
-        report["published"] = json!(counts.stored);
-        report["already_published"] = json!(counts.duplicate + counts.skipped);
-        report["seconds"] = json!(began.elapsed().as_secs_f64());
-        if args.json {
-            data(&format!("{report:#}\n"))?;
-        }
-        let there = counts.duplicate + counts.skipped;
-        let seconds = began.elapsed().as_secs_f64();
-        note(&format!(
-            "run {run}: published {} events in {seconds:.1} s; {there} were published already",
-            counts.stored
-        ));
-        match ended {
-            Ended::Done if settled < events => {
-                note(&format!("{} events could not be published; the log says why", events - settled));
-                Ok(Exit::Failed)
-            }
-            Ended::Done => Ok(Exit::Done),
-            Ended::Stopped => {
-                show_how_to_continue();
-                Ok(Exit::Failed)
-            }
-        }
+        print(replay.publish(&mut shutdown, &Terminal).await?, args.json, |_| String::new())
     })
 }
 
-/// Returns the result as JSON. Scripts rely on the member names.
-fn report(prepared: &Prepared) -> Value {
-    let Survey { events, bytes, first, last, refused } = &prepared.survey;
-    let (stream, subjects) = prepared.destination();
-    let wal = prepared.is_from_wal();
-    let position = |position: &Option<(Lsn, Timestamp)>| {
-        position.map(|(lsn, time)| json!({ "commit_lsn": lsn.to_string(), "commit_time": headers::commit_time(time) }))
-    };
-    json!({
-        "run": prepared.run(),
-        "from": if wal { "wal" } else { "table" },
-        "events": events,
-        "bytes": wal.then_some(bytes),
-        "first": position(first),
-        "last": position(last),
-        "again": prepared.again(),
-        "refused": refused,
-        // The estimated number of events in the range that only the stream has, because their rows were removed.
-        "removed": prepared.removed.and_then(|removed| removed.events),
-        // Also true if their number is not known.
-        "rows_removed": prepared.removed.is_some(),
-        "hindrance": prepared.hindrance.as_ref().map(|fault| &fault.message),
-        "stream": stream,
-        "subjects": subjects,
-        "rate": prepared.rate(),
-    })
-}
-
-/// Formats the result as text.
-fn text(prepared: &Prepared) -> String {
-    let survey = &prepared.survey;
-    let (stream, subjects) = prepared.destination();
-    let line = |name: &str, value: String| vec![name.to_owned(), value];
-    let size = if prepared.is_from_wal() { format!(" ({})", human_bytes(survey.bytes)) } else { String::new() };
+fn text(plan: &Plan) -> String {
+    let size = plan.bytes.map(|bytes| format!(" ({})", human_bytes(bytes))).unwrap_or_default();
     let mut rows = vec![
-        line("run", prepared.run().to_owned()),
-        line("from", if prepared.is_from_wal() { "the WAL" } else { "the table" }.to_owned()),
-        line("events", format!("{}{size}", survey.events)),
+        ("run", plan.run.clone()),
+        ("from", if plan.from == "wal" { "the WAL" } else { "the table" }.to_owned()),
+        ("events", format!("{}{size}", plan.events)),
     ];
-    let position = |(lsn, time): (Lsn, Timestamp)| {
-        format!("{lsn}, committed {}", headers::commit_time(time).unwrap_or_else(|| "at an unknown time".to_owned()))
-    };
-    rows.extend(survey.first.map(|first| line("first", position(first))));
-    rows.extend(survey.last.map(|last| line("last", position(last))));
-    if survey.refused > 0 {
-        rows.push(line("left out", format!("{} rows that can never be published", survey.refused)));
+    let commit = |Commit { commit_lsn, commit_time }: &Commit| format!("{commit_lsn}, committed {}", word(commit_time));
+    rows.extend(plan.first.as_ref().map(|first| ("first", commit(first))));
+    rows.extend(plan.last.as_ref().map(|last| ("last", commit(last))));
+    if plan.refused > 0 {
+        rows.push(("left out", format!("{} rows that can never be published", plan.refused)));
     }
-    rows.extend(prepared.removed.map(|removed| {
-        let events = removed.events.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}"));
+    if plan.rows_removed {
+        let events = plan.removed.map_or_else(|| "an unknown number of".to_owned(), |events| format!("about {events}"));
         let what = format!(
-            "{events} events of that time: their rows were removed, and only the stream has them; a consumer can read them again: \
-             waljet seek --time TIME --consumer NAME"
+            "{events} events of that time: their rows were removed, and only the stream has them; a consumer can read \
+             them again: waljet seek --time TIME --consumer NAME"
         );
-        line("not included", what)
-    }));
-    rows.push(line("to", format!("stream {stream}, subjects {subjects}")));
-    let limit = prepared.rate().map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"));
-    rows.push(line("rate", limit));
-    table(&rows)
+        rows.push(("not included", what));
+    }
+    rows.push(("to", format!("stream {}, subjects {}", plan.stream, plan.subjects)));
+    rows.push(("rate", plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"))));
+    lines(rows)
 }
 
 #[cfg(test)]

@@ -1,16 +1,11 @@
 //! `waljet route`: where the last events would go.
 
-use std::collections::HashMap;
-
 use clap::Args;
-use serde_json::{Value, json};
-use waljet_pipeline::{Found, Selection, survey};
-use waljet_postgres::{ReplayRows, TableSource};
-
-use super::{Global, runtime};
-use crate::render::{data, note, table};
 use waljet_job::{Exit, Failure};
-use waljet_relay::replay::replay_tables;
+use waljet_ops::route::sample;
+
+use super::{Global, wait};
+use crate::render::{print, table_of, word};
 
 /// Show which subjects the last events would get, and which stream takes each.
 #[derive(Debug, Args)]
@@ -26,67 +21,12 @@ pub(crate) struct RouteSample {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &RouteSample) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    runtime()?.block_on(async {
-        let config = config.fitted().await?;
-        let rows = ReplayRows {
-            connect: config.source.connect.clone(),
-            tables: replay_tables(&config, true)?,
-            since: None,
-            until: None,
-            ids: Vec::new(),
-            aggregates: Vec::new(),
-            last: Some(args.sample),
-        };
-        let (mut source, _) = TableSource::replay(&rows).await?;
-        let everything = Selection { to: source.end(), ..Selection::default() };
-        let mut found = Vec::new();
-        let take = |one: Found<'_>| found.push(report(one));
-        survey(&mut source, config.making(), &everything, take, |_| {}).await?;
-        if found.is_empty() {
-            note("the outbox tables are empty");
-        }
-        let client = waljet_jetstream::connect(&config.nats).await?;
-        let mut streams: HashMap<String, Result<String, String>> = HashMap::new();
-        for event in &mut found {
-            let Some(subject) = event["subject"].as_str().map(str::to_owned) else { continue };
-            if !streams.contains_key(&subject) {
-                let stream = waljet_jetstream::stream_of(&client, &config.nats, &subject).await;
-                streams.insert(subject.clone(), stream.map_err(|fault| fault.summary()));
-            }
-            match &streams[&subject] {
-                Ok(stream) => event["stream"] = json!(stream),
-                Err(why) => event["why"] = json!(why),
-            }
-            if event["stream"].is_string() && event["stream"] != json!(config.stream.stream) {
-                event["why"] = json!(format!("nats.stream is {:?}", config.stream.stream));
-            }
-        }
-        let wrong = found.iter().any(|event| event["why"].is_string());
-        data(&if args.json { format!("{:#}\n", Value::Array(found)) } else { text(&found) })?;
-        Ok(if wrong { Exit::CheckFault } else { Exit::Done })
+    print(wait(sample(&config.relay, args.sample))?, args.json, |events| {
+        table_of(["event", "type", "outcome", "subject", "stream", ""], events, |of| {
+            let (event_type, subject) =
+                of.message.as_ref().map(|message| (&message.event_type, &message.subject)).unzip();
+            let why = of.why.clone().unwrap_or_default();
+            [word(&of.id), word(&event_type), of.outcome.to_owned(), word(&subject), word(&of.stream), why]
+        })
     })
-}
-
-/// Returns the outcome for one event as JSON. Scripts rely on the member names.
-fn report(found: Found<'_>) -> Value {
-    match found {
-        Found::Event(message) => json!({
-            "id": &*message.id, "event_type": message.row.columns().event_type.map(String::from_utf8_lossy), "outcome": "published", "subject": message.subject.as_str(),
-        }),
-        Found::Dropped(id) => json!({ "id": id, "outcome": "dropped" }),
-        Found::Refused(event) => json!({
-            "id": event.raw.id.as_deref().map(String::from_utf8_lossy), "outcome": "dead letter", "why": event.fault.summary(),
-        }),
-    }
-}
-
-fn text(found: &[Value]) -> String {
-    let word = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-    let mut rows = vec![["event", "type", "outcome", "subject", "stream", ""].map(str::to_owned).to_vec()];
-    for event in found {
-        let why = event["why"].as_str().unwrap_or_default().to_owned();
-        let words = ["id", "event_type", "outcome", "subject", "stream"].map(|name| word(&event[name]));
-        rows.push(words.into_iter().chain([why]).collect());
-    }
-    table(&rows)
 }

@@ -1,13 +1,13 @@
 //! `waljet seek`: finds the stream sequence for an LSN or a time, and lets a consumer start there.
 
 use clap::{ArgGroup, Args};
-use serde_json::{Value, json};
-use waljet_event::{Lsn, Timestamp, headers};
-use waljet_jetstream::{Found, SeekTarget};
-
-use super::{Global, confirmed, runtime, time};
-use crate::render::{data, table};
+use waljet_event::{Lsn, Timestamp};
+use waljet_jetstream::SeekTarget;
 use waljet_job::{Exit, Failure};
+use waljet_ops::seek::{Place, Placement, SeekRequest, seek};
+
+use super::{Global, effect, time, wait};
+use crate::render::{lines, print, word};
 
 /// Find the first event at or after an LSN or a time.
 #[derive(Debug, Args)]
@@ -42,78 +42,30 @@ fn consumer_name(text: &str) -> Result<String, String> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let place = args.lsn.map(SeekTarget::Lsn).or(args.time.map(SeekTarget::Time));
     // clap requires one of the two flags.
-    let place = place.unwrap_or(SeekTarget::Lsn(Lsn::ZERO));
-    runtime()?.block_on(async {
-        let (stream, space) = (config.stream.stream.as_str(), config.stream.subject_space.as_str());
-        let client = waljet_jetstream::connect(&config.nats).await?;
-        let found = waljet_jetstream::seek(&client, &config.nats, stream, space, place).await?;
-        let mut report = report(stream, &found);
-        let Some(name) = &args.consumer else {
-            data(&shown(&report, args.json))?;
-            return Ok(Exit::Done);
-        };
-        let before = waljet_jetstream::consumer(&client, &config.nats, stream, name).await?;
-        report["consumer"] = json!({
-            "name": name,
-            "stood_at": before.as_ref().map(|before| before.acknowledged),
-            "placed": false,
-        });
-        if let Some(before) = before.as_ref().filter(|_| !args.yes) {
-            data(&shown(&report, args.json))?;
-            let (at, to) = (before.acknowledged, found.sequence);
-            let what = if to <= at {
-                format!("would get the messages from sequence {to} to {at} again")
-            } else {
-                format!("would never get the messages between sequence {at} and {to}")
-            };
-            confirmed(args.yes, &format!("consumer {name:?} {what}, and its clients would have to bind again"))?;
-        }
-        let place = (stream, space);
-        waljet_jetstream::place_consumer(&client, &config.nats, place, name, before.as_ref(), found.sequence).await?;
-        report["consumer"]["placed"] = json!(true);
-        data(&shown(&report, args.json))?;
-        Ok(Exit::Done)
-    })
+    let target = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Lsn::ZERO)), SeekTarget::Time);
+    let request = SeekRequest { target, consumer: args.consumer.clone(), effect: effect(args.yes) };
+    print(wait(seek(&config.relay, request))?, args.json, text)
 }
 
-/// Returns the result as JSON. Scripts rely on the member names.
-fn report(stream: &str, found: &Found) -> Value {
-    json!({
-        "stream": stream,
-        "sequence": found.sequence,
-        "position": found.position.map(|position| position.to_string()),
-        "commit_time": found.commit_time.and_then(headers::commit_time),
-        "messages": (found.last_sequence + 1).saturating_sub(found.sequence),
-    })
-}
-
-fn shown(report: &Value, json: bool) -> String {
-    if json {
-        return format!("{report:#}\n");
-    }
-    let line = |name: &str, value: String| vec![name.to_owned(), value];
-    let event = match (report["position"].as_str(), report["commit_time"].as_str()) {
-        (Some(position), Some(time)) => format!("{position}, committed {time}"),
-        (Some(position), None) => position.to_owned(),
+fn text(place: &Place) -> String {
+    let event = match (&place.position, place.commit_time) {
+        (Some(position), Some(time)) => format!("{position}, committed {}", word(&time)),
+        (Some(position), None) => position.clone(),
         (None, _) => "none: this is after the last event".to_owned(),
     };
-    let mut rows = vec![
-        line("stream", report["stream"].as_str().unwrap_or_default().to_owned()),
-        line("sequence", report["sequence"].to_string()),
-        line("event", event),
-        line("messages", format!("{} from there on", report["messages"])),
+    let consumer = place.consumer.as_ref().map(|Placement { name, stood_at, placed }| match (stood_at, placed) {
+        (None, _) => ("consumer", format!("{name}, new, begins there")),
+        (Some(at), true) => ("consumer", format!("{name}, acknowledged up to {at}, begins there again")),
+        (Some(at), false) => ("consumer", format!("{name}, acknowledged up to {at}, stays as it is")),
+    });
+    let rows = [
+        ("stream", place.stream.clone()),
+        ("sequence", place.sequence.to_string()),
+        ("event", event),
+        ("messages", format!("{} from there on", place.messages)),
     ];
-    if let Some(name) = report["consumer"]["name"].as_str() {
-        let text = match (report["consumer"]["stood_at"].as_u64(), report["consumer"]["placed"] == true) {
-            (None, _) => format!("{name}, new, begins there"),
-            (Some(at), true) => format!("{name}, acknowledged up to {at}, begins there again"),
-            (Some(at), false) => format!("{name}, acknowledged up to {at}, stays as it is"),
-        };
-        rows.push(line("consumer", text));
-    }
-    table(&rows)
+    lines(rows.into_iter().chain(consumer))
 }
 
 #[cfg(test)]
@@ -139,13 +91,5 @@ mod tests {
         assert!(
             !typed("waljet seek") && !typed("waljet seek --lsn 0/1 --time 5m") && !typed("waljet seek --consumer a")
         );
-    }
-
-    #[test]
-    fn a_position_past_the_last_event_is_the_end_of_the_stream() {
-        let found = Found { sequence: 8, last_sequence: 7, ..Found::default() };
-        let report = report("OUTBOX", &found);
-        assert_eq!(report["messages"], 0);
-        assert!(shown(&report, false).contains("after the last event"));
     }
 }

@@ -1,30 +1,21 @@
 //! `waljet tail`: the events of the stream as they arrive.
 
-mod fields;
-
 use std::io::{self, IsTerminal};
-use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use serde_json::{Map, Value, json};
-use tokio::time::sleep;
-use waljet_event::{Timestamp, headers};
-use waljet_fault::Action;
-use waljet_jetstream::{Arrived, Begin, Follower};
-
-use self::fields::{Fields, Templates, header};
-use super::{Global, runtime, time};
-use crate::render::{data, note, plain_text};
-use crate::signal;
+use serde_json::json;
+use waljet_event::Timestamp;
+use waljet_jetstream::Begin;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
+use waljet_ops::tail::{Event, TailRequest, tail};
+
+use super::{Global, time, until_stopped};
+use crate::progress::Terminal;
+use crate::render::{data, note, plain_text};
 
 /// How many characters of a payload are shown; `--json` has all of it.
 const SHOWN: usize = 1000;
-/// The pause before a lost connection is retried.
-const AGAIN: Duration = Duration::from_secs(1);
 
 /// Print the events of the stream as they arrive.
 #[derive(Debug, Args)]
@@ -62,126 +53,48 @@ fn subject(text: &str) -> Result<String, String> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let templates = Templates::new(&config);
-    runtime()?.block_on(async {
-        let (mut shutdown, _signals) = signal::listen()?;
-        let client = waljet_jetstream::connect(&config.nats).await?;
-        let begin = args.since.map_or(Begin::Last(args.last), Begin::Since);
-        let place = (config.stream.stream.as_str(), config.stream.subject_space.as_str());
-        let mut follower = Follower::open(&client, &config.nats, place, args.subject.as_deref(), begin).await?;
-        if follower.was_empty {
-            note(&format!(
-                "stream {:?} is empty: waiting for the first event; it arrives when waljet run is running and a \
-                 transaction with an event is committed",
-                config.stream.stream
-            ));
-        } else if io::stderr().is_terminal() {
-            note(&format!("following stream {:?}; press Ctrl-C to stop", config.stream.stream));
-        }
-        let (mut printed, mut lost, mut unknown) = (0, false, false);
-        while args.count.is_none_or(|count| printed < count) {
-            let next = tokio::select! {
-                biased;
-                () = shutdown.draining() => break,
-                next = follower.next() => next,
-            };
-            let message = match next {
-                Ok(message) => message,
-                Err(fault) if fault.action == Action::Retry => {
-                    if !std::mem::replace(&mut lost, true) {
-                        note(&format!("waiting: {}", fault.summary()));
-                    }
-                    tokio::select! {
-                        () = shutdown.draining() => break,
-                        () = sleep(AGAIN) => continue,
-                    }
-                }
-                Err(fault) => return Err(fault.into()),
-            };
-            lost = false;
-            let fields = templates.read(&message);
-            if !args.matches(&fields) {
-                if args.lacks_field(&fields) && !std::mem::replace(&mut unknown, true) {
-                    note(
-                        "skipped messages whose headers and subject do not contain the type or aggregate: set \
-                         headers.aggregate_type = true and headers.event_type = true, or use --subject",
-                    );
-                }
-                continue;
-            }
-            data(&if args.json { format!("{}\n", object(&message, &fields)) } else { line(&message, &fields) })?;
-            printed += 1;
-        }
-        follower.close().await;
-        Ok(Exit::Done)
-    })
-}
-
-impl Tail {
-    /// Whether an event matches the filters.
-    fn matches(&self, fields: &Fields) -> bool {
-        let is = |wanted: &Option<String>, found: Option<&String>| wanted.is_none() || wanted.as_ref() == found;
-        is(&self.event_type, fields.event_type.as_ref()) && is(&self.aggregate, fields.aggregate().as_ref())
+    let request = TailRequest {
+        begin: args.since.map_or(Begin::Last(args.last), Begin::Since),
+        subject: args.subject.clone(),
+        aggregate: args.aggregate.clone(),
+        event_type: args.event_type.clone(),
+        count: args.count,
+    };
+    if io::stderr().is_terminal() {
+        note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
     }
-
-    /// Whether a filter needs a field that neither the headers nor the subject contain.
-    fn lacks_field(&self, fields: &Fields) -> bool {
-        self.event_type.is_some() && fields.event_type.is_none()
-            || self.aggregate.is_some() && (fields.aggregate_type.is_none() || fields.aggregate_id.is_none())
-    }
+    let mut print = |event: &Event| data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
+    until_stopped(async |shutdown| tail(&config.relay, request, shutdown, &Terminal, &mut print).await)?;
+    Ok(Exit::Done)
 }
 
 /// Writes an event on one line for a person.
-fn line(message: &Arrived, fields: &Fields) -> String {
-    let mut parts = vec![message.subject.clone()];
-    parts.extend(fields.aggregate().map(|aggregate| format!("aggregate={aggregate}")));
-    parts.extend(fields.id.as_ref().map(|id| format!("id={id}")));
-    parts.extend(header(message, headers::REPLAY).map(|run| format!("replay={run}")));
-    parts.push(match std::str::from_utf8(&message.payload) {
-        Ok("") => "(no payload)".to_owned(),
-        Ok(text) => match text.char_indices().nth(SHOWN) {
-            Some((end, _)) => format!("{}… ({} in all)", &text[..end], human_bytes(text.len() as u64)),
+fn line(event: &Event) -> String {
+    let mut parts = vec![event.subject.clone()];
+    parts.extend(event.fields.aggregate().map(|aggregate| format!("aggregate={aggregate}")));
+    parts.extend(event.fields.id.as_ref().map(|id| format!("id={id}")));
+    parts.extend(event.replay.as_ref().map(|run| format!("replay={run}")));
+    parts.push(match event.payload.as_deref() {
+        Some("") => "(no payload)".to_owned(),
+        Some(text) => match text.char_indices().nth(SHOWN) {
+            Some((end, _)) => format!("{}… ({} in all)", &text[..end], human_bytes(event.bytes)),
             None => text.to_owned(),
         },
-        Err(_) => format!("({} of binary data)", human_bytes(message.payload.len() as u64)),
+        None => format!("({} of binary data)", human_bytes(event.bytes)),
     });
     format!("{}\n", plain_text(&parts.join("  ")))
-}
-
-/// Returns an event as JSON. Scripts rely on the member names.
-fn object(message: &Arrived, fields: &Fields) -> Value {
-    let mut all: Map<String, Value> = Map::new();
-    for (name, value) in &message.headers {
-        match all.get_mut(name) {
-            Some(Value::String(before)) => before.push_str(&format!(", {value}")),
-            _ => drop(all.insert(name.clone(), json!(value))),
-        }
-    }
-    let text = std::str::from_utf8(&message.payload).ok();
-    json!({
-        "sequence": message.sequence,
-        "subject": message.subject,
-        "id": fields.id,
-        "aggregate_type": fields.aggregate_type,
-        "aggregate_id": fields.aggregate_id,
-        "event_type": fields.event_type,
-        "commit_time": header(message, headers::COMMIT_TIME),
-        "position": header(message, headers::POSITION).or_else(|| header(message, headers::REPLAY_POSITION)),
-        "replay": header(message, headers::REPLAY),
-        "headers": all,
-        // Unchanged; null if it is not UTF-8.
-        "payload": text,
-        "payload_base64": text.is_none().then(|| STANDARD.encode(&message.payload)),
-    })
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
     use clap::Parser;
+    use serde_json::Value;
+    use waljet_jetstream::Arrived;
+    use waljet_ops::tail::Fields;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::cli::Cli;
 
     fn message(payload: &[u8]) -> Arrived {
         let headers = [("Waljet-Commit-Time", "t"), ("A", "1"), ("A", "2")];
@@ -201,32 +114,25 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line_on_which_nothing_acts_on_the_terminal() {
-        let shown = line(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), &fields(None));
+        let shown = line(&Event::new(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), fields(None)));
         assert_eq!(shown, "outbox.a.b  aggregate=a/\\u{1b}[2J4  id=7  {\"a\": 1}\\r\\n\\u{1b}[31m\\u{202e}x\n");
-        assert!(line(&message(b"\xff\x00"), &fields(None)).ends_with("  (2 B of binary data)\n"));
-        assert!(line(&message("é".repeat(1001).as_bytes()), &fields(None)).ends_with("é… (2.0 KiB in all)\n"));
+        assert!(line(&Event::new(&message(b"\xff\x00"), fields(None))).ends_with("  (2 B of binary data)\n"));
+        assert!(
+            line(&Event::new(&message("é".repeat(1001).as_bytes()), fields(None))).ends_with("é… (2.0 KiB in all)\n")
+        );
     }
 
     #[test]
     fn json_has_the_payload_as_it_was_sent() {
-        let text = object(&message(b"{ \"a\":1.10 }"), &fields(Some("b")));
+        let text = json!(Event::new(&message(b"{ \"a\":1.10 }"), fields(Some("b"))));
         assert_eq!((&text["payload"], &text["payload_base64"]), (&json!("{ \"a\":1.10 }"), &Value::Null));
         assert_eq!((&text["headers"]["A"], &text["commit_time"]), (&json!("1, 2"), &json!("t")));
-        let binary = object(&message(b"\xff"), &fields(None));
+        let binary = json!(Event::new(&message(b"\xff"), fields(None)));
         assert_eq!((&binary["payload"], &binary["payload_base64"]), (&Value::Null, &json!("/w==")));
     }
 
     #[test]
-    fn events_are_chosen_by_type_and_aggregate() {
-        let typed = |line: &str| match Cli::try_parse_from(line.split(' ')).unwrap().command {
-            Command::Tail(args) => args,
-            other => panic!("{other:?}"),
-        };
-        let by_type = typed("waljet tail --type b");
-        assert!(by_type.matches(&fields(Some("b"))) && !by_type.matches(&fields(Some("c"))));
-        assert!(by_type.lacks_field(&fields(None)) && !by_type.lacks_field(&fields(Some("c"))));
-        assert!(typed("waljet tail --aggregate a/\u{1b}[2J4").matches(&fields(None)));
-        assert!(!typed("waljet tail --aggregate a/5").matches(&fields(None)));
+    fn a_wrong_filter_or_count_is_refused() {
         assert!(Cli::try_parse_from(["waljet", "tail", "--subject", "a b"]).is_err());
         assert!(Cli::try_parse_from(["waljet", "tail", "--count", "0"]).is_err());
     }

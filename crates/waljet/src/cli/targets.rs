@@ -1,19 +1,13 @@
 //! `waljet targets`: the endpoints of webhooks.
 
-mod show;
-
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use waljet_deliver::error::TARGET;
-use waljet_deliver::{Prepared, TargetRow, TargetStatus, Time};
+use waljet_deliver::{Attempt, PauseCause, Time};
 use waljet_event::Timestamp;
-use waljet_jetstream::StreamTimes;
-
-use super::{Global, confirmed, runtime, time};
-use crate::render::{data, json_text, note, plain_text};
-use waljet_config::Config;
-use waljet_job::halt;
 use waljet_job::{Exit, Failure};
+use waljet_ops::targets::{self, Pause, Removal, Resend, Target, TargetDetails};
+
+use super::{Global, effect, time, wait};
+use crate::render::{lines, plain_text, print, table_of, word};
 
 /// Lists targets, unless a command follows.
 #[derive(Debug, Args)]
@@ -79,141 +73,121 @@ struct Named {
     name: String,
 }
 
-/// What each command needs.
-struct Context {
-    config: Config,
-    targets: waljet_deliver::Targets,
-    json: bool,
-}
-
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Targets) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let context = Context { targets: waljet_deliver::Targets::new(&config.source.connect), config, json: args.json };
-    runtime()?.block_on(async {
-        match args.command.as_ref().unwrap_or(&Command::List) {
-            Command::List => context.list().await,
-            Command::Show { target, limit } => context.show(target, *limit).await,
-            Command::Secret { target, rotate } => context.secret(target, *rotate).await,
-            Command::Test(target) => context.test(target).await,
-            Command::Pause(target) => context.pause(target).await,
-            Command::Resume(target) => context.resume(target).await,
-            Command::Resend { target, since, .. } => Box::pin(context.resend(target, *since)).await,
-            Command::Remove { target, yes } => context.remove(target, *yes).await,
+    let (targets, json) = (targets::Targets::new(&config), args.json);
+    match args.command.as_ref().unwrap_or(&Command::List) {
+        Command::List => print(wait(targets.list())?, json, |all| list(all)),
+        Command::Show { target, limit } => print(wait(targets.show(&target.name, *limit))?, json, details),
+        Command::Secret { target, rotate } => {
+            let secret = if *rotate { targets.rotate(&target.name) } else { targets.secret(&target.name) };
+            print(wait(secret)?, json, |of| format!("{}\n", of.secret))
         }
-    })?;
-    Ok(Exit::Done)
+        Command::Test(target) => print(wait(targets.test(&target.name))?, json, attempt),
+        Command::Pause(target) => print(wait(targets.pause(&target.name))?, json, pause),
+        Command::Resume(target) => print(wait(targets.resume(&target.name))?, json, pause),
+        Command::Resend { target, since, .. } => print(wait(targets.resend(&target.name, *since))?, json, resend),
+        Command::Remove { target, yes } => print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal),
+    }
 }
 
-impl Context {
-    /// Finds a target. One of the configuration gets its row now, if no deliverer has seen it yet.
-    async fn find(&self, Named { name }: &Named) -> Result<(TargetRow, TargetStatus), Failure> {
-        let options = &self.config.deliver.options;
-        let (row, status) = match self.targets.named(name).await {
-            Err(fault) if fault.code == TARGET && options.targets.iter().any(|target| target.name == *name) => {
-                self.targets.register(options).await?;
-                self.targets.named(name).await?
-            }
-            found => found?,
-        };
-        Ok((row.with(options), status))
-    }
+/// How many characters of a response fit in a table.
+const RESPONSE_IN_TABLE: usize = 60;
 
-    fn prepared(&self) -> Result<Prepared, Failure> {
-        Prepared::new(self.config.deliver.options.clone()).map_err(|fault| Failure::usage([fault]))
+fn list(targets: &[Target]) -> String {
+    if targets.is_empty() {
+        return String::new();
     }
+    table_of(["target", "host", "state", "delivered", "waiting", "dead letters", "last failure"], targets, |target| {
+        let of = &target.status;
+        let [delivered, waiting, dead] = [of.delivered, of.waiting, of.dead_letters].map(|count| count.to_string());
+        let failure =
+            of.last_status.map(|code| format!("status {code}")).or(of.last_reason.map(|reason| reason.to_string()));
+        let failure = failure.map(|what| format!("{} {what}", seconds(of.last_failure_at)));
+        [of.name.clone(), word(&target.host), state(target).to_owned(), delivered, waiting, dead, word(&failure)]
+    })
+}
 
-    fn print(&self, value: &Value, text: &str) -> Result<(), Failure> {
-        data(&if self.json { json_text(value) } else { text.to_owned() })
+fn details(TargetDetails { target, attempts }: &TargetDetails) -> String {
+    let (options, of) = (&target.options, &target.status);
+    let failure =
+        of.last_reason.map(|reason| format!("{}, {}", seconds(of.last_failure_at), reason.explain(of.last_status)));
+    let since = of.waiting_since.map(|since| format!(", the oldest since {}", seconds(Some(since))));
+    let rate = options.rate.as_ref().map_or_else(|| "none".to_owned(), word);
+    let text = lines([
+        ("target", of.name.clone()),
+        ("host", word(&target.host)),
+        ("events", options.events.join(", ")),
+        ("tenant", options.tenant_id.clone().unwrap_or_else(|| "(all)".to_owned())),
+        ("requests", format!("order {}, concurrency {}, rate limit {rate}", word(&options.order), options.concurrency)),
+        ("signature", format!("{}, secret version {}", word(&options.signature), target.secret_version)),
+        ("state", state(target).to_owned()),
+        ("delivered", of.delivered.to_string()),
+        ("waiting", format!("{}{}", of.waiting, since.unwrap_or_default())),
+        ("dead letters", of.dead_letters.to_string()),
+        ("expired", of.expired.to_string()),
+        ("last success", seconds(of.last_success_at)),
+        ("last failure", word(&failure)),
+        ("waits until", seconds(of.next_request_at)),
+    ]);
+    if attempts.is_empty() {
+        return text;
     }
+    let attempts =
+        table_of(["time", "event", "type", "try", "status", "latency", "reason", "response"], attempts, |of| {
+            [
+                seconds(Some(of.at)),
+                of.event_id.to_string(),
+                of.event_type.to_string(),
+                of.attempt.to_string(),
+                word(&of.status),
+                format!("{:.0} ms", of.latency_ms),
+                word(&of.reason),
+                of.response.iter().flat_map(|text| text.trim().chars().take(RESPONSE_IN_TABLE)).collect(),
+            ]
+        });
+    format!("{text}\n{attempts}")
+}
 
-    async fn warn_without_deliverer(&self) -> Result<(), Failure> {
-        if self.targets.overview().await?.owner.is_none() {
-            note("no deliverer runs, so all events wait; start one: waljet deliver");
-        }
-        Ok(())
+fn state(target: &Target) -> &str {
+    match target.status.pause_cause.filter(|_| target.paused) {
+        _ if target.options.url.is_none() => "not in this configuration",
+        Some(PauseCause::Gone) => "paused: it answered with 410",
+        Some(PauseCause::Outage) => "paused: it failed for too long",
+        None => &target.status.state,
     }
+}
 
-    async fn secret(&self, target: &Named, rotate: bool) -> Result<(), Failure> {
-        let prepared = self.prepared()?;
-        if rotate {
-            self.targets.rotate(&self.find(target).await?.0).await?;
-            note("the previous secret signs, too, for 24 hours; to end that now, rotate once more");
-        }
-        let (row, _) = self.find(target).await?;
-        let (version, secret) = (row.secret_version, prepared.secret(row));
-        self.print(&json!({ "name": target.name, "secret": secret, "secret_version": version }), &format!("{secret}\n"))
-    }
+fn attempt(of: &Attempt) -> String {
+    lines([
+        ("webhook-id", of.event_id.to_string()),
+        ("status", word(&of.status)),
+        ("latency", format!("{:.0} ms", of.latency_ms)),
+        ("response", word(&of.response.as_deref().map(str::trim))),
+    ])
+}
 
-    async fn test(&self, target: &Named) -> Result<(), Failure> {
-        let attempt = self.prepared()?.endpoint(self.find(target).await?.0).test().await;
-        self.print(&json!(attempt), &show::attempt(&attempt))?;
-        let Some(reason) = attempt.reason else { return Ok(()) };
-        Err(halt(
-            TARGET,
-            format!("target {:?} has not accepted the test event: {}", target.name, reason.explain(attempt.status)),
-        )
-        .into())
+fn pause(Pause { name, waiting, .. }: &Pause) -> String {
+    match waiting {
+        None => format!("paused  {}\n", plain_text(name)),
+        Some(waiting) => format!("resumed  {}, with {waiting} waiting events\n", plain_text(name)),
     }
+}
 
-    async fn pause(&self, target: &Named) -> Result<(), Failure> {
-        let Named { name } = target;
-        self.targets.pause(&self.find(target).await?.0).await?;
-        self.print(&json!({ "name": name, "paused": true }), &format!("paused  {}\n", plain_text(name)))?;
-        note(&format!("its events wait until: waljet targets resume {}", waljet_fault::shell_operand(name)));
-        Ok(())
-    }
+fn resend(Resend { name, messages, .. }: &Resend) -> String {
+    format!("{} gets its events among the last {messages} messages of the stream again\n", plain_text(name))
+}
 
-    async fn resume(&self, target: &Named) -> Result<(), Failure> {
-        let (row, TargetStatus { name, waiting, .. }) = self.find(target).await?;
-        self.targets.resume(&row).await?;
-        let text = format!("resumed  {}, with {waiting} waiting events\n", plain_text(&name));
-        self.print(&json!({ "name": name, "paused": false, "waiting": waiting }), &text)?;
-        self.warn_without_deliverer().await
-    }
+fn removal(of: &Removal) -> String {
+    lines([
+        (if of.removed { "removed" } else { "target" }, of.name.clone()),
+        ("waiting", of.waiting.to_string()),
+        ("dead letters", of.dead_letters.to_string()),
+    ])
+}
 
-    async fn resend(&self, target: &Named, since: Timestamp) -> Result<(), Failure> {
-        let (row, _) = self.find(target).await?;
-        let client = waljet_jetstream::connect(&self.config.nats).await?;
-        let stream = StreamTimes::read(&client, &self.config.nats, &self.config.stream.stream).await?;
-        let after = stream.last_before(since).await?;
-        self.targets.resend(&row, after).await?;
-        let messages = stream.last.saturating_sub(after);
-        let text = format!(
-            "{} gets its events among the last {messages} messages of the stream again\n",
-            plain_text(&row.name)
-        );
-        self.print(&json!({ "name": row.name, "after_sequence": after, "messages": messages }), &text)?;
-        if Time(since.0) < row.created_at {
-            note(&format!("the target was created at {}, and gets no older events", row.created_at));
-        }
-        if after > 0 && after < stream.first {
-            note(&format!("the stream has no messages before sequence {}", stream.first));
-        }
-        self.warn_without_deliverer().await
-    }
-
-    async fn remove(&self, target: &Named, yes: bool) -> Result<(), Failure> {
-        let (row, TargetStatus { name, waiting, dead_letters, .. }) = self.find(target).await?;
-        if row.configured && row.options.url.is_some() {
-            let fault = halt(TARGET, format!("target {name:?} is in the configuration, so it would come back"));
-            return Err(fault.hint("remove it from [[targets]], then repeat this command").into());
-        }
-        if yes {
-            self.targets.remove(&row).await?;
-        }
-        let lines = [
-            (if yes { "removed" } else { "target" }, name.clone()),
-            ("waiting", waiting.to_string()),
-            ("dead letters", dead_letters.to_string()),
-        ];
-        self.print(
-            &json!({ "name": name, "waiting": waiting, "dead_letters": dead_letters, "removed": yes }),
-            &show::lines(lines),
-        )?;
-        confirmed(
-            yes,
-            &format!("target {name:?} would be removed with {} events that it has not got", waiting + dead_letters),
-        )
-    }
+/// Writes a time without its microseconds.
+fn seconds(time: Option<Time>) -> String {
+    word(&time.and_then(|time| Some(format!("{}Z", time.to_string().split_once('.')?.0))))
 }

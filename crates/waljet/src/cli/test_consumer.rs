@@ -11,7 +11,7 @@ use waljet_jetstream::trial::TrialStream;
 use waljet_postgres::{ConnectOptions, SqlSession};
 
 use super::{Global, consumers, runtime};
-use crate::render::{data, json_text, note, table};
+use crate::render::{data, note, table};
 use crate::signal;
 use waljet_config::Config;
 use waljet_consumer_test::error::CONSUMER_TEST;
@@ -19,6 +19,7 @@ use waljet_consumer_test::{Events, Kind, Report, Test};
 use waljet_job::error::ABORTED;
 use waljet_job::halt;
 use waljet_job::{Exit, Failure};
+use waljet_ops::json_text;
 
 /// Test a consumer.
 #[derive(Debug, Args)]
@@ -68,9 +69,13 @@ const SHOWN: usize = 3;
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure> {
-    let (config, mut databases) = consumers::load(global, args.database.as_deref())?;
+    let (config, mut consumers) = consumers::load(global, args.database.as_deref())?;
     // Never a database of `consumers.databases`: those have the effects of real events.
-    let connect = databases.pop().filter(|_| args.database.is_some()).unwrap_or_else(|| config.source.connect.clone());
+    let connect = consumers
+        .databases
+        .pop()
+        .filter(|_| args.database.is_some())
+        .unwrap_or_else(|| config.relay.source.connect.clone());
     if args.keys > args.events {
         let what = format!("--keys {}: expected at most as many as --events, which is {}", args.keys, args.events);
         return Err(Failure::usage([halt(CONSUMER_TEST, what)]));
@@ -85,18 +90,20 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
 
 /// Runs the test, and removes its stream in any case.
 async fn test(config: &Config, connect: &ConnectOptions, args: &TestConsumer, seed: u64) -> Result<Report, Fault> {
-    let (mut shutdown, _signals) = signal::listen()?;
+    let mut shutdown = signal::listen()?;
     let kind = Kind {
         aggregate_type: args.aggregate_type.clone(),
         event_type: args.event_type.clone(),
         payload: args.payload.clone(),
     };
     let mut random = fastrand::Rng::with_seed(seed);
-    let events = Events::new(&config.making(), &kind, args.events, args.keys, &mut random)?;
+    let events = Events::new(&config.relay.making(), &kind, args.events, args.keys, &mut random)?;
     let database = SqlSession::read_only(connect).await?;
     // An invalid query must be reported before anything starts.
     database.first_column("run the query of --effects", &args.effects).await?;
-    let stream = TrialStream::create(&config.nats, &config.stream.stream, &config.stream.subject_space).await?;
+    let stream =
+        TrialStream::create(&config.relay.nats, &config.relay.stream.stream, &config.relay.stream.subject_space)
+            .await?;
     let test = Test {
         reporter: &crate::progress::Terminal,
         command: &args.command,

@@ -6,19 +6,17 @@ use std::time::Duration;
 use clap::Args;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-
-use super::{Global, runtime, time};
-use crate::progress::Terminal;
-use crate::render::{data, json_text, plain_text, table};
-use waljet_job::halt;
-use waljet_job::now;
-use waljet_job::units::parse_duration;
-use waljet_job::{Exit, Failure};
+use waljet_job::{Exit, Failure, halt, now};
+use waljet_ops::Outcome;
 use waljet_verify::dump::Dump;
 use waljet_verify::error::VERIFY;
 use waljet_verify::report::{Finding, Report};
 use waljet_verify::run::{Against, Options, verify};
 use waljet_verify::schemas::Schemas;
+
+use super::{Global, duration, time};
+use crate::progress::Terminal;
+use crate::render::{lines, print, table_of, word};
 
 /// Compare the outbox tables with the stream.
 #[derive(Debug, Args)]
@@ -58,15 +56,11 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
         let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until");
         return Err(usage(fault.hint("for example: waljet verify --since 24h --until 1h")));
     }
-    let against = against(args.against.as_deref(), &config.stream.stream).map_err(usage)?;
+    let against = against(args.against.as_deref(), &config.relay.stream.stream).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
     let options = Options { since, until, wait, max_lag, limit };
-    let report = runtime()?.block_on(verify(&config, against, schemas, options, &Terminal))?;
-    match data(&if args.json { json_text(&report.json()) } else { text(&report) }) {
-        Err(failure) if failure.exit != Exit::Done => Err(failure),
-        // A closed pipe must not hide a difference.
-        _ => Ok(if report.is_ok() { Exit::Done } else { Exit::CheckFault }),
-    }
+    let report = super::wait(verify(&config.relay, against, schemas, options, &Terminal))?;
+    print(Outcome::of(report.json()).shows_fault(!report.is_ok()), args.json, |_| text(&report))
 }
 
 fn against(typed: Option<&str>, own: &str) -> Result<Against, Fault> {
@@ -83,22 +77,14 @@ fn against(typed: Option<&str>, own: &str) -> Result<Against, Fault> {
     }
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
-}
-
-/// Returns the report for people.
 fn text(report: &Report) -> String {
-    let lines = report.summary().into_iter().filter(|(_, value)| !value.is_empty());
-    let mut text = table(&lines.map(|(name, value)| vec![name.to_owned(), plain_text(&value)]).collect::<Vec<_>>());
+    let mut text = lines(report.summary().into_iter().filter(|(_, value)| !value.is_empty()));
     let listed = report.listed();
     if !listed.is_empty() {
-        let mut lines = vec![["difference", "event", "at", ""].map(str::to_owned).to_vec()];
-        for Finding { kind, id, sequence, detail } in &listed {
-            let at = sequence.map_or_else(|| "-".to_owned(), |sequence| sequence.to_string());
-            lines.push(vec![(*kind).to_owned(), plain_text(id), at, plain_text(detail)]);
-        }
-        text = format!("{text}\n{}", table(&lines));
+        let row = |Finding { kind, id, sequence, detail }: &&Finding| {
+            [(*kind).to_owned(), id.clone(), word(sequence), detail.clone()]
+        };
+        text = format!("{text}\n{}", table_of(["difference", "event", "at", ""], &listed, row));
     }
     if let more @ 1.. = report.differences() - listed.len() as u64 {
         text.push_str(&format!("{more} more are not listed; --limit sets how many are\n"));

@@ -4,14 +4,16 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use serde_json::Value;
-
-use super::{bytes, gather, plain, text};
-use crate::render::{Style, data, fault_text};
-use crate::signal;
+use serde_json::json;
 use waljet_config::Config;
-use waljet_job::units::format_duration;
-use waljet_job::{Exit, Failure};
+use waljet_job::units::{format_duration, human_bytes};
+use waljet_job::{Exit, Failure, Shutdown};
+use waljet_ops::Outcome;
+use waljet_ops::status::running::{Events, RunningRelay};
+use waljet_ops::status::{Answer, Status, status};
+
+use super::text;
+use crate::render::{Style, data, fault_text, word};
 
 /// The shortest pause if no relay answers, because then each refresh opens new connections to the servers.
 const PAUSE_WITHOUT_RELAY: Duration = Duration::from_secs(5);
@@ -43,17 +45,16 @@ impl Screen {
 }
 
 /// Refreshes until Ctrl-C, which counts as success.
-pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Result<Exit, Failure> {
-    let (mut shutdown, _signals) = signal::listen()?;
-    let screen = Screen::new(json);
+pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: Shutdown) -> Result<Exit, Failure> {
+    let (screen, interval) = (Screen::new(args.json), args.interval);
     let mut before = None;
     loop {
         let refresh = async {
-            let (status, faults) = gather(config).await;
+            let Outcome { report: status, faults, .. } = status(config).await?;
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
             match &screen {
-                Screen::Json => data(&format!("{status}\n"))?,
+                Screen::Json => data(&format!("{}\n", json!(status)))?,
                 Screen::Lines => data(&format!("{:.0} {}\n", jiff::Timestamp::now(), line(&status, rate)))?,
                 Screen::Terminal(screen) => {
                     let style = Style::of(&io::stdout());
@@ -85,9 +86,10 @@ pub(super) async fn watch(config: &Config, json: bool, interval: Duration) -> Re
 }
 
 /// Returns how many events a running relay has stored or found stored; `None` if no relay runs.
-fn settled(status: &Value) -> Option<u64> {
-    let events = &status["events"];
-    ["stored", "duplicate", "skipped"].iter().map(|outcome| events[outcome].as_u64()).sum()
+fn settled(status: &Status) -> Option<u64> {
+    let Answer::Relay(relay) = &status.answer else { return None };
+    let Events { stored, duplicate, skipped } = relay.details.events;
+    Some(stored + duplicate + skipped)
 }
 
 /// Returns the events per second since the previous refresh; `None` if the relay did not run, or was restarted.
@@ -97,20 +99,22 @@ fn rate(before: Option<(u64, Instant)>, now: Option<(u64, Instant)>) -> Option<f
 }
 
 /// Formats a summary of one line.
-fn line(status: &Value, rate: Option<f64>) -> String {
-    let Some(settled) = settled(status) else { return format!("no relay: from {}", plain(&status["from"])) };
-    let ready = if status["ready"] == true { "ready".to_owned() } else { "not ready".to_owned() };
-    let behind = status["lag_seconds"].as_f64().map_or_else(|| "-".to_owned(), |seconds| format!("{seconds:.1} s"));
+fn line(status: &Status, rate: Option<f64>) -> String {
+    let (Answer::Relay(relay), Some(settled)) = (&status.answer, settled(status)) else {
+        return format!("no relay: from {}", status.from);
+    };
+    let RunningRelay { ready, details, .. } = &**relay;
+    let ready = if *ready { "ready" } else { "not ready" };
+    let (lag, behind) =
+        (word(&details.lag_bytes.map(human_bytes)), word(&details.lag_seconds.map(|lag| format!("{lag:.1} s"))));
     let rate = rate.map(|rate| format!(", {rate:.0} a second")).unwrap_or_default();
-    let why = status["reason"].as_str().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let (lag, waiting) = (bytes(&status["lag_bytes"]), plain(&status["window"]["events"]));
-    format!("{ready}, lag {lag} and {behind}, in flight {waiting}, settled {settled}{rate}{why}")
+    let why = details.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    format!("{ready}, lag {lag} and {behind}, in flight {}, settled {settled}{rate}{why}", details.window.events)
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -121,8 +125,10 @@ mod tests {
         });
         let expected =
             "not ready, lag 2.0 KiB and 3.2 s, in flight 7, settled 6, 2 a second: sink: no stream [stream-missing]";
+        let from = |answer| Status { from: "the servers".to_owned(), answer };
+        let status = from(Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap())));
         assert_eq!(line(&status, Some(2.0)), expected);
-        assert_eq!(line(&json!({ "from": "the servers" }), None), "no relay: from the servers");
+        assert_eq!(line(&from(Answer::Replicated { slot: None, stream: None }), None), "no relay: from the servers");
     }
 
     #[test]

@@ -1,0 +1,113 @@
+//! All paths, and those that need no token.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Router, middleware};
+use serde_json::json;
+use waljet_fault::plain_text;
+use waljet_ops::json_text;
+use waljet_ops::process::{Health, MainPart, Process};
+use waljet_ops::status::STANDBY_TOO;
+
+use crate::{actions, guard, page};
+
+const TEXT: &str = "text/plain; charset=utf-8";
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
+pub(crate) const JSON: &str = "application/json";
+
+/// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
+pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
+    let of_part = match &process.main {
+        MainPart::Relay(relay) => page::routes(page::OF_RELAY).merge(actions::routes(&process.config, relay)),
+        MainPart::Deliverer(_) => page::routes(page::OF_DELIVERER),
+    };
+    Router::new()
+        .route("/readyz", get(readyz))
+        .route("/status", get(status))
+        .route("/metrics", get(metrics))
+        .merge(of_part)
+        .layer(middleware::from_fn_with_state(only_name, guard::known_by_name))
+        .route("/livez", get(livez))
+        .layer(middleware::map_response(secure))
+        .with_state(Arc::new(process))
+}
+
+/// Adds the security headers. The response is the last of its connection: the next request gets
+/// a new one, so that none stays open for longer than the listener allows.
+async fn secure(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, page::POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::X_FRAME_OPTIONS, "DENY"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+        (header::CACHE_CONTROL, "no-store"),
+        (header::CONNECTION, "close"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Says whether the process responds; if it does not, it has to be restarted.
+async fn livez(State(process): State<Arc<Process>>, headers: HeaderMap) -> Response {
+    health(&headers, "live", process.health().dead, None)
+}
+
+/// Says whether events flow, or why not.
+async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMap) -> Response {
+    match process.health() {
+        Health { standby: true, .. } if uri.query() == Some(STANDBY_TOO) => health(&headers, "ready", None, None),
+        Health { not_ready, code, .. } => health(&headers, "ready", not_ready.as_deref(), code.as_deref()),
+    }
+}
+
+/// Answers 200 with `word`, or 503 with the reason and its code.
+fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: Option<&str>) -> Response {
+    let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    if accepts.is_some_and(|accepts| accepts.contains(JSON)) {
+        let body = json!({ word: reason.is_none(), "reason": reason, "code": reason_code });
+        return answer(code, JSON, body.to_string());
+    }
+    answer(code, TEXT, format!("{}\n", plain_text(reason.unwrap_or(word))))
+}
+
+async fn status(State(process): State<Arc<Process>>) -> Response {
+    answer(StatusCode::OK, JSON, json_text(&process.status().await))
+}
+
+async fn metrics(State(process): State<Arc<Process>>) -> Response {
+    match process.metrics().await {
+        Ok(text) => answer(StatusCode::OK, PROMETHEUS_TEXT, text),
+        Err(error) => {
+            tracing::warn!(%error, "metrics could not be written");
+            answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n"))
+        }
+    }
+}
+
+/// Makes a response.
+pub(crate) fn answer(code: StatusCode, content_type: &'static str, body: impl Into<axum::body::Body>) -> Response {
+    (code, [(header::CONTENT_TYPE, HeaderValue::from_static(content_type))], body.into()).into_response()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use axum::body::to_bytes;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_without_a_fault_says_so_as_text_or_as_json() {
+        let body = async |response: Response| (response.status(), to_bytes(response.into_body(), 100).await.unwrap());
+        assert_eq!(body(health(&HeaderMap::new(), "ready", None, None)).await, (StatusCode::OK, "ready\n".into()));
+        let accepts = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(JSON))]);
+        assert_eq!(body(health(&accepts, "ready", None, None)).await.1, r#"{"code":null,"ready":true,"reason":null}"#);
+    }
+}

@@ -1,0 +1,107 @@
+//! Checks the configuration against both servers.
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_deliver::error::SETTINGS;
+use waljet_fault::{Action, Check, Code, Finding};
+use waljet_postgres::SharedControl;
+use waljet_relay::preflight::Preflight;
+
+use crate::status::client;
+use crate::{Operation, Outcome, deliverer};
+
+/// The results of all checks.
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+pub struct Checks {
+    /// Each result.
+    pub results: Vec<CheckResult>,
+    /// How many faults there are, and what to type next.
+    #[serde(skip)]
+    pub summary: String,
+}
+
+/// The result of one check.
+#[derive(Debug, Serialize)]
+pub struct CheckResult {
+    /// What it is about: `postgres`, `nats` or `deliver`.
+    pub end: &'static str,
+    /// Its name.
+    pub check: String,
+    /// What was found.
+    pub message: String,
+    /// Whether that is good.
+    #[serde(flatten)]
+    pub verdict: Verdict,
+}
+
+/// Whether what a check has found is good, and what to do if not.
+#[derive(Debug, Serialize)]
+#[serde(tag = "result", rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the members are those of a finding")]
+pub enum Verdict {
+    Ok,
+    Warning { hint: String },
+    Fault { code: Code, action: Action, causes: Vec<String>, hint: Option<String> },
+}
+
+impl CheckResult {
+    /// Describes a check of one server or part.
+    pub fn new(end: &'static str, check: &Check) -> Self {
+        let (message, verdict) = match &check.finding {
+            Finding::Good(found) => (found, Verdict::Ok),
+            Finding::Warning { message, hint } => (message, Verdict::Warning { hint: hint.clone() }),
+            Finding::Fault(fault) => {
+                let (code, action, causes, hint) = (fault.code, fault.action, fault.causes(), fault.hint.clone());
+                (&fault.message, Verdict::Fault { code, action, causes, hint })
+            }
+        };
+        Self { end, check: check.name.clone(), message: message.clone(), verdict }
+    }
+}
+
+/// Makes all checks.
+pub fn check(config: &Config) -> Operation<'_, Checks> {
+    Box::pin(async move {
+        let mut preflight = Preflight::make(&config.relay, &SharedControl::default()).await;
+        preflight.compare_checkpoint(&config.relay).await;
+        if config.deliver.is_used() {
+            // A fault of a server is already reported, and one cause gives one message.
+            let explained = preflight.has_fault();
+            let is_new = |check: &Check| {
+                !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
+            };
+            preflight.deliver = deliverer::checks::check(config).await.into_iter().filter(is_new).collect();
+        }
+        let runs = match &config.admin_listen {
+            Some(listen) => client::probe(listen, "/livez").await.is_ok(),
+            None => false,
+        };
+        let results = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
+        Ok(Outcome::of(Checks { results, summary: preflight.summary(runs) }).shows_fault(preflight.has_fault()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use waljet_fault::Fault;
+
+    use super::*;
+
+    #[test]
+    fn json_names_result_code_and_remedy() {
+        assert_eq!(
+            json!(CheckResult::new("postgres", &Check::good("wal_level", "logical"))),
+            json!({ "end": "postgres", "check": "wal_level", "result": "ok", "message": "logical" })
+        );
+        let fault = Fault::new(Code::retry("slot-active"), "slot \"w\" is in use").cause("PID 12").hint("fix it");
+        assert_eq!(
+            json!(CheckResult::new("postgres", &Check::fault("slot", fault))),
+            json!({
+                "end": "postgres", "check": "slot", "result": "fault", "message": "slot \"w\" is in use",
+                "code": "slot-active", "action": "retry", "causes": ["PID 12"], "hint": "fix it",
+            })
+        );
+    }
+}

@@ -1,0 +1,142 @@
+//! The consumers of the crate `waljet-consumer`: list, rewind and remove.
+
+pub(crate) mod monitor;
+pub(crate) mod reading;
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_event::Timestamp;
+use waljet_fault::plain_text;
+use waljet_jetstream::NatsOptions;
+use waljet_job::halt;
+use waljet_postgres::ConnectOptions;
+
+pub use self::reading::ConsumerState;
+use self::reading::{Reader, database_name, find, gap, stream_of};
+use crate::error::CONSUMER;
+use crate::{Effect, Operation, Outcome};
+
+/// The consumers of some databases.
+#[derive(Debug)]
+pub struct Consumers {
+    /// Where they are.
+    pub databases: Vec<ConnectOptions>,
+    nats: NatsOptions,
+}
+
+/// How a position is moved back.
+#[derive(Debug, Serialize)]
+pub struct Rewind {
+    /// The consumer.
+    pub name: String,
+    /// Its stream.
+    pub stream: String,
+    /// The position before.
+    pub from: u64,
+    /// The position afterwards.
+    pub to: u64,
+    /// The messages between them, including those of other subjects.
+    pub messages: u64,
+    /// `false` in a dry run.
+    pub rewound: bool,
+}
+
+/// What is removed with a consumer.
+#[derive(Debug, Serialize)]
+pub struct Removal {
+    /// The consumer.
+    pub name: String,
+    /// The process that works for it now.
+    pub owner: Option<String>,
+    /// Its events that wait in the database.
+    pub waiting: u64,
+    /// Its dead letters.
+    pub dead_letters: u64,
+    /// `false` in a dry run.
+    pub removed: bool,
+}
+
+impl Consumers {
+    /// Takes those of `database`, or else of `consumers.databases`, or else of `postgres.url`.
+    pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
+        let databases = match database {
+            None if !config.consumer_databases.is_empty() => config.consumer_databases.clone(),
+            named => vec![named.unwrap_or_else(|| config.relay.source.connect.clone())],
+        };
+        Self { databases, nats: config.relay.nats.clone() }
+    }
+
+    /// Reports what can be read, even if a server does not answer.
+    pub fn list(&self) -> Operation<'_, Vec<ConsumerState>> {
+        Box::pin(async move {
+            let (mut all, mut remarks, mut faults) = (Vec::new(), Vec::new(), Vec::new());
+            for database in &self.databases {
+                let (found, fault) = Reader::new(database, &self.nats).read().await;
+                if found.is_empty() && fault.is_none() {
+                    let database = plain_text(&database_name(database));
+                    remarks.push(format!(
+                        "{database} has no consumers of the crate waljet-consumer; --database URL names another database"
+                    ));
+                }
+                all.extend(found);
+                faults.extend(fault);
+            }
+            if all.iter().any(|consumer| consumer.dead_letters > 0) {
+                remarks.push("waljet dead-letters list --consumer NAME shows the dead letters".to_owned());
+            }
+            Ok(Outcome::of(all).remarks(remarks).missing(faults))
+        })
+    }
+
+    /// Lets a consumer process the events again that its stream has stored since a time.
+    pub fn rewind<'a>(&'a self, name: &'a str, since: Timestamp, effect: Effect) -> Operation<'a, Rewind> {
+        Box::pin(async move {
+            let (tables, consumer) = find(&self.databases, name).await?;
+            let client = waljet_jetstream::connect(&self.nats).await?;
+            let stream = stream_of(&client, &self.nats, &consumer).await?;
+            // A new position would hide the gap.
+            if let Some(code) = gap(&consumer, &stream).await? {
+                let stream = &consumer.stream;
+                let what = format!("stream {stream:?} does not continue at the position of consumer {name:?} ({code})");
+                let hint = "check that nats.url names the consumer's server; if so, start the service: its error says \
+                    how to continue";
+                return Err(halt(CONSUMER, what).hint(hint).into());
+            }
+            let after = stream.last_before(since).await?;
+            let expired = (after > 0 && after < stream.first).then(|| {
+                format!(
+                    "the stream has no messages before sequence {}; waljet replay publishes older events. If more \
+                     messages expire before the consumer has read them again, it stops at a gap, and its waiting \
+                     events and dead letters among them are lost",
+                    stream.first
+                )
+            });
+            let rewound = effect.is_confirmed();
+            if rewound {
+                tables.rewind(&consumer, after, stream.stored_at(after).await?).await?;
+            }
+            let (from, to) = (consumer.position, after.min(consumer.position));
+            let report =
+                Rewind { name: consumer.name, stream: consumer.stream, from, to, messages: from - to, rewound };
+            let what = format!("consumer {name:?} would repeat the effects of its events after sequence {after}");
+            Ok(Outcome::of(report).remarks(expired).and(effect.confirm(&what)))
+        })
+    }
+
+    /// Removes a consumer with its position, its waiting events and its dead letters.
+    pub fn remove<'a>(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
+        Box::pin(async move {
+            let (tables, consumer) = find(&self.databases, name).await?;
+            let removed = effect.is_confirmed();
+            if removed {
+                tables.remove(&consumer).await?;
+            }
+            let (waiting, dead_letters) = (consumer.waiting, consumer.dead_letters);
+            let report = Removal { name: consumer.name, owner: consumer.owner, waiting, dead_letters, removed };
+            let again = "if the service starts after the removal, it is a new consumer and processes the events of the \
+                stream again";
+            let what = format!("consumer {name:?} would be removed with {} unprocessed events", waiting + dead_letters);
+            Ok(Outcome::of(report).remark(again).and(effect.confirm(&what)))
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! Reads the rows of consumers in a database, and compares them with their streams.
+
+use serde::Serialize;
+use waljet_fault::Fault;
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_jetstream::{Client, Gap, NatsOptions, StreamTimes};
+use waljet_postgres::ConnectOptions;
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
+
+use crate::error::CONSUMER;
+use waljet_job::halt;
+use waljet_job::now;
+
+/// The state of a consumer, for `waljet consumers`, the metrics and the status page. Scripts rely on the member names.
+#[derive(Clone, Debug, Serialize)]
+pub struct ConsumerState {
+    /// Its name.
+    pub name: String,
+    /// Where its position is.
+    pub database: String,
+    /// The stream that it reads.
+    pub stream: String,
+    /// The subjects that it reads.
+    pub subjects: Vec<String>,
+    /// Host and process id of the process that works now.
+    pub owner: Option<String>,
+    /// All messages up to this sequence are processed, or wait in the database.
+    pub position: u64,
+    /// Events that wait in the database.
+    pub waiting: u64,
+    /// Events that are not tried any more.
+    pub dead_letters: u64,
+    /// The messages of the stream from the consumer's next one on, including those of other subjects.
+    pub lag_messages: Option<u64>,
+    /// The age of its next message.
+    pub lag_seconds: Option<f64>,
+    /// The code with which the crate reports that events may be missing.
+    pub gap: Option<&'static str>,
+}
+
+impl ConsumerState {
+    /// Takes what the database knows.
+    pub(crate) fn new(database: &ConnectOptions, row: &ConsumerRow) -> Self {
+        let ConsumerRow { name, stream, subjects, owner, position, waiting, dead_letters, .. } = row.clone();
+        let database = database_name(database);
+        Self {
+            name,
+            database,
+            stream,
+            subjects,
+            owner,
+            position,
+            waiting,
+            dead_letters,
+            lag_messages: None,
+            lag_seconds: None,
+            gap: None,
+        }
+    }
+
+    /// Adds the lag, or the gap.
+    async fn compare(&mut self, row: &ConsumerRow, stream: &StreamTimes) -> Result<(), Fault> {
+        self.gap = gap(row, stream).await?;
+        if self.gap.is_some() {
+            return Ok(());
+        }
+        let mut unread = Vec::new();
+        for subject in &row.subjects {
+            unread.extend(stream.next(subject, row.position + 1).await?);
+        }
+        let next = unread.into_iter().min();
+        self.lag_messages = Some(next.map_or(0, |(sequence, _)| stream.last.saturating_sub(sequence) + 1));
+        self.lag_seconds = Some(next.map_or(0.0, |(_, stored)| (now().0 - stored.0).max(0) as f64 / 1e6));
+        Ok(())
+    }
+}
+
+/// Reads the consumers of one database, again and again if necessary. It keeps its connections until a fault.
+pub(crate) struct Reader<'a> {
+    database: &'a ConnectOptions,
+    nats: &'a NatsOptions,
+    tables: Option<ConsumerTables>,
+    client: Option<Client>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(database: &'a ConnectOptions, nats: &'a NatsOptions) -> Self {
+        Self { database, nats, tables: None, client: None }
+    }
+
+    /// Returns what can be read, and why the rest cannot. Without NATS, only the lag is missing.
+    pub(crate) async fn read(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
+        let mut reports = Vec::new();
+        let fault = Box::pin(self.read_into(&mut reports)).await.err();
+        (reports, fault)
+    }
+
+    async fn read_into(&mut self, reports: &mut Vec<ConsumerState>) -> Result<(), Fault> {
+        let tables = match self.tables.take() {
+            Some(tables) => tables,
+            None => connect(self.database).await?,
+        };
+        let rows = tables.consumers().await?;
+        self.tables = Some(tables);
+        reports.extend(rows.iter().map(|row| ConsumerState::new(self.database, row)));
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => waljet_jetstream::connect(self.nats).await?,
+        };
+        // A stream that is missing must not hide the lag of other streams' consumers.
+        let mut result = Ok(());
+        for (report, row) in reports.iter_mut().zip(&rows) {
+            let compared = async { report.compare(row, &stream_of(&client, self.nats, row).await?).await };
+            result = result.and(compared.await);
+        }
+        self.client = result.is_ok().then_some(client);
+        result
+    }
+}
+
+/// Returns the code of the crate if the stream does not continue at the consumer's position.
+pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Option<&'static str>, Fault> {
+    Ok(stream.gap(row.stream_created, row.position, row.stored_at).await?.map(|gap| match gap {
+        Gap::Recreated => "consumer-stream-recreated",
+        Gap::WentBack => "consumer-stream-went-back",
+        Gap::Expired { .. } => "consumer-events-expired",
+    }))
+}
+
+/// Finds the one consumer of this name.
+pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
+    let (mut found, mut others) = (None, Vec::new());
+    for database in databases {
+        let tables = connect(database).await?;
+        let rows = tables.consumers().await?;
+        if let Some(row) = rows.iter().find(|row| row.name == name)
+            && found.replace((tables, row.clone())).is_some()
+        {
+            let what = format!("several databases have a consumer {name:?}");
+            return Err(halt(CONSUMER, what).hint("name one of them with --database URL"));
+        }
+        others.extend(rows.into_iter().map(|row| format!("{:?}", row.name)));
+    }
+    found.ok_or_else(|| {
+        let databases = databases.iter().map(database_name).collect::<Vec<_>>().join(", ");
+        let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
+        halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}"))
+            .hint("name the service's database with --database URL; waljet seek moves a durable consumer of NATS")
+    })
+}
+
+/// Reads the state of a consumer's stream.
+pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &ConsumerRow) -> Result<StreamTimes, Fault> {
+    let hint =
+        "set nats.url to the consumer's server; if the consumer is not needed any more: waljet consumers remove NAME";
+    let stream = StreamTimes::read(client, nats, &row.stream).await;
+    stream.map_err(|fault| if fault.code == STREAM_MISSING { fault.hint(hint) } else { fault })
+}
+
+/// Connects. The usual hints would name the keys of the outbox's database.
+async fn connect(database: &ConnectOptions) -> Result<ConsumerTables, Fault> {
+    let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
+    ConsumerTables::connect(database).await.map_err(|fault| fault.hint(hint))
+}
+
+/// Names a database without its login.
+pub(crate) fn database_name(database: &ConnectOptions) -> String {
+    format!("{}/{}", database.addresses(), database.dbname())
+}

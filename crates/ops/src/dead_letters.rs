@@ -1,0 +1,171 @@
+//! Events that the relay cannot publish, that a consumer cannot process, or that a target does not accept.
+//!
+//! The operations only record decisions. The running relay, consumer or deliverer acts on them within about a second.
+
+mod decide;
+mod edit;
+mod filter;
+mod payload;
+mod show;
+mod store;
+mod waiting;
+
+use bytes::Bytes;
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_deliver::Targets;
+use waljet_event::{Timestamp, headers};
+use waljet_job::now;
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry, Scope};
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+pub use self::decide::{DecideRequest, Decisions, LetterResult, Selection};
+pub use self::edit::{EditRequest, NewPayload};
+pub use self::filter::Filter;
+pub use self::show::{Details, ShowRequest};
+use self::store::Store;
+use crate::consumers::{Consumers, reading};
+use crate::{Caller, Operation, Outcome};
+
+/// Whose dead letters are meant.
+#[derive(Clone, Copy, Debug)]
+pub enum Owner<'a> {
+    /// The relay's.
+    Relay,
+    /// Those of the consumer with this name.
+    Consumer(&'a Consumers, &'a str),
+    /// Those of the target with this name.
+    Target(&'a str),
+}
+
+/// The dead letters of one owner.
+pub struct DeadLetters<'a> {
+    config: &'a Config,
+    store: Store,
+}
+
+/// Which dead letters are listed.
+#[derive(Debug)]
+pub struct ListRequest {
+    /// What they have to match.
+    pub filter: Filter,
+    /// Only those in these states.
+    pub states: Vec<DeadLetterState>,
+    /// At most this many.
+    pub limit: usize,
+}
+
+/// Some dead letters, in the order of their numbers.
+#[derive(Debug, Serialize)]
+pub struct Listing {
+    /// The first ones.
+    pub letters: Vec<Summary>,
+    /// How many more there are.
+    pub more: usize,
+}
+
+/// A dead letter as lists show it.
+#[derive(Debug, Serialize)]
+#[allow(missing_docs, reason = "the members of a record, as text")]
+pub struct Summary {
+    pub letter: u64,
+    pub state: DeadLetterState,
+    pub reason: String,
+    pub error: String,
+    pub id: Option<String>,
+    pub aggregate_type: Option<String>,
+    pub aggregate_id: Option<String>,
+    pub event_type: Option<String>,
+    pub tenant_id: Option<String>,
+    pub schema_version: Option<String>,
+    pub position: String,
+    pub commit_time: String,
+    pub set_aside_at: String,
+    pub last_at: String,
+    pub attempts: u32,
+    pub payload_bytes: Option<u64>,
+    pub sequence: Option<u64>,
+}
+
+impl<'a> DeadLetters<'a> {
+    /// Finds the owner.
+    pub fn of(config: &'a Config, owner: Owner<'a>) -> Operation<'a, Self> {
+        Box::pin(async move {
+            let store = match owner {
+                Owner::Relay => Store::Relay(RelayDeadLetters::new(&config.relay)),
+                Owner::Consumer(consumers, name) => {
+                    let (tables, consumer) = reading::find(&consumers.databases, name).await?;
+                    Store::Consumer(tables.keeping(config.relay.dead_letters.keep), consumer)
+                }
+                Owner::Target(name) => {
+                    let targets = Targets::new(&config.relay.source.connect);
+                    Store::Target(targets.clone(), targets.named(name).await?.0)
+                }
+            };
+            Ok(Outcome::of(Self { config, store }))
+        })
+    }
+
+    /// Lists dead letters and the events that wait for them, without payloads.
+    pub fn list(&self, request: ListRequest) -> Operation<'_, Listing> {
+        Box::pin(async move {
+            let ListRequest { filter, states, limit } = request;
+            let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
+            let (mut letters, mut more) = (Vec::new(), 0);
+            let each = |record: DeadLetterRecord| match filter.takes(&record) && states.contains(&record.letter.state) {
+                true if letters.len() < limit => letters.push(Summary::of(&record)),
+                wanted => more += usize::from(wanted),
+            };
+            self.store.list(&scope, each).await?;
+            let remark = match more {
+                0 => letters.is_empty().then(|| NONE.to_owned()),
+                _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
+            };
+            Ok(Outcome::of(Listing { letters, more }).remarks(remark))
+        })
+    }
+}
+
+const NONE: &str = "there are none";
+
+/// Returns whether a dead letter is neither stored nor discarded.
+pub fn is_open(state: DeadLetterState) -> bool {
+    !matches!(state, DeadLetterState::Stored | DeadLetterState::Discarded)
+}
+
+impl Summary {
+    fn of(record: &DeadLetterRecord) -> Self {
+        let (letter, event) = (&record.letter, &record.letter.event);
+        let text = |value: &Option<Bytes>| value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
+        Self {
+            letter: record.number,
+            state: letter.state,
+            reason: letter.reason.clone(),
+            error: letter.error.clone(),
+            id: text(&event.id),
+            aggregate_type: text(&event.aggregate_type),
+            aggregate_id: text(&event.aggregate_id),
+            event_type: text(&event.event_type),
+            tenant_id: text(&event.tenant_id),
+            schema_version: text(&event.schema_version),
+            position: letter.position.to_string(),
+            commit_time: time_text(letter.commit_time),
+            set_aside_at: time_text(letter.at),
+            last_at: time_text(record.last_at),
+            attempts: letter.attempts,
+            payload_bytes: record.payload_bytes,
+            sequence: record.sequence,
+        }
+    }
+}
+
+/// Creates the history entry for something that is done now.
+fn history_entry(caller: Caller, did: &str) -> HistoryEntry {
+    let Caller { name: by, reason } = caller;
+    HistoryEntry { at: time_text(now()), by, did: did.to_owned(), reason, changes: Vec::new() }
+}
+
+fn time_text(time: Timestamp) -> String {
+    headers::commit_time(time).unwrap_or_else(|| "-".to_owned())
+}

@@ -1,0 +1,185 @@
+//! Retries and discards dead letters, and waits for the result.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use waljet_fault::{Fault, plain_text};
+use waljet_job::{Exit, Failure, halt};
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
+
+use super::{DeadLetters, Filter, NONE, Store, history_entry};
+use crate::error::DEAD_LETTER;
+use crate::{Caller, Effect, Operation, Outcome};
+
+/// How often [`DeadLetters::wait`] reads the state of the dead letters.
+const POLL: Duration = Duration::from_millis(200);
+
+/// A retry or a discard.
+#[derive(Debug)]
+pub struct DecideRequest {
+    /// What is decided.
+    pub decision: Decision,
+    /// About which dead letters.
+    pub selection: Selection,
+    /// For the history.
+    pub caller: Caller,
+}
+
+/// Which dead letters a decision is about.
+#[derive(Debug)]
+pub enum Selection {
+    /// These. Nothing is decided unless all exist and match.
+    Exactly(Vec<u64>, Filter),
+    /// Those of these that still exist.
+    AnyOf(Vec<u64>),
+    /// All that match. The caller cannot know how many these are, so it has to confirm.
+    Matching(Filter, Effect),
+}
+
+/// What became of some dead letters.
+#[derive(Debug, Default, Serialize)]
+pub struct Decisions {
+    /// Whether all went as requested.
+    pub done: bool,
+    /// The result for each.
+    pub letters: Vec<LetterResult>,
+    /// Those that are being retried.
+    #[serde(skip)]
+    pub pending: Vec<u64>,
+}
+
+/// What became of one dead letter.
+#[derive(Debug, Serialize)]
+pub struct LetterResult {
+    /// Its number.
+    pub letter: u64,
+    /// Whether it went as requested.
+    pub done: bool,
+    /// The result for a person, such as "is discarded".
+    pub what: String,
+}
+
+impl Decisions {
+    fn new() -> Self {
+        Self { done: true, ..Self::default() }
+    }
+
+    fn add(&mut self, letter: u64, (done, what): (bool, String)) {
+        self.done &= done;
+        self.letters.push(LetterResult { letter, done, what });
+    }
+}
+
+impl DeadLetters<'_> {
+    /// Records a decision.
+    pub fn decide(&self, request: DecideRequest) -> Operation<'_, Decisions> {
+        Box::pin(async move {
+            let DecideRequest { decision, selection, caller } = request;
+            let found = self.select(&selection, decision).await?;
+            let (entry, mut decisions) = (history_entry(caller, decision.name()), Decisions::new());
+            for (number, record) in &found {
+                let Some(record) = record else {
+                    decisions.add(*number, (false, "is not there".to_owned()));
+                    continue;
+                };
+                let (done, what) = match self.store.decide(record, decision, &entry).await {
+                    Ok(result) => result,
+                    Err(fault) => return Ok(Outcome::of(decisions).missing(vec![fault])),
+                };
+                if done || record.letter.state == DeadLetterState::Retry {
+                    decisions.pending.push(*number);
+                }
+                decisions.add(*number, (done, what));
+            }
+            Ok(Outcome::of(decisions).remarks(found.is_empty().then_some(NONE)))
+        })
+    }
+
+    /// Finds the dead letters. Of those that were not named, only the ones that the decision can change.
+    async fn select(
+        &self,
+        selection: &Selection,
+        decision: Decision,
+    ) -> Result<Vec<(u64, Option<DeadLetterRecord>)>, Failure> {
+        match selection {
+            Selection::AnyOf(numbers) => {
+                let found = self.numbered(numbers).await?;
+                Ok(numbers.iter().map(|number| (*number, found.get(number).cloned())).collect())
+            }
+            Selection::Exactly(numbers, filter) => {
+                let mut found = self.numbered(numbers).await?;
+                found.retain(|_, record| filter.takes(record));
+                if let Some(number) = numbers.iter().find(|number| !found.contains_key(number)) {
+                    return Err(Failure::usage([self.store.missing(*number)]));
+                }
+                Ok(found.into_iter().map(|(number, record)| (number, Some(record))).collect())
+            }
+            Selection::Matching(filter, effect) => {
+                let mut found = Vec::new();
+                let each = |record: DeadLetterRecord| {
+                    let state = record.letter.state;
+                    if filter.takes(&record) && decision.from(state).is_some() && state != DeadLetterState::Parked {
+                        found.push((record.number, Some(record)));
+                    }
+                };
+                self.store.list(&Scope::Open, each).await?;
+                if !found.is_empty() {
+                    let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
+                    effect.confirm(&format!("{} dead letters would be {verb}", found.len()))?;
+                }
+                Ok(found)
+            }
+        }
+    }
+
+    async fn numbered(&self, numbers: &[u64]) -> Result<BTreeMap<u64, DeadLetterRecord>, Fault> {
+        let mut found = BTreeMap::new();
+        self.store.list(&Scope::These(numbers.to_vec()), |record| drop(found.insert(record.number, record))).await?;
+        Ok(found)
+    }
+
+    /// Waits until dead letters that are retried have succeeded, or failed again.
+    pub fn wait(&self, mut pending: Vec<u64>, limit: Duration) -> Operation<'_, Decisions> {
+        let deadline = Instant::now() + limit;
+        let (succeeded, failed, hint) = match self.store {
+            Store::Relay(_) => {
+                ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
+            }
+            Store::Consumer(..) => ("processed", "failed", "check that the consumer runs: waljet consumers"),
+            Store::Target(..) => {
+                ("delivered", "failed", "check that the deliverer runs and the target is healthy: waljet targets")
+            }
+        };
+        Box::pin(async move {
+            let mut results = Decisions::new();
+            loop {
+                let records = self.numbered(&pending).await?;
+                for number in std::mem::take(&mut pending) {
+                    match records.get(&number).map(|record| (record.letter.state, record)) {
+                        Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => pending.push(number),
+                        Some((DeadLetterState::Dead, record)) => {
+                            results
+                                .add(number, (false, format!("{failed} again: {}", plain_text(&record.letter.error))));
+                        }
+                        Some((_, record)) => results.add(number, (true, self.store.why_not(record))),
+                        // Consumers and the deliverer remove the row of an event that has succeeded.
+                        None => results.add(number, (true, format!("was {succeeded}"))),
+                    }
+                }
+                if pending.is_empty() {
+                    let exit = if results.done { Exit::Done } else { Exit::Failed };
+                    return Ok(Outcome { exit, ..Outcome::of(results) });
+                }
+                if Instant::now() >= deadline {
+                    let what =
+                        format!("{} dead letters were not {succeeded} within {} s", pending.len(), limit.as_secs());
+                    return Ok(Outcome::of(results).missing(vec![halt(DEAD_LETTER, what).hint(hint)]));
+                }
+                sleep(POLL).await;
+            }
+        })
+    }
+}

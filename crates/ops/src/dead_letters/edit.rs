@@ -1,0 +1,121 @@
+//! Corrects a dead letter.
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use waljet_fault::Fault;
+use waljet_job::{Failure, halt};
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::Edit;
+
+use super::{DeadLetters, LetterResult, Store, history_entry, payload};
+use crate::error::DEAD_LETTER;
+use crate::{Caller, Operation, Outcome};
+
+/// More than the headers that the relay adds to a message, in bytes.
+const OWN_HEADERS: usize = 1024;
+
+/// The changes of one dead letter.
+#[derive(Debug)]
+pub struct EditRequest {
+    /// Its number.
+    pub number: u64,
+    /// Text fields by name; `None` for NULL.
+    pub fields: Vec<(String, Option<String>)>,
+    /// The subject, instead of the route's; with an empty one, the route decides again.
+    pub subject: Option<String>,
+    /// Its payload.
+    pub payload: NewPayload,
+    /// For the history.
+    pub caller: Caller,
+}
+
+/// What becomes of the payload.
+#[derive(Debug)]
+pub enum NewPayload {
+    /// It stays.
+    Unchanged,
+    /// It becomes NULL.
+    Null,
+    /// The content of a file, which has to be JSON if the payload was. `-` is standard input.
+    Checked(PathBuf),
+    /// The content of a file, whatever it is.
+    Unchecked(PathBuf),
+}
+
+impl DeadLetters<'_> {
+    /// Changes a dead letter, and says whether it can be published now. What was there before is kept.
+    pub fn edit(&self, request: EditRequest) -> Operation<'_, LetterResult> {
+        Box::pin(async move {
+            let EditRequest { number, fields, subject, payload, caller } = request;
+            let mut remarks = Vec::new();
+            let edit = Edit { fields, subject, payload: self.new_payload(number, &payload, &mut remarks).await? };
+            if edit == Edit::default() {
+                let hint = "--set, --null, --payload, --no-payload or --subject";
+                return Err(Failure::usage([halt(DEAD_LETTER, "no change is given").hint(hint)]));
+            }
+            let record = self.store.one(number).await?;
+            if record.letter.state != DeadLetterState::Dead
+                || !self.store.edit(number, &edit, history_entry(caller, "edit")).await?
+            {
+                let what = format!("dead letter {number} cannot be edited: it {}", self.store.why_not(&record));
+                return Err(halt(DEAD_LETTER, what).into());
+            }
+            let (may_succeed, what) = match self.store {
+                Store::Relay(_) => self.prospect(number).await?,
+                Store::Consumer(..) | Store::Target(..) => (true, "is changed".to_owned()),
+            };
+            remarks.extend(may_succeed.then(|| self.store.hint(&format!("waljet dead-letters retry {number}"))));
+            Ok(Outcome::of(LetterResult { letter: number, done: true, what }).remarks(remarks))
+        })
+    }
+
+    async fn new_payload(
+        &self,
+        number: u64,
+        wanted: &NewPayload,
+        remarks: &mut Vec<String>,
+    ) -> Result<Option<Option<Bytes>>, Failure> {
+        let usage = |fault| Failure::usage([fault]);
+        let file = match wanted {
+            NewPayload::Unchanged => return Ok(None),
+            NewPayload::Null => return Ok(Some(None)),
+            NewPayload::Checked(file) | NewPayload::Unchecked(file) => file,
+        };
+        let content = payload::read(file).map_err(usage)?;
+        if matches!(wanted, NewPayload::Unchecked(_))
+            || payload::is_json(&content)
+            || !self.store.payload(number).await?.is_some_and(|before| payload::is_meant_as_json(&before))
+        {
+            return Ok(Some(Some(content)));
+        }
+        let json = payload::json(file, &content).map_err(usage)?;
+        if json.len() < content.len() {
+            remarks.push("the byte-order mark of the file is left out, because JSON has none".to_owned());
+        }
+        Ok(Some(Some(json)))
+    }
+
+    /// Returns whether the relay may be able to publish a dead letter now, and says why.
+    async fn prospect(&self, number: u64) -> Result<(bool, String), Fault> {
+        let refused = |why: String| (false, format!("is changed, and still cannot be published: {why}"));
+        let record = self.store.one(number).await?;
+        let subject = match self.preview(&record).await? {
+            Ok(subject) => subject,
+            Err(error) => return Ok(refused(error.to_string())),
+        };
+        let size = self.store.payload(number).await?.map_or(0, |payload| payload.len());
+        let headers = record.letter.event.headers.as_ref().map_or(0, Bytes::len) + OWN_HEADERS;
+        let sizes = |limit| format!("its payload has {size} bytes, and the broker accepts {limit} with the headers");
+        let possible = format!("can be published now, to {subject}");
+        let relay = &self.config.relay;
+        Ok(match waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await {
+            Some(limit) if size >= limit => refused(sizes(limit)),
+            Some(limit) if size + headers > limit => {
+                (true, format!("is changed, and may be too large: {}", sizes(limit)))
+            }
+            Some(_) => (true, possible),
+            None => (true, format!("{possible}, unless it is too large: the broker did not answer")),
+        })
+    }
+}

@@ -1,0 +1,47 @@
+//! The new payload of a dead letter, from a file that an editor has saved.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use waljet_fault::Fault;
+use waljet_tls::{as_text, read_limited};
+
+use crate::error::DEAD_LETTER;
+use waljet_job::halt;
+
+/// The largest payload of an edit, in bytes. No stream in files stores a larger message.
+const MAX_EDITED_PAYLOAD_BYTES: usize = 32 << 20;
+
+/// Reads a file, or standard input for `-`.
+pub(super) fn read(file: &Path) -> Result<Bytes, Fault> {
+    let read = if file == Path::new("-") {
+        read_limited(io::stdin().lock(), MAX_EDITED_PAYLOAD_BYTES)
+    } else {
+        File::open(file).and_then(|file| read_limited(file, MAX_EDITED_PAYLOAD_BYTES))
+    };
+    read.map(Bytes::from).map_err(|error| halt(DEAD_LETTER, format!("read the payload from {file:?}")).cause(error))
+}
+
+pub(super) fn is_json(payload: &[u8]) -> bool {
+    std::str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
+}
+
+/// Returns whether consumers expect JSON in place of this payload. It may be a dead letter because its JSON is broken.
+pub(super) fn is_meant_as_json(payload: &[u8]) -> bool {
+    let text = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
+    matches!(text.trim_ascii_start(), [b'{' | b'[', ..]) || is_json(text)
+}
+
+/// Returns the JSON in the content of a file.
+pub(super) fn json(file: &Path, content: &Bytes) -> Result<Bytes, Fault> {
+    let fault = || {
+        halt(DEAD_LETTER, format!("the payload in {file:?} is not JSON, expected JSON as before; nothing is changed"))
+            .hint("correct the file, or add --not-json if the consumers can read it as it is")
+    };
+    let text = as_text(content).map_err(|error| fault().cause(error))?;
+    serde_json::from_str::<IgnoredAny>(text).map_err(|error| fault().cause(error))?;
+    Ok(content.slice(content.len() - text.len()..))
+}

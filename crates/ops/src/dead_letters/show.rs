@@ -1,0 +1,201 @@
+//! One dead letter with its error and history, without the values that must stay hidden.
+
+use std::path::PathBuf;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_job::units::human_bytes;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry};
+use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
+
+use super::{DeadLetters, Store, Summary};
+use crate::error::DEAD_LETTER;
+use crate::{Operation, Outcome};
+
+/// What is shown instead of a value.
+const HIDDEN: &str = "[hidden]";
+
+/// Which dead letter is shown, and how much of it.
+#[derive(Debug)]
+pub struct ShowRequest {
+    /// Its number.
+    pub number: u64,
+    /// Whether payload and header values are shown, except those that `dead_letter.redact` names.
+    pub values: bool,
+    /// A file to which the payload is written, with nothing hidden.
+    pub save: Option<PathBuf>,
+}
+
+/// All that is known of a dead letter.
+#[derive(Debug, Serialize)]
+pub struct Details {
+    /// What a list shows.
+    #[serde(flatten)]
+    pub summary: Summary,
+    /// The subject that an edit has set.
+    pub subject: Option<String>,
+    /// The event's own headers.
+    pub headers: Value,
+    /// The payload, if it was requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub payload: Option<Value>,
+    /// The subject that it would be published to now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub would_go_to: Option<String>,
+    /// Why it would be refused again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub would_be_refused: Option<String>,
+    /// Who did what with it, oldest first.
+    pub history: Vec<HistoryEntry>,
+}
+
+impl DeadLetters<'_> {
+    /// Reads one dead letter.
+    pub fn show(&self, ShowRequest { number, values, save }: ShowRequest) -> Operation<'_, Details> {
+        Box::pin(async move {
+            let record = self.store.one(number).await?;
+            let payload = if values || save.is_some() { self.store.payload(number).await? } else { None };
+            let mut saved = None;
+            if let Some(file) = save {
+                let missing = || halt(DEAD_LETTER, format!("dead letter {number} has no payload"));
+                let payload = payload.as_ref().ok_or_else(missing)?;
+                std::fs::write(&file, payload)
+                    .map_err(|error| halt(DEAD_LETTER, format!("write {file:?}")).cause(error))?;
+                saved = Some(format!("{} written to {}", human_bytes(payload.len() as u64), file.display()));
+            }
+            let would = match (&self.store, record.letter.state) {
+                (Store::Relay(_), DeadLetterState::Dead) => Some(self.preview(&record).await?),
+                _ => None,
+            };
+            let redaction = Redaction { names: &self.config.redact, shows_values: values };
+            let details = Details {
+                summary: redaction.summary(Summary::of(&record)),
+                headers: record.letter.event.headers.as_deref().map_or(Value::Null, |text| redaction.headers(text)),
+                payload: payload.filter(|_| values).map(|payload| redaction.payload(&payload)),
+                would_be_refused: would.as_ref().and_then(|would| would.as_ref().err()).map(ToString::to_string),
+                would_go_to: would.and_then(Result::ok),
+                subject: record.letter.subject,
+                history: redaction.history(record.history),
+            };
+            Ok(Outcome::of(details).remarks(saved))
+        })
+    }
+
+    /// Returns the subject that a dead letter would be published to now, or why it would not. The broker's limits are
+    /// not known here.
+    pub(super) async fn preview(&self, record: &DeadLetterRecord) -> Result<Result<String, EventError>, Fault> {
+        let (relay, mut letter) = (&self.config.relay, record.letter.clone());
+        // Elsewhere the payload makes no difference.
+        let structured = |options: &CloudEventOptions| options.mode == CloudEventMode::Structured;
+        let is_checked = relay.outbox.tables.iter().any(|table| table.json_only);
+        if is_checked || relay.headers.cloud_events.as_ref().is_some_and(structured) {
+            letter.event.payload = self.store.payload(record.number).await?;
+        }
+        Ok(preview(&relay.making(), &letter).map(|subject| subject.to_string()))
+    }
+}
+
+/// Hides values. What cannot be read as members may hold any of them, so it is hidden as a whole.
+struct Redaction<'a> {
+    /// The members that are always hidden.
+    names: &'a [String],
+    shows_values: bool,
+}
+
+impl Redaction<'_> {
+    fn hides(&self, name: &str) -> bool {
+        self.names.iter().any(|hidden| hidden.eq_ignore_ascii_case(name))
+    }
+
+    fn summary(&self, mut summary: Summary) -> Summary {
+        for (name, value) in [
+            ("id", &mut summary.id),
+            ("aggregate_type", &mut summary.aggregate_type),
+            ("aggregate_id", &mut summary.aggregate_id),
+            ("event_type", &mut summary.event_type),
+            ("tenant_id", &mut summary.tenant_id),
+            ("schema_version", &mut summary.schema_version),
+        ] {
+            if value.is_some() && self.hides(name) {
+                *value = Some(HIDDEN.to_owned());
+            }
+        }
+        summary
+    }
+
+    fn headers(&self, text: &[u8]) -> Value {
+        let Ok(mut headers @ Value::Object(_)) = serde_json::from_slice(text) else { return json!(HIDDEN) };
+        redact(&mut headers, &|name| !self.shows_values || self.hides(name));
+        headers
+    }
+
+    fn payload(&self, payload: &[u8]) -> Value {
+        match (serde_json::from_slice(payload), std::str::from_utf8(payload)) {
+            (Ok(mut value), _) => {
+                redact(&mut value, &|name| self.hides(name));
+                value
+            }
+            (Err(_), Ok(text)) if self.names.is_empty() => json!(text),
+            (Err(_), Ok(_)) => {
+                json!(format!("{HIDDEN}: it is not JSON, and dead_letter.redact names members; --save writes it"))
+            }
+            (Err(_), Err(_)) => {
+                json!(format!("{} that are not text: --save writes them", human_bytes(payload.len() as u64)))
+            }
+        }
+    }
+
+    fn history(&self, mut history: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
+        for change in history.iter_mut().flat_map(|entry| &mut entry.changes) {
+            let whole = !self.shows_values || self.hides(&change.field);
+            for value in [&mut change.before, &mut change.after].into_iter().flatten() {
+                match serde_json::from_str::<Value>(value) {
+                    _ if whole => HIDDEN.clone_into(value),
+                    Ok(mut json) if !json.is_number() => {
+                        redact(&mut json, &|name| self.hides(name));
+                        *value = json.to_string();
+                    }
+                    Err(_) if !self.names.is_empty() && change.field == "headers" => HIDDEN.clone_into(value),
+                    _ => {}
+                }
+            }
+        }
+        history
+    }
+}
+
+/// Hides the members of these names at any depth, and in texts that are JSON themselves.
+fn redact(value: &mut Value, hides: &impl Fn(&str) -> bool) {
+    match value {
+        Value::Object(members) => {
+            for (name, value) in members {
+                if hides(name) { *value = json!(HIDDEN) } else { redact(value, hides) }
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| redact(item, hides)),
+        Value::String(text) if text.trim_start().starts_with(['{', '[']) => {
+            if let Ok(mut inner) = serde_json::from_str(text) {
+                redact(&mut inner, hides);
+                *text = inner.to_string();
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_hidden_at_any_depth_and_in_any_case() {
+        let mut value = json!({ "a": [{ "Password": { "x": 1 }, "b": 2 }], "token": null });
+        redact(&mut value, &|name| ["password", "token"].iter().any(|hidden| hidden.eq_ignore_ascii_case(name)));
+        assert_eq!(value, json!({ "a": [{ "Password": HIDDEN, "b": 2 }], "token": HIDDEN }));
+        let mut value = json!({ "inner": "{\"token\":1,\"b\":2}", "text": "[no JSON" });
+        redact(&mut value, &|name| name == "token");
+        assert_eq!(value, json!({ "inner": "{\"b\":2,\"token\":\"[hidden]\"}", "text": "[no JSON" }));
+    }
+}

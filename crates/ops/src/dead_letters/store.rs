@@ -1,0 +1,130 @@
+//! One interface to the dead letters of the relay, of a consumer and of a target.
+
+use bytes::Bytes;
+use waljet_deliver::error::REFUSED;
+use waljet_deliver::{TargetRow, Targets};
+use waljet_fault::{Fault, shell_option};
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
+
+use super::waiting::{edited_head, record};
+use crate::error::{CONSUMER_HANDLER, DEAD_LETTER};
+use waljet_job::halt;
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+/// Where the dead letters are.
+#[allow(clippy::large_enum_variant, reason = "a command has one")]
+pub(super) enum Store {
+    /// Events that cannot be published.
+    Relay(RelayDeadLetters),
+    /// Events for which a consumer's handler fails.
+    Consumer(ConsumerTables, ConsumerRow),
+    /// Events that a target of webhooks does not accept.
+    Target(Targets, TargetRow),
+}
+
+impl Store {
+    /// Reads dead letters in the order of their numbers, without their payloads.
+    pub(super) async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
+        match self {
+            Self::Relay(store) => store.list(scope, each).await,
+            Self::Consumer(tables, consumer) => {
+                tables.waiting(consumer, scope, |event| each(record(event, CONSUMER_HANDLER))).await
+            }
+            Self::Target(targets, target) => targets.events(target, scope, |event| each(record(event, REFUSED))).await,
+        }
+    }
+
+    /// Finds one dead letter by its number.
+    pub(super) async fn one(&self, number: u64) -> Result<DeadLetterRecord, Fault> {
+        let mut found = None;
+        self.list(&Scope::These(vec![number]), |record| found = Some(record)).await?;
+        found.ok_or_else(|| self.missing(number))
+    }
+
+    /// Reads the payload; `None` if it is NULL, or was removed.
+    pub(super) async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
+        match self {
+            Self::Relay(store) => store.payload(number).await,
+            Self::Consumer(tables, consumer) => Ok(tables.payload(consumer, number).await?.map(Bytes::from)),
+            Self::Target(targets, _) => Ok(targets.payload(number).await?.map(Bytes::from)),
+        }
+    }
+
+    /// Records a decision. Returns whether that was possible, and the result for a person.
+    pub(super) async fn decide(
+        &self,
+        record: &DeadLetterRecord,
+        decision: Decision,
+        entry: &HistoryEntry,
+    ) -> Result<(bool, String), Fault> {
+        let done = match self {
+            Self::Relay(_) if decision.from(record.letter.state).is_none() => false,
+            Self::Relay(store) => store.decide(record.number, decision, entry).await?,
+            Self::Consumer(tables, consumer) => tables.decide(consumer, record.number, decision, entry).await?,
+            Self::Target(targets, _) => targets.decide(record.number, decision, entry).await?,
+        };
+        let what = match (decision, self) {
+            _ if !done => return Ok((false, self.why_not(record))),
+            (Decision::Retry, Self::Relay(_)) => "is retried as soon as the relay runs",
+            (Decision::Retry, Self::Consumer(..)) => "is retried as soon as the consumer runs",
+            (Decision::Retry, Self::Target(..)) => "is sent again as soon as the deliverer runs",
+            (Decision::Discard, _) => "is discarded",
+        };
+        Ok((true, what.to_owned()))
+    }
+
+    /// Edits a dead letter. `false` if it is in another state by now.
+    pub(super) async fn edit(&self, number: u64, wanted: &Edit, mut entry: HistoryEntry) -> Result<bool, Fault> {
+        let (scope, mut found) = (Scope::These(vec![number]), None);
+        let payload = wanted.payload.as_ref().map(|payload| payload.as_deref().unwrap_or_default());
+        match self {
+            Self::Relay(store) => store.edit(number, wanted, entry).await,
+            Self::Consumer(tables, consumer) => {
+                tables.waiting(consumer, &scope, |event| found = Some(event)).await?;
+                let Some(before) = found else { return Ok(false) };
+                tables.edit(&before, &edited_head(&before, wanted, &mut entry)?, payload, &entry).await
+            }
+            Self::Target(targets, target) => {
+                targets.events(target, &scope, |event| found = Some(event)).await?;
+                let Some(before) = found else { return Ok(false) };
+                targets.edit(&before, &edited_head(&before, wanted, &mut entry)?, payload, &entry).await
+            }
+        }
+    }
+
+    /// Says why nothing can be decided about a dead letter.
+    pub(super) fn why_not(&self, record: &DeadLetterRecord) -> String {
+        let why = match (record.letter.state, self) {
+            (DeadLetterState::Dead, _) => "was changed by somebody else in the meantime: look at it again",
+            (DeadLetterState::Parked, Self::Relay(_)) => {
+                "waits for an earlier dead letter, and is published after that"
+            }
+            (DeadLetterState::Parked, _) => "waits for an earlier event of its aggregate",
+            (DeadLetterState::Retry, _) => "is being retried already",
+            (DeadLetterState::Stored, _) => match record.sequence {
+                Some(sequence) => return format!("is in the stream, at sequence {sequence}"),
+                None => "is in the stream",
+            },
+            (DeadLetterState::Discarded, Self::Relay(_)) => {
+                "was discarded; waljet replay --id publishes an event once more"
+            }
+            (DeadLetterState::Discarded, _) => "was discarded",
+        };
+        why.to_owned()
+    }
+
+    pub(super) fn missing(&self, number: u64) -> Fault {
+        halt(DEAD_LETTER, format!("there is no dead letter {number}")).hint(self.hint("waljet dead-letters list --all"))
+    }
+
+    /// Returns a command for this store. Without `--consumer`, the same number would be a dead letter of the relay.
+    pub(super) fn hint(&self, command: &str) -> String {
+        match self {
+            Self::Relay(_) => command.to_owned(),
+            Self::Consumer(_, consumer) => format!("{command} {}", shell_option("--consumer", &consumer.name)),
+            Self::Target(_, target) => format!("{command} {}", shell_option("--target", &target.name)),
+        }
+    }
+}

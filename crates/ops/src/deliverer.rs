@@ -1,0 +1,162 @@
+//! The deliverer for the life of a process: it waits for the servers, follows the configuration, and sends webhooks.
+
+pub(crate) mod checks;
+mod metrics;
+pub(crate) mod monitor;
+mod observer;
+mod reload;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus::Registry;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+use waljet_config::{Config, Inputs};
+use waljet_deliver::error::{SETTINGS, TABLES};
+use waljet_deliver::{Deliverer, Observer, OnGap, Prepared, Source, State, Targets};
+use waljet_fault::{Action, Fault};
+use waljet_job::error::{ABORTED, START};
+use waljet_job::{Failure, Job, Shutdown, halt};
+use waljet_relay::spans::Traces;
+
+pub use self::monitor::DelivererHandle;
+use self::observer::ProcessObserver;
+
+/// The pause before a server is tried again at the start.
+const CONNECT_AGAIN: Duration = Duration::from_secs(1);
+
+/// A deliverer that has not connected to anything yet.
+pub struct Service {
+    config: Arc<Config>,
+    /// Where the configuration is read again.
+    inputs: Inputs,
+    on_gap: OnGap,
+    prepared: Prepared,
+    observer: Arc<ProcessObserver>,
+}
+
+impl Service {
+    /// Reads the keys, and creates the metrics.
+    ///
+    /// # Errors
+    ///
+    /// A file of the configuration cannot be used.
+    pub fn new(config: Arc<Config>, inputs: Inputs, on_gap: OnGap, traces: Option<&Traces>) -> Result<Self, Failure> {
+        let prepared = prepared(&config)?;
+        if let Some((what, hint)) = checks::missing_headers(&config) {
+            warn!(hint, "{what}");
+        }
+        allow_many_connections();
+        let registry = Registry::new();
+        let recorder = traces.map(|traces| traces.recorder(&registry)).transpose()?;
+        let observer = ProcessObserver::new(registry, recorder);
+        let observer = Arc::new(observer.map_err(|error| halt(START, "register the metrics").cause(error))?);
+        Ok(Self { config, inputs, on_gap, prepared, observer })
+    }
+
+    /// Returns what shows its state, from any thread.
+    pub fn handle(&self) -> DelivererHandle {
+        DelivererHandle::new(&self.config, &self.observer)
+    }
+
+    /// Runs until it is stopped, or until a person has to act.
+    pub fn run(self, mut shutdown: Shutdown) -> Job<'static, ()> {
+        Box::pin(async move {
+            let Self { config, inputs, on_gap, prepared, observer } = self;
+            let (changes, settings) = watch::channel(Arc::new(prepared));
+            let mut tasks = JoinSet::new();
+            tasks.spawn(reload::follow(inputs, config.deliver.clone(), changes));
+            tasks.spawn(Arc::clone(&observer).show_life());
+            let source = tokio::select! {
+                source = wait_for_servers(&config, &observer) => source?,
+                () = shutdown.draining() => return Ok(()),
+            };
+            let host =
+                std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
+            let (stopping, stop) = watch::channel(false);
+            let deliverer = Deliverer {
+                database: config.relay.source.connect.clone(),
+                source,
+                settings,
+                observer,
+                owner: format!("{}:{}", host.trim(), std::process::id()),
+                on_gap,
+                stop,
+                drain_timeout: config.relay.drain_timeout,
+            };
+            let aborted = async {
+                shutdown.draining().await;
+                stopping.send_replace(true);
+                shutdown.aborting().await;
+                halt(ABORTED, "a second signal ended the deliverer")
+                    .hint("nothing is lost: the last events are sent again")
+            };
+            // In a task: the future of `block_on` is polled only between groups of tasks, and each time after a system
+            // call.
+            tokio::select! {
+                ended = tokio::spawn(deliverer.run()) => {
+                    Ok(ended.map_err(|error| halt(START, "run the deliverer").cause(error))??)
+                }
+                fault = aborted => Err(fault.into()),
+            }
+        })
+    }
+}
+
+/// Reads the master key and the files of targets.
+pub(crate) fn prepared(config: &Config) -> Result<Prepared, Failure> {
+    Prepared::new(config.deliver.options.clone()).map_err(|fault| Failure::usage([fault]))
+}
+
+/// Connects to NATS.
+pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {
+    let client = Box::pin(waljet_jetstream::connect(&config.relay.nats)).await?;
+    Ok(Source::new(
+        client,
+        &config.relay.nats.js_prefix(),
+        (&config.relay.stream.stream, &config.relay.stream.subject_space),
+    ))
+}
+
+/// The usual limit of 1,024 open files is too low for the requests in flight and the idle connections together.
+fn allow_many_connections() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current != maximum
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(10_240)), maximum })
+    {
+        warn!(%error, "the limit of open files cannot be raised; requests may fail if it is below 2048");
+    }
+}
+
+async fn wait_for_servers(config: &Config, observer: &ProcessObserver) -> Result<Source, Fault> {
+    let targets = Targets::new(&config.relay.source.connect);
+    loop {
+        let state = match Box::pin(connect(config, &targets)).await {
+            Err(fault) if fault.action == Action::Retry => State::from(&fault),
+            connected => return connected,
+        };
+        if observer.current().as_ref() != Some(&state) {
+            state.log();
+        }
+        observer.state(&state);
+        tokio::time::sleep(CONNECT_AGAIN).await;
+    }
+}
+
+async fn connect(config: &Config, targets: &Targets) -> Result<Source, Fault> {
+    match targets.overview().await {
+        Err(fault) if fault.code == TABLES => {
+            let done = waljet_postgres::init_deliver(&config.relay.source.connect, &[]).await?;
+            info!("created {}", done.what);
+        }
+        found => drop(found?),
+    }
+    match targets.register(&config.deliver.options).await {
+        Err(fault) if fault.code != SETTINGS => Err(fault),
+        // A name that a row has taken must not stop all other targets. The owner logs it.
+        _ => source(config).await,
+    }
+}

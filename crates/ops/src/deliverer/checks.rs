@@ -1,0 +1,65 @@
+//! What `waljet check` says about webhooks.
+
+use std::time::Duration;
+
+use waljet_deliver::{Prepared, Targets};
+use waljet_fault::{Check, Fault, shell_word};
+use waljet_pipeline::FromColumn;
+use waljet_postgres::error::PRIVILEGE;
+
+use super::source;
+use waljet_config::Config;
+use waljet_job::units::format_duration;
+
+pub(crate) async fn check(config: &Config) -> Vec<Check> {
+    let mut checks = vec![match Prepared::new(config.deliver.options.clone()) {
+        Ok(_) => Check::good("master key", "it and the files of targets can be read"),
+        Err(fault) => Check::fault("master key", fault),
+    }];
+    checks.push(match Targets::new(&config.relay.source.connect).overview().await {
+        Ok(overview) => {
+            let owner = overview
+                .owner
+                .map_or_else(|| "waljet deliver does not run".to_owned(), |owner| format!("{owner} delivers"));
+            Check::good("targets", format!("{}; {owner}", overview.target_count))
+        }
+        // The deliverer may have a role of its own.
+        Err(fault) if fault.code == PRIVILEGE => {
+            Check::warning("targets", "this role cannot run waljet deliver", fault.hint.unwrap_or_default())
+        }
+        Err(fault) => Check::fault("targets", fault),
+    });
+    checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
+    checks.extend(missing_headers(config).map(|(what, hint)| Check::warning("headers", what, hint)));
+    checks
+}
+
+const RETENTION: &str = "waiting events";
+
+async fn retention(config: &Config) -> Result<Check, Fault> {
+    let source = source(config).await?;
+    source.check().await?;
+    let Some(kept) = source.keeps_for().await? else { return Ok(Check::good(RETENTION, "the stream has no max_age")) };
+    let outage = config.deliver.options.limits.longest_outage;
+    let (stream, time) = (&config.relay.stream.stream, format_duration(Duration::from_secs(kept.as_secs())));
+    let what =
+        format!("stream {stream:?} keeps them for {time}, and a target may fail for {}", format_duration(outage));
+    if kept >= outage {
+        return Ok(Check::good(RETENTION, what));
+    }
+    let hint = format!(
+        "raise its max_age (nats stream edit {} --max-age {}) or its size, or lower deliver.max_outage",
+        shell_word(stream),
+        format_duration(outage)
+    );
+    Ok(Check::warning(RETENTION, format!("{what}: they can expire"), hint))
+}
+
+/// Returns a warning and its hint, if messages lack what targets select them by.
+pub(crate) fn missing_headers(config: &Config) -> Option<(&'static str, &'static str)> {
+    let sent = [config.relay.headers.aggregate_type, config.relay.headers.event_type, config.relay.headers.tenant_id];
+    sent.contains(&FromColumn::Never).then_some((
+        "messages do not state their type or their tenant, so targets may not get their events",
+        "set headers.aggregate_type, headers.event_type and headers.tenant_id to true",
+    ))
+}

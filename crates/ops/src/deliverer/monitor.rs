@@ -1,0 +1,139 @@
+//! The deliverer and its targets, for the status page and the metrics.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use prometheus::Registry;
+use serde::Serialize;
+use tokio::sync::{Notify, OnceCell};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use waljet_config::Config;
+use waljet_deliver::{Overview, Source, State, TargetStatus, Targets};
+use waljet_fault::{Code, Fault};
+
+use super::observer::ProcessObserver;
+use super::{metrics, source};
+use crate::process::Health;
+
+/// How long an answer waits for a server. Prometheus waits for 10 s.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The most targets on the page. `waljet targets` lists all.
+const SHOWN: usize = 200;
+/// The shortest time between two readings for the relay, and how long one is shown.
+const INTERVAL: Duration = Duration::from_secs(2);
+const VALID: Duration = Duration::from_secs(60);
+
+/// Shows the deliverer of this process. It has connections of its own, so the deliverer never waits for it.
+pub struct DelivererHandle {
+    config: Arc<Config>,
+    observer: Arc<ProcessObserver>,
+    targets: Targets,
+    source: OnceCell<Source>,
+}
+
+impl DelivererHandle {
+    pub(super) fn new(config: &Arc<Config>, observer: &Arc<ProcessObserver>) -> Self {
+        let targets = Targets::new(&config.relay.source.connect);
+        Self { config: Arc::clone(config), observer: Arc::clone(observer), targets, source: OnceCell::new() }
+    }
+
+    pub(crate) fn health(&self) -> Health {
+        let state = self.observer.current();
+        let (reason, code) = match &state {
+            Some(State::Delivering) => (None, None),
+            Some(State::Waiting { code, reason }) => (Some(reason.as_str()), Some(code.to_string())),
+            Some(State::Standby) => (Some("standby: another deliverer has the lease"), None),
+            None => (Some("starting"), None),
+        };
+        Health {
+            dead: (!self.observer.is_alive()).then_some("the deliverer does not respond"),
+            not_ready: reason.map(str::to_owned),
+            code,
+            standby: state == Some(State::Standby),
+        }
+    }
+
+    /// Reads the targets, unless that takes too long.
+    pub(crate) async fn webhooks(&self) -> Option<WebhooksStatus> {
+        timeout(SERVER_TIMEOUT, WebhooksStatus::read(&self.targets)).await.ok()
+    }
+
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.observer.registry
+    }
+
+    pub(crate) async fn write_target_metrics(&self, text: &mut String) {
+        // Otherwise each series would be there once for each process.
+        if self.observer.current() == Some(State::Standby) {
+            return;
+        }
+        let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
+        let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();
+        // Without the database, `waljet_deliver_active` is 0.
+        let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, keeps, text)).await;
+    }
+}
+
+/// The member `webhooks` of a status.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct WebhooksStatus {
+    #[serde(flatten)]
+    overview: Option<Overview>,
+    targets: Vec<TargetStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fault: Option<ReadFault>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct ReadFault {
+    code: Code,
+    message: String,
+    hint: Option<String>,
+}
+
+impl WebhooksStatus {
+    async fn read(targets: &Targets) -> Self {
+        let read = async {
+            Ok(Self { overview: Some(targets.overview().await?), targets: targets.worst(SHOWN).await?, fault: None })
+        };
+        read.await.unwrap_or_else(|fault: Fault| {
+            let fault = ReadFault { code: fault.code, message: fault.summary(), hint: fault.hint };
+            Self { overview: None, targets: Vec::new(), fault: Some(fault) }
+        })
+    }
+}
+
+/// Reads the targets in a task of its own, more often while somebody asks for the relay's status. Neither events nor requests wait for it.
+#[derive(Clone, Default)]
+pub(crate) struct TargetMonitor {
+    last: Arc<Mutex<Option<(WebhooksStatus, Instant)>>>,
+    asked: Arc<Notify>,
+    _task: Arc<JoinSet<()>>,
+}
+
+impl TargetMonitor {
+    pub(crate) fn start(config: &Config) -> Self {
+        let (monitor, mut task) = (Self::default(), JoinSet::new());
+        if config.deliver.is_used() {
+            task.spawn(monitor.clone().watch(Targets::new(&config.relay.source.connect)));
+        }
+        Self { _task: Arc::new(task), ..monitor }
+    }
+
+    async fn watch(self, targets: Targets) {
+        loop {
+            let value = WebhooksStatus::read(&targets).await;
+            *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((value, Instant::now()));
+            tokio::time::sleep(INTERVAL).await;
+            let _ = timeout(VALID / 2, self.asked.notified()).await;
+        }
+    }
+
+    /// Returns the last reading, unless it is too old.
+    pub(crate) fn status(&self) -> Option<WebhooksStatus> {
+        self.asked.notify_one();
+        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.as_ref().filter(|(_, at)| at.elapsed() < VALID).map(|(status, _)| status.clone())
+    }
+}

@@ -1,0 +1,26 @@
+//! The codes of the faults that this crate finds.
+
+use waljet_fault::Code;
+
+/// A command about dead letters that cannot be done.
+pub const DEAD_LETTER: Code = Code::halt("dead-letter");
+/// A command about a consumer of the crate cannot be done.
+pub const CONSUMER: Code = Code::halt("consumer");
+/// The reason of the dead letters of a consumer.
+pub const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
+
+/// All codes of this crate, with what they mean and what to do.
+pub const CODES: &[(Code, &str)] = &[
+    (
+        DEAD_LETTER,
+        "A command about dead letters cannot be done as you typed it. There is no dead letter with that number, its state does not allow it, or the command does not say which ones or what to change. Nothing was changed.",
+    ),
+    (
+        CONSUMER,
+        "A command about a consumer of the crate `waljet-consumer` cannot be done, and nothing was changed. No database has a consumer of that name, several have one, or the stream is not the one that it has read. `waljet consumers --database URL` lists the consumers of a database.",
+    ),
+    (
+        CONSUMER_HANDLER,
+        "The handler of a consumer has failed for this event, or for an earlier one of its aggregate. `waljet dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, then retry it; or discard it.",
+    ),
+];

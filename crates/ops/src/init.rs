@@ -1,0 +1,226 @@
+//! Checks that everything can be created, then creates what is missing, in an order in which no row is skipped.
+
+mod backfill;
+mod outbox;
+mod parts;
+mod roles;
+mod warnings;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use waljet_config::Config;
+use waljet_config::error::CONFIG_CONFLICT;
+use waljet_fault::shell_option;
+use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
+use waljet_pipeline::{Columns, OutboxTable};
+use waljet_postgres::provision::TableForm;
+use waljet_postgres::{Done, Failover, Outcome, ProvisionOptions, ProvisionTable, TableName};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
+
+pub use self::parts::{consumer, consumer_sql, webhooks, webhooks_sql};
+pub use self::roles::Roles;
+
+/// How the outbox is set up.
+#[derive(Debug, Default)]
+pub struct InitRequest {
+    /// A new table is partitioned by `created_at`.
+    pub partitioned: bool,
+    /// Standbys copy the slot.
+    pub failover: bool,
+    /// The rows that are in the table already are published by [`backfill`], which then creates the slot.
+    pub backfill: bool,
+    /// Who gets privileges.
+    pub roles: Roles,
+    /// The configuration file that was named, for the hints.
+    pub config_file: Option<PathBuf>,
+}
+
+/// Who is told about each step as soon as it is done, since the next one may wait or fail.
+pub trait StepReporter: Reporter {
+    /// Shows a step.
+    fn step(&self, step: Step<'_>);
+}
+
+/// One step, with its object: for example "table public.outbox".
+#[derive(Clone, Copy, Debug)]
+pub enum Step<'a> {
+    /// It was missing.
+    Created(&'a str),
+    /// Nothing had to be done.
+    Exists(&'a str),
+    /// It was of an earlier release.
+    Replaced(&'a str),
+    /// A role has got a privilege.
+    Granted(&'a str),
+    /// A role has lost one.
+    Revoked(&'a str),
+}
+
+impl<'a> From<&'a Done> for Step<'a> {
+    fn from(done: &'a Done) -> Self {
+        match done.outcome {
+            Outcome::Created => Self::Created(&done.what),
+            Outcome::Existed => Self::Exists(&done.what),
+            Outcome::Replaced => Self::Replaced(&done.what),
+        }
+    }
+}
+
+impl fmt::Display for Step<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Created(what) => write!(f, "created  {what}"),
+            Self::Exists(what) => write!(f, "exists   {what}"),
+            Self::Replaced(what) => write!(f, "replaced  {what}"),
+            Self::Granted(what) => write!(f, "granted  {what}"),
+            Self::Revoked(what) => write!(f, "revoked  {what}"),
+        }
+    }
+}
+
+/// Creates tables, publication, slot and stream, and the tables of webhooks if the configuration has any.
+pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
+    Box::pin(async move {
+        let (relay, roles) = (&config.relay, &request.roles);
+        let options = &ProvisionOptions { create_slot: !request.backfill, ..request.options(relay)? };
+        let flags = request.superuser_flags(options.connect.user());
+        let unsent = outbox::check(relay, options, roles, &flags).await.inspect_err(|_| {
+            reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
+        })?;
+        let create = async {
+            let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
+            if config.deliver.is_used() {
+                webhooks(config, roles, reporter).await?;
+            }
+            Ok(is_new_slot)
+        };
+        let is_new_slot = create.await.inspect_err(|_: &Failure| {
+            reporter.remark(
+                "stopped: the steps above are done; fix the error below, then repeat the command, which continues \
+                 from here",
+            );
+        })?;
+        let unsent = is_new_slot.then_some(unsent);
+        let warnings = if relay.polls() {
+            warnings::of_polling(relay, options, roles, unsent).await?
+        } else {
+            warnings::of_slot(relay, options, unsent).await?
+        };
+        warnings.iter().for_each(|warning| reporter.remark(&format!("warning: {warning}")));
+        if !request.backfill {
+            let other = roles.grant_to.as_ref().filter(|role| *role != options.connect.user());
+            let who = other.map(|role| format!(", as role {role:?}")).unwrap_or_default();
+            reporter.remark(&format!("next{who}: waljet check"));
+        }
+        Ok(())
+    })
+}
+
+/// Publishes what is in the table, and creates the slot that continues from there.
+pub fn backfill<'a>(
+    relay: &'a RelayOptions,
+    request: &InitRequest,
+    shutdown: Shutdown,
+    reporter: &'a dyn StepReporter,
+) -> Job<'a, Exit> {
+    Box::pin(backfill::run(relay, request.failover(), shutdown, reporter))
+}
+
+/// Writes all steps as SQL. The stream's settings are comments, so that psql can run the whole text.
+///
+/// # Errors
+///
+/// The request does not fit the configuration.
+pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
+    let (relay, mut text) = (&config.relay, String::new());
+    let options = request.options(relay)?;
+    for statement in waljet_postgres::plan(&options) {
+        text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));
+    }
+    text.push_str(&request.roles.sql(relay, &options));
+    let (name, settings) = (&relay.stream.stream, serde_json::json!(waljet_jetstream::plan(&relay.stream, None)));
+    text.push_str(&format!(
+        "-- stream {}, as a file for nats stream add {name} --config FILE:\n",
+        serde_json::json!(name)
+    ));
+    for line in format!("{settings:#}").lines() {
+        text.push_str(&format!("-- {line}\n"));
+    }
+    if config.deliver.is_used() {
+        text.push_str(&webhooks_sql(config, &request.roles));
+    }
+    Ok(text)
+}
+
+impl InitRequest {
+    fn failover(&self) -> Failover {
+        if self.failover { Failover::On } else { Failover::Off }
+    }
+
+    /// Returns what must exist in the database.
+    fn options(&self, relay: &RelayOptions) -> Result<ProvisionOptions, Failure> {
+        if self.failover && relay.polls() {
+            let fault = halt(CONFIG_CONFLICT, "--failover is about the slot, and postgres.source is \"poll\"");
+            return Err(Failure::usage([fault.hint("leave it out: standbys get the checkpoint with the tables")]));
+        }
+        let source = &relay.source;
+        let form = if self.partitioned { TableForm::Partitioned } else { TableForm::Plain };
+        let own = Columns::waljet();
+        let has = |column: &str| own.required().any(|name| name == column);
+        let table = |(table, name): (&OutboxTable, &TableName)| {
+            let ours = table.columns.required().all(has);
+            ProvisionTable { name: name.clone(), form: ours.then_some(form) }
+        };
+        let tables = relay.tables().map(table).collect();
+        let options = ProvisionOptions::new(source.connect.clone(), tables, &source.publication, &source.slot);
+        Ok(ProvisionOptions {
+            message_prefix: relay.outbox.message_prefix.clone(),
+            polled: source.polled.clone(),
+            failover: self.failover(),
+            checkpoint: relay.checkpoint.store == CheckpointStore::Postgres,
+            dead_letters: relay.dead_letter_store == DeadLetterStore::Postgres,
+            ..options
+        })
+    }
+
+    /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the relay's role.
+    fn superuser_flags(&self, caller: &str) -> String {
+        let flags = [
+            self.config_file.as_ref().map(|file| shell_option("--config", &file.to_string_lossy())),
+            self.partitioned.then(|| "--partitioned".to_owned()),
+            self.failover.then(|| "--failover".to_owned()),
+            self.backfill.then(|| "--backfill".to_owned()),
+            Some(shell_option("--grant-to", self.roles.grant_to.as_deref().unwrap_or(caller))),
+            self.roles.producer.as_deref().map(|role| shell_option("--producer", role)),
+        ];
+        flags.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+    use waljet_config::parsed;
+
+    #[test]
+    fn what_is_printed_is_sql_with_the_stream_in_comments() {
+        let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
+        let text = sql(&config, &InitRequest::default()).unwrap();
+        let order = [
+            "-- schema public\n",
+            "-- table public.outbox\n",
+            "-- table waljet.checkpoint\n",
+            "-- table waljet.dead_letter\n",
+            "-- publication waljet\n",
+            "-- slot waljet\n",
+            "-- stream \"OUTBOX\"",
+        ];
+        let places: Vec<usize> = order.iter().map(|start| text.find(start).unwrap()).collect();
+        assert!(places.is_sorted(), "{text}");
+        let stream = &text[places[6]..];
+        assert!(stream.lines().all(|line| line.starts_with("-- ")), "{stream}");
+        assert!(stream.contains("\"outbox.>\""), "{stream}");
+    }
+}

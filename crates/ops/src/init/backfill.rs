@@ -1,0 +1,45 @@
+//! Publishes the rows that a table has before its slot exists.
+
+use waljet_job::{Exit, Failure, Shutdown, halt};
+use waljet_pipeline::Checkpoints;
+use waljet_pipeline::poll::Compare;
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::{Failover, SharedControl, slot};
+use waljet_relay::RelayOptions;
+use waljet_relay::catch_up::{self, Policy};
+use waljet_relay::checkpoint::Store;
+use waljet_relay::drive::Ended;
+use waljet_relay::process_state::ProcessState;
+
+use super::{Step, StepReporter};
+
+pub(super) async fn run(
+    relay: &RelayOptions,
+    failover: Failover,
+    mut shutdown: Shutdown,
+    reporter: &dyn StepReporter,
+) -> Result<Exit, Failure> {
+    let name = &relay.source.slot;
+    let unfinished = match Store::new(relay, SharedControl::default()).load().await? {
+        Some(stored) => stored.gap.is_some_and(|gap| gap.ends_with(&format!("[{CATCH_UP}]"))),
+        None => false,
+    };
+    if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
+        let what = format!("slot {name:?} exists: it sends what was committed since it was created");
+        return Err(halt(CATCH_UP, what)
+            .hint("if no relay has ever read from it: waljet slot drop --yes, then waljet init --backfill")
+            .into());
+    }
+    let process = ProcessState::default();
+    let prepare = catch_up::prepare(relay, failover, (Policy::Any, Compare::All), &process);
+    let Some(prepared) = Box::pin(prepare).await? else {
+        reporter.remark("nothing is missing in the stream");
+        return Ok(Exit::Done);
+    };
+    if Box::pin(prepared.run(&mut shutdown, reporter.begin("backfill"))).await? == Ended::Stopped {
+        reporter.remark("stopped; waljet init --backfill continues, and publishes nothing twice");
+        return Ok(Exit::Failed);
+    }
+    reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));
+    Ok(Exit::Done)
+}

@@ -1,0 +1,91 @@
+//! Creates what the relay needs on both servers.
+
+use waljet_fault::Action;
+use waljet_job::{Exit, Failure};
+use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl, TableName};
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_relay::new_slot::BeforeNewSlot;
+use waljet_relay::{RelayOptions, gap};
+
+use super::{Roles, Step, StepReporter};
+
+/// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not send.
+pub(super) async fn check(
+    relay: &RelayOptions,
+    options: &ProvisionOptions,
+    roles: &Roles,
+    flags: &str,
+) -> Result<Vec<ExistingRows>, Failure> {
+    let grantees = roles.grantees(relay, options);
+    let (postgres, nats) = tokio::join!(
+        Box::pin(waljet_postgres::check_init(options, &grantees, flags)),
+        Box::pin(waljet_jetstream::check_init(&relay.nats, &relay.stream))
+    );
+    let (rows, mut faults) = match postgres {
+        Ok(rows) => (rows, Vec::new()),
+        Err(faults) => (Vec::new(), faults),
+    };
+    faults.extend(nats.err());
+    if faults.is_empty() {
+        return Ok(rows);
+    }
+    let gap = faults.iter().any(|fault| fault.action == Action::Gap);
+    Err(Failure { exit: if gap { Exit::Gap } else { Exit::Failed }, faults })
+}
+
+/// Creates everything, and returns whether the slot is new.
+///
+/// The stream comes first: only the broker knows whether it can be created, and an empty stream harms nobody.
+pub(super) async fn create(
+    relay: &RelayOptions,
+    options: &ProvisionOptions,
+    roles: &Roles,
+    reporter: &dyn StepReporter,
+) -> Result<bool, Failure> {
+    let report = |done: &waljet_jetstream::Done| {
+        let is_new = done.outcome == waljet_jetstream::Outcome::Created;
+        reporter.step(if is_new { Step::Created(&done.what) } else { Step::Exists(&done.what) });
+        is_new
+    };
+    for done in waljet_jetstream::init(&relay.nats, &relay.stream).await? {
+        report(&done);
+    }
+    let had_bucket = match Store::new(relay, SharedControl::default()) {
+        Store::Nats(bucket) => !report(&bucket.init(&relay.stream).await?),
+        _ => false,
+    };
+    if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(relay) {
+        report(&bucket.store().init(&relay.stream).await?);
+    }
+    let last_stored = if relay.polls() { Box::pin(gap::read_last_stored(relay)).await? } else { None };
+    let options = &ProvisionOptions { last_stored, ..options.clone() };
+    let (mut is_new_slot, mut new_tables) = (false, Vec::new());
+    let each = |done: &Done| {
+        // The slot is created last. Otherwise it would skip rows that were written before both the table and the
+        // publication exist.
+        is_new_slot = options.create_slot && done.outcome == Outcome::Created;
+        let is_new = |name: &&TableName| done.outcome == Outcome::Created && done.what == format!("table {name}");
+        new_tables.extend(relay.tables().map(|(_, name)| name).filter(is_new));
+        reporter.step(done.into());
+    };
+    // A new bucket has no checkpoint, and the user of `init` need not be allowed to read it.
+    let before =
+        if had_bucket && options.create_slot { Some(Box::pin(BeforeNewSlot::read(relay)).await) } else { None };
+    Box::pin(waljet_postgres::init(options, each)).await?;
+    if let Some(before) = before.filter(|_| is_new_slot)
+        && let Some(warning) = Box::pin(before.compare(relay)).await
+    {
+        reporter.remark(&warning);
+    }
+    roles.grant(relay, options, reporter).await?;
+    let owner = options.connect.user();
+    if relay.polls() && roles.grant_to.as_ref().is_some_and(|role| role != owner) {
+        for table in new_tables {
+            if waljet_postgres::give_up_deleting(&relay.source, table).await? {
+                reporter.step(Step::Revoked(&format!("DELETE, TRUNCATE on table {table} from {owner}")));
+            }
+        }
+    }
+    Ok(is_new_slot)
+}

@@ -1,0 +1,82 @@
+//! The parts of the schema that are installed without the outbox: those of a consumer, and of webhooks.
+
+use waljet_config::Config;
+use waljet_deliver::Targets;
+use waljet_fault::Fault;
+use waljet_job::Job;
+use waljet_postgres::{
+    CONSUMER_SQL, ConnectOptions, DELIVER_SQL, Grant, Grantee, RoleKind, consumer_grants, deliverer_grants,
+    init_consumer, init_deliver, ownership_warning, target_grants,
+};
+
+use super::StepReporter;
+use super::roles::{Roles, grant_missing, statements};
+
+/// Creates what a service needs in its own database, so that each event takes effect once.
+pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
+    Box::pin(async move {
+        let grantees = consumer_grantees(roles);
+        for done in init_consumer(database, &grantees).await? {
+            reporter.step((&done).into());
+        }
+        Ok(grant(database, &grantees, roles.grant_to.as_deref(), reporter).await?)
+    })
+}
+
+/// Writes the same as SQL.
+pub fn consumer_sql(roles: &Roles) -> String {
+    // None of these grants names the database.
+    let grants = consumer_grantees(roles).into_iter().map(|grantee| format!("\n{}", statements(&grantee, "")));
+    CONSUMER_SQL.to_owned() + &grants.collect::<String>()
+}
+
+/// Creates the tables of webhooks, and the rows of the configured targets.
+pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
+    Box::pin(async move {
+        let (database, grantees) = (&config.relay.source.connect, webhook_grantees(roles));
+        reporter.step((&init_deliver(database, &grantees).await?).into());
+        grant(database, &grantees, roles.producer.as_deref(), reporter).await?;
+        Ok(Targets::new(database).register(&config.deliver.options).await?)
+    })
+}
+
+/// Writes the tables of webhooks as SQL.
+pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
+    let database = config.relay.source.connect.dbname();
+    let grants: String = webhook_grantees(roles).iter().map(|grantee| statements(grantee, database)).collect();
+    format!("{DELIVER_SQL}\n{grants}")
+}
+
+fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
+    grantees([(&roles.grant_to, consumer_grants())])
+}
+
+fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
+    grantees([(&roles.grant_to, deliverer_grants()), (&roles.producer, target_grants())])
+}
+
+/// Returns the roles that were named.
+fn grantees<'a>(wanted: impl IntoIterator<Item = (&'a Option<String>, Vec<Grant>)>) -> Vec<Grantee<'a>> {
+    let named = |(role, grants): (&'a Option<String>, _)| {
+        Some(Grantee { role: role.as_deref()?, kind: RoleKind::Service, grants })
+    };
+    wanted.into_iter().filter_map(named).collect()
+}
+
+/// Grants what is missing. It warns if the service's role owns the schema: then nothing can limit that role.
+async fn grant(
+    database: &ConnectOptions,
+    grantees: &[Grantee<'_>],
+    service: Option<&str>,
+    reporter: &dyn StepReporter,
+) -> Result<(), Fault> {
+    for grantee in grantees {
+        grant_missing(database, grantee, reporter).await?;
+    }
+    if let Some(role) = service
+        && let Some(warning) = ownership_warning(database, role).await?
+    {
+        reporter.remark(&warning);
+    }
+    Ok(())
+}

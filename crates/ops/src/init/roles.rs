@@ -1,0 +1,100 @@
+//! Privileges for the role of the relay, and for that of a service.
+
+use waljet_fault::{Fault, Finding};
+use waljet_postgres::sql::quote_ident;
+use waljet_postgres::{
+    CleansUp, ConnectOptions, Grantee, ProvisionOptions, RoleKind, TableName, check_clean_up, grant, let_replicate,
+    producer_grants, relay_grants,
+};
+use waljet_relay::RelayOptions;
+use waljet_relay::retention::cleans_up;
+
+use super::{Step, StepReporter};
+
+/// The roles that get privileges.
+#[derive(Clone, Debug, Default)]
+pub struct Roles {
+    /// The role of the process that uses what is created: the relay, the deliverer or a consumer.
+    pub grant_to: Option<String>,
+    /// The role of the service, which inserts events and manages targets.
+    pub producer: Option<String>,
+}
+
+impl Roles {
+    /// Returns each role with what it needs.
+    pub(super) fn grantees(&self, relay: &RelayOptions, options: &ProvisionOptions) -> Vec<Grantee<'_>> {
+        let ids: Vec<(TableName, String)> =
+            relay.tables().map(|(table, name)| (name.clone(), table.columns.id.clone())).collect();
+        let relay = self.grant_to.as_deref().map(|role| Grantee {
+            role,
+            kind: if relay.polls() { RoleKind::PollingRelay } else { RoleKind::WalRelay },
+            grants: relay_grants(options, cleans_up(relay)),
+        });
+        let producer = self.producer.as_deref().map(|role| Grantee {
+            role,
+            kind: RoleKind::Service,
+            grants: producer_grants(options, &ids),
+        });
+        relay.into_iter().chain(producer).collect()
+    }
+
+    /// Writes all grants as SQL.
+    pub(super) fn sql(&self, relay: &RelayOptions, options: &ProvisionOptions) -> String {
+        self.grantees(relay, options).iter().map(|grantee| statements(grantee, options.connect.dbname())).collect()
+    }
+
+    /// Grants the missing privileges, and reports them.
+    pub(super) async fn grant(
+        &self,
+        relay: &RelayOptions,
+        options: &ProvisionOptions,
+        reporter: &dyn StepReporter,
+    ) -> Result<(), Fault> {
+        let connect = &options.connect;
+        if let Some(role) = &self.grant_to
+            && !relay.polls()
+            && let_replicate(connect, role).await?
+        {
+            reporter.step(Step::Granted(&format!("REPLICATION to {role}")));
+        }
+        for grantee in self.grantees(relay, options) {
+            grant_missing(connect, &grantee, reporter).await?;
+        }
+        if let (Some(role), CleansUp::Partitions) = (&self.grant_to, cleans_up(relay)) {
+            let tables: Vec<TableName> = relay.tables().map(|(_, name)| name.clone()).collect();
+            let check = check_clean_up(connect, Some(role), &tables, CleansUp::Partitions).await;
+            if let Some(Finding::Fault(fault)) = check.map(|check| check.finding) {
+                reporter.remark(&format!("warning: {}: {}", fault.summary(), fault.hint.unwrap_or_default()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes the grants of one role as SQL.
+pub(super) fn statements(Grantee { role, kind, grants }: &Grantee<'_>, database: &str) -> String {
+    let mut text = format!("-- privileges of role {role:?}\n");
+    if *kind == RoleKind::WalRelay {
+        text.push_str(&format!("ALTER ROLE {} REPLICATION;\n", quote_ident(role)));
+    }
+    for grant in grants {
+        text.push_str(&format!("{}\n", grant.statement(database, role)));
+    }
+    text + "\n"
+}
+
+/// Grants one role the privileges on objects that it lacks, and reports them.
+pub(super) async fn grant_missing(
+    connect: &ConnectOptions,
+    Grantee { role, grants, .. }: &Grantee<'_>,
+    reporter: &dyn StepReporter,
+) -> Result<(), Fault> {
+    let granted = grant(connect, role, grants).await?;
+    for grant in &granted {
+        reporter.step(Step::Granted(&format!("{grant} to {role}")));
+    }
+    if granted.is_empty() {
+        reporter.step(Step::Exists(&format!("privileges of role {role}")));
+    }
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! What a person has to know after `init`: which rows will not be published, and what keeps the relay from starting.
+//!
+//! `unsent` is the rows that the tables had before, if the slot or the checkpoint is new.
+
+use waljet_fault::Fault;
+use waljet_postgres::{ExistingRows, Failover, MANY_ROWS, ProvisionOptions, slot};
+use waljet_relay::{RelayOptions, gap};
+
+use super::Roles;
+
+pub(super) async fn of_slot(
+    relay: &RelayOptions,
+    options: &ProvisionOptions,
+    unsent: Option<Vec<ExistingRows>>,
+) -> Result<Vec<String>, Fault> {
+    let (name, failover) = (&options.slot, options.failover == Failover::On);
+    let Some(unsent) = unsent else {
+        let slot = if failover { slot::show(&options.connect, name).await? } else { None };
+        let warn = |remedy| format!("slot {name:?} was created without --failover, so a failover loses it; {remedy}");
+        return Ok(slot.and_then(|slot| slot.failover_remedy()).map(warn).into_iter().collect());
+    };
+    if let Some(last) = gap::last_stored(relay).await {
+        return Ok(vec![format!(
+            "slot {name:?} is new, and the last event in stream {:?} is at {last}: events that were committed in \
+             between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream",
+            relay.stream.stream
+        )]);
+    }
+    let flags = if failover { "--backfill --failover" } else { "--backfill" };
+    let warn = |ExistingRows { table, count }| {
+        let (rows, why) = match count {
+            Ok(rows) if rows < MANY_ROWS => (format!("had {rows} rows"), String::new()),
+            Ok(rows) => (format!("had {rows} or more rows"), String::new()),
+            Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
+        };
+        format!(
+            "{table} {rows} before slot {name:?} was created{why}: they will not be published; to publish them, too: \
+             waljet slot drop --yes, then waljet init {flags}"
+        )
+    };
+    Ok(unsent.into_iter().map(warn).collect())
+}
+
+pub(super) async fn of_polling(
+    relay: &RelayOptions,
+    options: &ProvisionOptions,
+    roles: &Roles,
+    unsent: Option<Vec<ExistingRows>>,
+) -> Result<Vec<String>, Fault> {
+    let gap = if options.create_slot { Box::pin(gap::moved(relay)).await } else { None };
+    let unsent =
+        unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
+            format!("the rows that {table} has now will not be published; to publish them, too: waljet init --backfill")
+        });
+    let faults = waljet_postgres::polling_faults(&relay.source, roles.grant_to.as_deref()).await?;
+    let faults = faults.into_iter().chain(gap).map(|Fault { message, code, hint, .. }| {
+        format!("the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default())
+    });
+    Ok(faults.chain(unsent).collect())
+}

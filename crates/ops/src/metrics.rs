@@ -1,0 +1,40 @@
+//! Metrics that are read from a database for each scrape, so that a removed consumer or target has none.
+//!
+//! They are written as text directly: a registry needs several hundred bytes for each series, and there may be 80,000.
+
+use std::fmt::Write;
+
+/// Name, help text, and the value if there is one. A name that ends with `_total` is that of a counter.
+pub(crate) type Metric<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
+
+/// The series of some metrics, in Prometheus' text format.
+pub(crate) struct Families<'a, T> {
+    metrics: &'a [Metric<T>],
+    series: Vec<String>,
+}
+
+impl<'a, T> Families<'a, T> {
+    pub(crate) fn new(metrics: &'a [Metric<T>]) -> Self {
+        Self { metrics, series: vec![String::new(); metrics.len()] }
+    }
+
+    /// Adds one series to each metric that has a value for `object`.
+    pub(crate) fn add(&mut self, labels: &[(&str, &str)], object: &T) {
+        let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels: Vec<_> = labels.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect();
+        let labels = labels.join(",");
+        for ((name, _, value), series) in self.metrics.iter().zip(&mut self.series) {
+            if let Some(value) = value(object) {
+                let _ = writeln!(series, "{name}{{{labels}}} {value}");
+            }
+        }
+    }
+
+    /// Appends the metrics. One without a series has only its description.
+    pub(crate) fn write(self, text: &mut String) {
+        for ((name, help, _), series) in self.metrics.iter().zip(self.series) {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{series}");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The parts that run in this process: their health, status and metrics, and the pause of the relay.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use prometheus::TextEncoder;
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_fault::Code;
+use waljet_job::now;
+use waljet_pipeline::{Part, Paused};
+use waljet_relay::assemble::RelayStatus;
+use waljet_relay::process_state::ProcessHistory;
+use waljet_relay::service::RelayHandle;
+
+use crate::Caller;
+use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
+use crate::deliverer::DelivererHandle;
+use crate::deliverer::monitor::{TargetMonitor, WebhooksStatus};
+
+/// A reading that may wait for a server, for a limited time.
+type Reading<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The part that a process was started for. The health of the process is the health of this part.
+pub enum MainPart {
+    /// `waljet run`.
+    Relay(RelayHandle),
+    /// `waljet deliver`.
+    Deliverer(Box<DelivererHandle>),
+}
+
+/// A running process, as its admin endpoint sees it.
+pub struct Process {
+    /// Its configuration at the start.
+    pub config: Arc<Config>,
+    /// What it was started for.
+    pub main: MainPart,
+    consumers: ConsumerMonitor,
+    targets: TargetMonitor,
+}
+
+/// The answers to probes.
+#[derive(Debug)]
+pub struct Health {
+    /// Why the process should be restarted, if it should.
+    pub dead: Option<&'static str>,
+    /// Why events do not flow, if they do not.
+    pub not_ready: Option<String>,
+    /// The code of that fault.
+    pub code: Option<String>,
+    /// Whether the reason is that another process does the work.
+    pub standby: bool,
+}
+
+/// The whole state of a process. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+pub struct ProcessStatus {
+    #[serde(flatten)]
+    main: MainStatus,
+    #[serde(flatten)]
+    consumers: Option<ConsumersStatus>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum MainStatus {
+    Relay {
+        #[serde(flatten)]
+        relay: Box<RelayStatus>,
+        #[serde(flatten)]
+        history: ProcessHistory,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        webhooks: Option<WebhooksStatus>,
+        actions: bool,
+    },
+    Deliverer {
+        version: &'static str,
+        ready: bool,
+        standby: bool,
+        reason: Option<String>,
+        code: Option<String>,
+        webhooks: Option<WebhooksStatus>,
+    },
+}
+
+/// The result of a pause, or of its end.
+#[derive(Debug, Serialize)]
+pub struct PauseResult {
+    done: bool,
+    what: &'static str,
+}
+
+impl Process {
+    /// Begins to watch what the process shows besides its own part. The tasks for this run on the caller's runtime.
+    pub fn start(config: Arc<Config>, main: MainPart) -> Self {
+        let (consumers, targets) = match main {
+            MainPart::Relay(_) => (ConsumerMonitor::start(&config), TargetMonitor::start(&config)),
+            MainPart::Deliverer(_) => Default::default(),
+        };
+        Self { config, main, consumers, targets }
+    }
+
+    /// Answers from memory.
+    pub fn health(&self) -> Health {
+        match &self.main {
+            MainPart::Relay(relay) => {
+                let status = relay.views().snapshot();
+                let (dead, not_ready, standby) = (status.dead(), status.not_ready(), status.is_standby());
+                Health { dead, not_ready, code: status.pipeline.code, standby }
+            }
+            MainPart::Deliverer(deliverer) => deliverer.health(),
+        }
+    }
+
+    /// Returns the whole state.
+    pub fn status(&self) -> Reading<'_, ProcessStatus> {
+        Box::pin(async move {
+            let main = match &self.main {
+                MainPart::Relay(relay) => {
+                    let views = relay.views();
+                    MainStatus::Relay {
+                        relay: Box::new(views.snapshot()),
+                        history: views.process.history(),
+                        webhooks: self.targets.status(),
+                        actions: self.config.admin_token.is_some(),
+                    }
+                }
+                MainPart::Deliverer(deliverer) => {
+                    let webhooks = deliverer.webhooks().await;
+                    let Health { not_ready: reason, code, standby, .. } = deliverer.health();
+                    let version = env!("CARGO_PKG_VERSION");
+                    MainStatus::Deliverer { version, ready: reason.is_none(), standby, reason, code, webhooks }
+                }
+            };
+            ProcessStatus { main, consumers: self.consumers.status() }
+        })
+    }
+
+    /// Returns the metrics in Prometheus' text format.
+    pub fn metrics(&self) -> Reading<'_, Result<String, prometheus::Error>> {
+        Box::pin(async move {
+            let mut text = String::new();
+            let families = match &self.main {
+                MainPart::Relay(relay) => {
+                    let views = relay.views();
+                    // A snapshot sets the gauges, so that they cannot disagree with the status.
+                    views.snapshot();
+                    views.registry.gather()
+                }
+                MainPart::Deliverer(deliverer) => {
+                    deliverer.write_target_metrics(&mut text).await;
+                    deliverer.registry().gather()
+                }
+            };
+            TextEncoder::new().encode_utf8(&families, &mut text)?;
+            self.consumers.write_metrics(&mut text);
+            Ok(text)
+        })
+    }
+}
+
+/// Lets the relay read no further transaction.
+pub fn pause(relay: &RelayHandle, Caller { name, reason }: Caller) -> PauseResult {
+    let process = &relay.views().process;
+    let what = format!("paused by {name}{}", reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default());
+    if !process.pause.begin(Paused { by: name, reason, at: now() }) {
+        return PauseResult { done: false, what: "the relay is paused already" };
+    }
+    process.note(what);
+    PauseResult { done: true, what: "the relay publishes what is in flight, and no further events" }
+}
+
+/// Ends a pause.
+pub fn resume(relay: &RelayHandle, caller: &Caller) -> PauseResult {
+    let process = &relay.views().process;
+    if process.pause.end().is_none() {
+        return PauseResult { done: false, what: "the relay is not paused" };
+    }
+    process.note(format!("resumed by {}", caller.name));
+    PauseResult { done: true, what: "the relay continues" }
+}
+
+/// Adds a refused request to the recent changes of the relay. Returns `false` if it only repeats the last one.
+pub fn note_refusal(relay: &RelayHandle, code: Code, what: &str) -> bool {
+    relay.views().process.changes.note(Part::Relay, Some(code.name()), what)
+}

@@ -1,0 +1,139 @@
+//! Shows what the clean-up of the outbox tables would remove, or removes it once.
+
+use std::time::Instant;
+
+use serde::Serialize;
+use waljet_event::{History, Lsn};
+use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_pipeline::{Checkpoint, Checkpoints};
+use waljet_postgres::{Cleaner, SharedControl, slot, timeline_start};
+use waljet_relay::checkpoint::Store;
+use waljet_relay::error::RETENTION;
+use waljet_relay::retention::{Stored, check_broker, clean_up, dead_letter_ids, old_partitions};
+use waljet_relay::source::is_read;
+use waljet_relay::{RelayOptions, RetentionMode};
+
+use crate::{Effect, Operation, Outcome};
+
+/// What can be removed from one table, and what was.
+#[derive(Debug, Serialize)]
+pub struct TableCleanUp {
+    /// Its name.
+    pub table: String,
+    /// Its rows.
+    pub rows: u64,
+    /// Those that can be removed.
+    pub due: u64,
+    /// Its size.
+    pub bytes: u64,
+    /// The partitions that can be removed.
+    pub partitions_due: Vec<String>,
+    /// The rows that were deleted.
+    pub deleted: u64,
+    #[serde(flatten)]
+    partitions: Option<Partitions>,
+}
+
+#[derive(Debug, Serialize)]
+struct Partitions {
+    partitions_created: Vec<String>,
+    partitions_dropped: Vec<String>,
+    partitions_detached: Vec<String>,
+}
+
+/// Cleans up once, whatever `retention.mode` says.
+pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<TableCleanUp>> {
+    Box::pin(async move {
+        let relay = &relay.fitted().await?;
+        let mut cleaner = cleaner(relay, effect).await?;
+        let has_partitions = effect.is_confirmed() && relay.retention.mode == Some(RetentionMode::Partitions);
+        let (checkpoint, stored) = Box::pin(stored(relay, cleaner.history(), effect)).await?;
+        let tables: Vec<_> = relay.tables().collect();
+        // Producers need their partitions also while the broker is away.
+        let mut created = Vec::new();
+        if has_partitions {
+            for (_, name) in &tables {
+                created.push(cleaner.create_partitions(name, relay.retention.partition, relay.polls()).await?);
+            }
+        }
+        let (dead, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
+        match Box::pin(check_broker(relay, &checkpoint)).await {
+            Err(fault) if !effect.is_confirmed() => {
+                remarks.push(format!("--yes would remove nothing now: {}", fault.summary()));
+            }
+            checked => checked?,
+        }
+        for (index, (table, name)) in tables.into_iter().enumerate() {
+            let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead) else {
+                remarks.push(format!(
+                    "{name} has no column with the time of the insert: only a running relay can clean it up"
+                ));
+                continue;
+            };
+            let estimate = cleaner.estimate(&clean_up).await?;
+            let (deleted, partitions) = match created.get(index).cloned() {
+                Some(partitions_created) => {
+                    let changes = cleaner.remove_partitions(&clean_up, old_partitions(relay)).await?;
+                    let (partitions_dropped, partitions_detached) = (changes.dropped, changes.detached);
+                    (changes.deleted, Some(Partitions { partitions_created, partitions_dropped, partitions_detached }))
+                }
+                None if effect.is_confirmed() => (cleaner.delete(&clean_up).await?, None),
+                None => (0, None),
+            };
+            let (rows, due, bytes, partitions_due) = (estimate.rows, estimate.due, estimate.bytes, estimate.partitions);
+            all.push(TableCleanUp { table: name.to_string(), rows, due, bytes, partitions_due, deleted, partitions });
+        }
+        Ok(Outcome::of(all).remarks(remarks))
+    })
+}
+
+/// Connects. Only one process cleans up at a time.
+async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault> {
+    if !effect.is_confirmed() {
+        return Cleaner::preview(&relay.source.connect).await;
+    }
+    let busy = || {
+        halt(RETENTION, "the running relay cleans up by itself (retention.mode)")
+            .hint("waljet retention, without --yes, shows the remaining rows")
+    };
+    if relay.polls() && relay.retention.mode.is_some() && is_read(relay).await? {
+        return Err(busy());
+    }
+    Cleaner::connect(&relay.source.connect, &relay.source.slot).await?.ok_or_else(busy)
+}
+
+/// Reads which rows of a server with this history are in the stream.
+async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Stored), Fault> {
+    let missing = || {
+        halt(RETENTION, "no stored checkpoint shows which rows of this server are in the stream")
+            .hint("let the relay run for some seconds first")
+    };
+    let store = Store::new(relay, SharedControl::default());
+    let checkpoint =
+        store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history).ok_or_else(missing)?;
+    if let Some(gap) = &checkpoint.gap {
+        let what = format!("no row is removed, since a catch-up may need it: {gap}");
+        return Err(halt(RETENTION, what).hint("close the gap first: waljet run --catch-up"));
+    }
+    // A checkpoint in the database fits its rows after any restore or failover. Another one may show transaction ids that are used again.
+    if effect.is_confirmed() && !store.in_database() {
+        let connect = &relay.source.connect;
+        let fits = |lsn: Lsn| {
+            lsn <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(lsn))
+        };
+        let slot = slot::show(connect, &relay.source.slot).await?;
+        if !slot.is_some_and(|slot| slot.active_pid.is_some() || slot.confirmed_flush.is_some_and(fits)) {
+            let what = "the slot is not at the stored checkpoint: the database may have been restored, or replay.window holds it back";
+            return Err(halt(RETENTION, what).hint("repeat this while the relay runs"));
+        }
+        if let Some(visible) = checkpoint.visible.as_ref().filter(|_| history.timeline > 1)
+            && visible.after < timeline_start(connect, history.timeline).await?
+        {
+            let what = "the snapshot of the stored checkpoint may be from before the last failover";
+            return Err(halt(RETENTION, what).hint("let the relay publish events for a minute first"));
+        }
+    }
+    let mut stored = Stored::of(history);
+    if stored.add(&checkpoint, Instant::now()) { Ok((checkpoint, stored)) } else { Err(missing()) }
+}

@@ -1,0 +1,92 @@
+//! Which subjects the last events would get, and which stream would store each.
+
+use std::collections::HashMap;
+
+use serde::Serialize;
+use waljet_job::Job;
+use waljet_pipeline::{Found, Selection, survey};
+use waljet_postgres::{ReplayRows, TableSource};
+use waljet_relay::RelayOptions;
+use waljet_relay::replay::replay_tables;
+
+use crate::Outcome;
+
+/// What would happen to one event.
+#[derive(Debug, Default, Serialize)]
+pub struct RoutedEvent {
+    /// Its id.
+    pub id: Option<String>,
+    /// `published`, `dropped` or `dead letter`.
+    pub outcome: &'static str,
+    /// Its message, if it has one.
+    #[serde(flatten)]
+    pub message: Option<Message>,
+    /// The stream that has its subject.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
+    /// Why it would not be stored in the relay's stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+}
+
+/// The message of an event.
+#[derive(Debug, Serialize)]
+pub struct Message {
+    /// The type of the event.
+    pub event_type: Option<String>,
+    /// Its subject.
+    pub subject: String,
+}
+
+/// Routes the last `rows` rows of each outbox table, and publishes nothing.
+pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, Outcome<Vec<RoutedEvent>>> {
+    Box::pin(async move {
+        let relay = relay.fitted().await?;
+        let rows = ReplayRows {
+            connect: relay.source.connect.clone(),
+            tables: replay_tables(&relay, true)?,
+            since: None,
+            until: None,
+            ids: Vec::new(),
+            aggregates: Vec::new(),
+            last: Some(rows),
+        };
+        let (mut source, _) = TableSource::replay(&rows).await?;
+        let (everything, mut events) = (Selection { to: source.end(), ..Selection::default() }, Vec::new());
+        survey(&mut source, relay.making(), &everything, |found| events.push(RoutedEvent::of(found)), |_| {}).await?;
+        let client = waljet_jetstream::connect(&relay.nats).await?;
+        let mut streams = HashMap::new();
+        for event in &mut events {
+            let Some(Message { subject, .. }) = &event.message else { continue };
+            if !streams.contains_key(subject) {
+                streams.insert(subject.clone(), waljet_jetstream::stream_of(&client, &relay.nats, subject).await);
+            }
+            let own = &relay.stream.stream;
+            (event.stream, event.why) = match &streams[subject] {
+                Ok(stream) => (Some(stream.clone()), (stream != own).then(|| format!("nats.stream is {own:?}"))),
+                Err(fault) => (None, Some(fault.summary())),
+            };
+        }
+        let empty = events.is_empty().then_some("the outbox tables are empty");
+        let is_wrong = events.iter().any(|event| event.why.is_some());
+        Ok(Outcome::of(events).remarks(empty).shows_fault(is_wrong))
+    })
+}
+
+impl RoutedEvent {
+    fn of(found: Found<'_>) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        match found {
+            Found::Event(message) => {
+                let (event_type, subject) = (message.row.columns().event_type.map(text), message.subject.to_string());
+                let id = Some(message.id.to_string());
+                Self { id, outcome: "published", message: Some(Message { event_type, subject }), ..Self::default() }
+            }
+            Found::Dropped(id) => Self { id: Some(id.to_string()), outcome: "dropped", ..Self::default() },
+            Found::Refused(event) => {
+                let (id, why) = (event.raw.id.as_deref().map(text), Some(event.fault.summary()));
+                Self { id, outcome: "dead letter", why, ..Self::default() }
+            }
+        }
+    }
+}

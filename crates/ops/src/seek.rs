@@ -1,0 +1,81 @@
+//! Finds the stream sequence for an LSN or a time, and lets a durable consumer start there.
+
+use serde::Serialize;
+use waljet_event::Timestamp;
+use waljet_jetstream::SeekTarget;
+use waljet_relay::RelayOptions;
+
+use crate::{Effect, Operation, Outcome};
+
+/// What is looked for.
+#[derive(Debug)]
+pub struct SeekRequest {
+    /// The first event at or after this LSN or time.
+    pub target: SeekTarget,
+    /// The durable consumer that begins there. It is created if it does not exist.
+    pub consumer: Option<String>,
+    /// Whether a consumer that exists is moved.
+    pub effect: Effect,
+}
+
+/// A place in the stream.
+#[derive(Debug, Serialize)]
+pub struct Place {
+    /// The stream.
+    pub stream: String,
+    /// The sequence.
+    pub sequence: u64,
+    /// The position of the event there; `None` after the last event.
+    pub position: Option<String>,
+    /// The time of its commit.
+    pub commit_time: Option<Timestamp>,
+    /// How many messages there are from there on.
+    pub messages: u64,
+    /// The consumer that was named.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumer: Option<Placement>,
+}
+
+/// What happened to a durable consumer.
+#[derive(Debug, Serialize)]
+pub struct Placement {
+    /// Its name.
+    pub name: String,
+    /// The sequence that it had acknowledged; `None` if it is new.
+    pub stood_at: Option<u64>,
+    /// Whether it begins at the place now.
+    pub placed: bool,
+}
+
+/// Finds the place, and moves the consumer.
+pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> {
+    Box::pin(async move {
+        let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), relay.stream.subject_space.as_str());
+        let client = waljet_jetstream::connect(nats).await?;
+        let found = waljet_jetstream::seek(&client, nats, stream, space, request.target).await?;
+        let mut place = Place {
+            stream: stream.to_owned(),
+            sequence: found.sequence,
+            position: found.position.map(|position| position.to_string()),
+            commit_time: found.commit_time,
+            messages: (found.last_sequence + 1).saturating_sub(found.sequence),
+            consumer: None,
+        };
+        let Some(name) = request.consumer else { return Ok(Outcome::of(place)) };
+        let before = waljet_jetstream::consumer(&client, nats, stream, &name).await?;
+        let (stood_at, to) = (before.as_ref().map(|before| before.acknowledged), found.sequence);
+        let confirmed = stood_at.map_or(Ok(()), |at| {
+            let what = if to <= at {
+                format!("would get the messages from sequence {to} to {at} again")
+            } else {
+                format!("would never get the messages between sequence {at} and {to}")
+            };
+            request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
+        });
+        if confirmed.is_ok() {
+            waljet_jetstream::place_consumer(&client, nats, (stream, space), &name, before.as_ref(), to).await?;
+        }
+        place.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
+        Ok(Outcome::of(place).and(confirmed))
+    })
+}

@@ -1,0 +1,189 @@
+//! The replication slot: show, create, drop and advance.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_job::units::human_bytes;
+use waljet_pipeline::Confirmed;
+use waljet_postgres::error::SLOT_MISSING;
+use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
+use waljet_postgres::{Failover, SharedControl, SlotState, SourceOptions, WalHolder, identify};
+use waljet_relay::RelayOptions;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::new_slot::BeforeNewSlot;
+
+use crate::{Effect, Operation, Outcome};
+
+/// Which slots are shown.
+#[derive(Clone, Copy, Debug)]
+pub struct ShowRequest {
+    /// All slots of the server, and not only the relay's.
+    pub all: bool,
+    /// For how long the growth is measured.
+    pub sample: Duration,
+}
+
+/// Some slots. As JSON, a single slot is an object, otherwise it is an array.
+#[derive(Debug)]
+pub struct Slots(pub Vec<Slot>);
+
+impl Serialize for Slots {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let [one] = self.0.as_slice() { one.serialize(serializer) } else { self.0.serialize(serializer) }
+    }
+}
+
+/// A slot, and how the WAL grows that is kept for it.
+#[derive(Debug, Serialize)]
+pub struct Slot {
+    /// What the server says.
+    #[serde(flatten)]
+    pub state: SlotState,
+    /// `None` if it was not measured.
+    pub growth: Option<Growth>,
+    /// For the relay's own slot: what else keeps old WAL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_back: Option<Vec<WalHolder>>,
+}
+
+/// Reads slots twice, to measure their growth.
+pub fn show(relay: &RelayOptions, ShowRequest { all, sample }: ShowRequest) -> Operation<'_, Slots> {
+    Box::pin(async move {
+        let source = &relay.source;
+        let read =
+            || async move { if all { slot::list(&source.connect).await } else { Ok(vec![existing(source).await?]) } };
+        let before = read().await?;
+        tokio::time::sleep(sample).await;
+        let now = if sample.is_zero() { before.clone() } else { read().await? };
+        let held_back = slot::held_back(&source.connect, &source.slot).await?;
+        let describe = |state: SlotState| {
+            let before = before.iter().find(|before| before.name == state.name);
+            let growth = before.and_then(|before| Growth::between(before, &state, sample));
+            Slot { growth, held_back: (state.name == source.slot).then(|| held_back.clone()), state }
+        };
+        Ok(Outcome::of(Slots(now.into_iter().map(describe).collect())))
+    })
+}
+
+/// Creates the slot. It sends the events that are committed afterwards.
+pub fn create(relay: &RelayOptions, failover: Failover) -> Operation<'_, SlotState> {
+    Box::pin(async move {
+        let before = Box::pin(BeforeNewSlot::read(relay)).await;
+        let state = slot::create(&relay.source.connect, &relay.source.slot, failover, DEFAULT_CREATE_WAIT).await?;
+        Ok(Outcome::of(state).remarks(Box::pin(before.compare(relay)).await))
+    })
+}
+
+/// Drops the slot, and reports how it was.
+pub fn drop(relay: &RelayOptions, effect: Effect) -> Operation<'_, SlotState> {
+    Box::pin(async move {
+        let (state, name) = (existing(&relay.source).await?, &relay.source.slot);
+        let confirmed =
+            effect.confirm(&format!("dropping slot {name:?} loses what was committed {}", range(&state, None)));
+        if confirmed.is_err() {
+            return Ok(Outcome::of(state).and(confirmed));
+        }
+        slot::drop(&relay.source.connect, name).await?;
+        Ok(Outcome::of(state).remark(format!("dropped slot {name:?}")))
+    })
+}
+
+/// Moves the slot and the checkpoint forward, and reports how the slot was.
+pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, SlotState> {
+    Box::pin(async move {
+        let (state, SourceOptions { connect, slot: name, .. }) = (existing(&relay.source).await?, &relay.source);
+        let confirmed =
+            effect.confirm(&format!("advancing slot {name:?} loses what was committed {}", range(&state, Some(to))));
+        if confirmed.is_err() {
+            return Ok(Outcome::of(state).and(confirmed));
+        }
+        // First, because the slot cannot be moved back if this fails.
+        let history = Box::pin(identify(connect)).await?;
+        let advanced = slot::advance(connect, name, to).await?;
+        let recorded = Store::new(relay, SharedControl::default()).moved(Confirmed { history, lsn: advanced.to }).await;
+        let moved = format!("advanced slot {name:?} from {} to {}", advanced.from, advanced.to);
+        Ok(Outcome::of(state).remark(moved).and(recorded))
+    })
+}
+
+/// Reads the slot, and fails if it does not exist.
+async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> Result<SlotState, Fault> {
+    slot::show(connect, name).await?.ok_or_else(|| {
+        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint("waljet init or waljet slot create creates it")
+    })
+}
+
+/// Says which part of the WAL would not be read any more.
+fn range(state: &SlotState, to: Option<Lsn>) -> String {
+    let from = state.confirmed_flush.unwrap_or(Lsn::ZERO);
+    let end = to.or(state.restart_lsn.zip(state.retained_bytes).map(|(start, bytes)| Lsn(start.0 + bytes)));
+    match end {
+        Some(end) => {
+            format!("from {from} to {end} ({} of WAL) and was not published", human_bytes(end.bytes_since(from)))
+        }
+        None => format!("from {from} on and was not published"),
+    }
+}
+
+/// How the WAL that is kept for a slot changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Growth {
+    /// WAL that the server writes, in bytes per second.
+    pub wal_bytes_per_second: u64,
+    /// The growth of the retained WAL per second; negative while the relay catches up.
+    pub retained_bytes_per_second: i64,
+    /// The time until the slot reaches its limit at this rate; `None` if it does not grow or has no limit.
+    pub seconds_to_limit: Option<u64>,
+}
+
+impl Growth {
+    /// Compares two samples; `None` if a position is unknown, or no time passed between them.
+    fn between(before: &SlotState, now: &SlotState, time: Duration) -> Option<Self> {
+        let millis = i64::try_from(time.as_millis()).ok().filter(|millis| *millis > 0)?;
+        let retained = |slot: &SlotState| i64::try_from(slot.retained_bytes?).ok();
+        let end = |slot: &SlotState| Some(i64::try_from(slot.restart_lsn?.0).ok()? + retained(slot)?);
+        let per_second = |bytes: i64| bytes.saturating_mul(1000) / millis;
+        let written = u64::try_from(per_second(end(now)? - end(before)?)).unwrap_or(0);
+        let grown = per_second(retained(now)? - retained(before)?);
+        // The limit is in WAL that is written, whatever the slot does meanwhile.
+        let safe = now.safe_wal_size.and_then(|safe| u64::try_from(safe).ok());
+        let seconds_to_limit = safe.filter(|_| grown > 0).and_then(|safe| safe.checked_div(written));
+        Some(Self { wal_bytes_per_second: written, retained_bytes_per_second: grown, seconds_to_limit })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_shows_how_long_the_slot_is_safe() {
+        let at = |restart, retained, safe| SlotState {
+            restart_lsn: Some(Lsn(restart)),
+            retained_bytes: Some(retained),
+            safe_wal_size: safe,
+            ..SlotState::default()
+        };
+        let growth = |before, now| Growth::between(&before, &now, Duration::from_secs(2)).unwrap();
+        let stands = growth(at(100, 1000, Some(9000)), at(100, 3000, Some(7000)));
+        assert_eq!((stands.wal_bytes_per_second, stands.retained_bytes_per_second), (1000, 1000));
+        assert_eq!(stands.seconds_to_limit, Some(7));
+        let follows = growth(at(100, 3000, Some(9000)), at(4100, 1000, Some(7000)));
+        assert_eq!((follows.wal_bytes_per_second, follows.retained_bytes_per_second), (1000, -1000));
+        assert_eq!(follows.seconds_to_limit, None);
+        assert_eq!(growth(at(1, 0, None), at(1, 10, None)).seconds_to_limit, None);
+        assert!(Growth::between(&at(1, 0, None), &at(1, 10, None), Duration::ZERO).is_none());
+    }
+
+    #[test]
+    fn what_would_be_lost_is_named_by_positions_and_bytes() {
+        let (confirmed_flush, restart_lsn) = (Some(Lsn(0x1000)), Some(Lsn(0x800)));
+        let state = SlotState { confirmed_flush, restart_lsn, retained_bytes: Some(0x1000), ..SlotState::default() };
+        assert_eq!(range(&state, None), "from 0/1000 to 0/1800 (2.0 KiB of WAL) and was not published");
+        assert_eq!(range(&state, Some(Lsn(0x1400))), "from 0/1000 to 0/1400 (1.0 KiB of WAL) and was not published");
+    }
+}

@@ -1,0 +1,163 @@
+//! What the relay is doing. If no relay runs, the state of the slot and the stream.
+
+pub(crate) mod client;
+pub mod running;
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_fault::Fault;
+use waljet_pipeline::poll::Lease;
+use waljet_postgres::{PolledDatabase, SlotState, slot};
+use waljet_relay::RelayOptions;
+
+use self::running::RunningRelay;
+use crate::{Operation, Outcome};
+
+/// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
+/// the new process.
+pub const STANDBY_TOO: &str = "standby=ok";
+
+/// The status, and who was asked for it.
+#[derive(Debug, Serialize)]
+pub struct Status {
+    /// Such as "the relay at 127.0.0.1:9464".
+    pub from: String,
+    /// What it has said.
+    #[serde(flatten)]
+    pub answer: Answer,
+}
+
+/// What the relay or the servers have said. A member that could not be read is `None`.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+#[allow(missing_docs, reason = "the types say what the members are")]
+pub enum Answer {
+    /// A relay runs.
+    Relay(Box<RunningRelay>),
+    /// None runs, and it would poll. So `polling` is `true`, and there is no slot.
+    Polled { polling: bool, slot: (), checkpoint: Option<PolledCheckpoint>, stream: Option<StreamState> },
+    /// None runs, and it would read a slot.
+    Replicated { slot: Option<Box<SlotState>>, stream: Option<StreamState> },
+}
+
+/// The checkpoint of a relay that polls.
+#[derive(Debug, Serialize)]
+pub struct PolledCheckpoint {
+    /// Where it is kept.
+    pub store: &'static str,
+    /// Its position.
+    pub confirmed_lsn: Option<String>,
+    /// Why events may be missing.
+    pub gap: Option<String>,
+    /// Whether a relay has the lease.
+    pub owned: bool,
+}
+
+/// The stream, as the broker reports it.
+#[derive(Debug, Serialize)]
+pub struct StreamState {
+    /// Its name.
+    pub name: String,
+    /// The sequence of its last event.
+    pub last_sequence: u64,
+    /// The position of that event.
+    pub last_position: Option<String>,
+    /// The server that has answered.
+    pub server: String,
+    /// The version of that server.
+    pub server_version: String,
+}
+
+/// What a probe asks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Does the relay respond?
+    Live,
+    /// Are events published?
+    Ready,
+    /// Are events published, or does this relay stand by for another one?
+    Standby,
+}
+
+/// Asks the running relay, or both servers if no relay answers.
+pub fn status(config: &Config) -> Operation<'_, Status> {
+    Box::pin(async move {
+        let why = match running_relay(config).await {
+            Ok((relay, listen)) => {
+                let answer = Answer::Relay(Box::new(relay));
+                return Ok(Outcome::of(Status { from: format!("the relay at {listen}"), answer }));
+            }
+            Err(why) => why,
+        };
+        let (relay, mut faults) = (&config.relay, Vec::new());
+        let answer = if relay.polls() {
+            let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream_state(relay));
+            let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
+            Answer::Polled {
+                polling: true,
+                slot: (),
+                checkpoint,
+                stream: stream.map_err(|fault| faults.push(fault)).ok(),
+            }
+        } else {
+            let (slot, stream) =
+                tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream_state(relay));
+            let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
+            Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
+        };
+        Ok(Outcome::of(Status { from: format!("the servers, since {why}"), answer }).missing(faults))
+    })
+}
+
+/// Asks the running relay one question, and reports the text of its answer.
+pub fn probe(config: &Config, probe: Probe) -> Operation<'_, String> {
+    let path = match probe {
+        Probe::Live => "/livez".to_owned(),
+        Probe::Ready => "/readyz".to_owned(),
+        Probe::Standby => format!("/readyz?{STANDBY_TOO}"),
+    };
+    Box::pin(async move {
+        let (yes, text) = match &config.admin_listen {
+            None => (false, format!("{OFF}\n")),
+            Some(listen) => match client::probe(listen, &path).await {
+                Ok(answer) => answer,
+                Err(error) => (false, format!("no relay answers at {listen}: {error}\n")),
+            },
+        };
+        Ok(Outcome::of(text).shows_fault(!yes))
+    })
+}
+
+const OFF: &str = "admin.listen is \"off\"";
+
+/// Returns the status of the running relay and its address, or why there is none.
+pub(crate) async fn running_relay(config: &Config) -> Result<(RunningRelay, &str), String> {
+    let listen = config.admin_listen.as_deref().ok_or(OFF)?;
+    let relay = client::status(listen).await.map_err(|error| format!("no relay answers at {listen}: {error}"))?;
+    Ok((relay, listen))
+}
+
+async fn polled_checkpoint(relay: &RelayOptions) -> Result<PolledCheckpoint, Fault> {
+    let database = PolledDatabase::new(relay.source.clone());
+    let stored = database.load().await?;
+    Ok(PolledCheckpoint {
+        store: "postgres",
+        confirmed_lsn: stored.as_ref().map(|stored| stored.confirmed.lsn.to_string()),
+        gap: stored.and_then(|stored| stored.gap),
+        owned: database.is_owned().await?,
+    })
+}
+
+async fn stream_state(relay: &RelayOptions) -> Result<StreamState, Fault> {
+    let (nats, name) = (&relay.nats, &relay.stream.stream);
+    let client = waljet_jetstream::connect(nats).await?;
+    let tail = waljet_jetstream::read_tail(&client, nats, name, &relay.stream.subject_space).await?;
+    let server = client.server_info();
+    Ok(StreamState {
+        name: name.clone(),
+        last_sequence: tail.sequence,
+        last_position: tail.position.map(|position| position.to_string()),
+        server: server.server_name,
+        server_version: server.version,
+    })
+}

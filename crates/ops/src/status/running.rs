@@ -1,0 +1,82 @@
+//! The status of a running relay, as its admin endpoint sends it.
+//!
+//! That relay may be of another release. So members may be missing, and those that are not known here are passed on.
+
+#![allow(missing_docs, reason = "the members are those of the relay's own status")]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Map, Value};
+
+#[derive(Debug, Deserialize)]
+pub struct RunningRelay {
+    pub ready: bool,
+    #[serde(flatten)]
+    pub details: RelayDetails,
+    #[serde(skip)]
+    whole: Map<String, Value>,
+}
+
+impl RunningRelay {
+    /// Returns `None` if the text is not the status of a relay.
+    pub fn parse(text: &str) -> Option<Self> {
+        Some(Self { whole: serde_json::from_str(text).ok()?, ..serde_json::from_str(text).ok()? })
+    }
+}
+
+impl Serialize for RunningRelay {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.whole.serialize(serializer)
+    }
+}
+
+/// Declares structures whose members may all be missing.
+macro_rules! lenient {
+    ($($name:ident { $($member:ident: $kind:ty),+ })+) => {$(
+        #[derive(Debug, Default, Deserialize)]
+        #[serde(default)]
+        pub struct $name { $(pub $member: $kind),+ }
+    )+};
+}
+
+lenient! {
+    RelayDetails {
+        version: String, reason: Option<String>, hint: Option<String>, polling: bool, source: SourceEnd, sink: SinkEnd,
+        window: Window, events: Events, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
+        dead_letter_store: DeadLetters, postgres: Database, nats: Broker
+    }
+    SourceEnd { state: String, fault: Option<Retries>, received_lsn: Option<String>, confirmed_lsn: Option<String> }
+    SinkEnd {
+        state: String, fault: Option<Retries>, mode: Option<String>, last_sequence: Option<u64>,
+        read_back: Option<LastReadBack>, read_backs: ReadBacks
+    }
+    Retries { message: String, attempts: u64, seconds: f64, next_attempt_seconds: Option<f64> }
+    LastReadBack { missing: Option<String> }
+    ReadBacks { count: u64, messages: u64, found: u64, seconds: f64, unsure: u64 }
+    Window { events: u64, bytes: u64, max_events: u64, max_bytes: u64, oldest_unacked_seconds: f64 }
+    Events { stored: u64, duplicate: u64, skipped: u64 }
+    Checkpoint { store: String, confirmed_lsn: Option<String>, fault: Option<Retries> }
+    DeadLetters { dead: u64, parked: u64, reasons: BTreeMap<String, Counts>, fault: Option<Retries> }
+    Counts { dead: u64, parked: u64 }
+    Database { server_version: Option<String>, slot: Option<Slot>, held_back: Vec<WalHolder> }
+    Slot {
+        name: String, active_pid: Option<i32>, confirmed_flush: Option<String>, retained_bytes: Option<u64>,
+        safe_wal_size: Option<i64>, wal_status: Option<String>
+    }
+    WalHolder { what: String, remedy: String }
+    Broker { server: Option<String>, server_version: Option<String>, stream: String }
+}
+
+impl From<&waljet_postgres::SlotState> for Slot {
+    fn from(state: &waljet_postgres::SlotState) -> Self {
+        Self {
+            name: state.name.clone(),
+            active_pid: state.active_pid,
+            confirmed_flush: state.confirmed_flush.map(|lsn| lsn.to_string()),
+            retained_bytes: state.retained_bytes,
+            safe_wal_size: state.safe_wal_size,
+            wal_status: state.wal_status.clone(),
+        }
+    }
+}

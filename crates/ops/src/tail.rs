@@ -1,0 +1,174 @@
+//! The events of the stream as they arrive.
+
+mod fields;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+use tokio::time::sleep;
+use waljet_event::headers;
+use waljet_fault::Action;
+use waljet_jetstream::{Arrived, Begin, Follower};
+use waljet_job::{Failure, Job, Reporter, Shutdown};
+use waljet_relay::RelayOptions;
+
+pub use self::fields::Fields;
+use self::fields::{Templates, header};
+
+/// The pause before a lost connection is retried.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// Which events are wanted.
+#[derive(Debug)]
+pub struct TailRequest {
+    /// Where it begins.
+    pub begin: Begin,
+    /// A filter of subjects.
+    pub subject: Option<String>,
+    /// Aggregate type and id, such as `order/42`.
+    pub aggregate: Option<String>,
+    /// The type of the events.
+    pub event_type: Option<String>,
+    /// It ends after this number of events.
+    pub count: Option<u64>,
+}
+
+/// One event.
+#[derive(Debug, Serialize)]
+pub struct Event {
+    sequence: u64,
+    /// Its subject.
+    pub subject: String,
+    /// What headers and subject say about it.
+    #[serde(flatten)]
+    pub fields: Fields,
+    commit_time: Option<String>,
+    position: Option<String>,
+    /// The run, if it is a copy.
+    pub replay: Option<String>,
+    /// The values of a repeated header are joined with commas.
+    headers: BTreeMap<String, String>,
+    /// Unchanged; `None` if it is not UTF-8.
+    pub payload: Option<String>,
+    payload_base64: Option<String>,
+    /// The size of the payload.
+    #[serde(skip)]
+    pub bytes: u64,
+}
+
+/// Passes events to `each`, until there were enough or it is stopped.
+pub fn tail<'a>(
+    relay: &'a RelayOptions,
+    request: TailRequest,
+    mut shutdown: Shutdown,
+    reporter: &'a dyn Reporter,
+    each: &'a mut dyn FnMut(&Event) -> Result<(), Failure>,
+) -> Job<'a, ()> {
+    Box::pin(async move {
+        let (templates, stream) = (Templates::new(relay), relay.stream.stream.as_str());
+        let client = waljet_jetstream::connect(&relay.nats).await?;
+        let place = (stream, relay.stream.subject_space.as_str());
+        let mut follower =
+            Follower::open(&client, &relay.nats, place, request.subject.as_deref(), request.begin).await?;
+        if follower.was_empty {
+            reporter.remark(&format!(
+                "stream {stream:?} is empty: waiting for the first event; it arrives when waljet run is running and a \
+                 transaction with an event is committed"
+            ));
+        }
+        let (mut passed, mut is_lost, mut has_warned) = (0, false, false);
+        while request.count.is_none_or(|count| passed < count) {
+            let next = tokio::select! {
+                biased;
+                () = shutdown.draining() => break,
+                next = follower.next() => next,
+            };
+            let message = match next {
+                Err(fault) if fault.action == Action::Retry => {
+                    if !std::mem::replace(&mut is_lost, true) {
+                        reporter.remark(&format!("waiting: {}", fault.summary()));
+                    }
+                    tokio::select! {
+                        () = shutdown.draining() => break,
+                        () = sleep(AGAIN) => continue,
+                    }
+                }
+                next => next?,
+            };
+            is_lost = false;
+            let fields = templates.read(&message);
+            if request.matches(&fields) {
+                each(&Event::new(&message, fields))?;
+                passed += 1;
+            } else if request.lacks_field(&fields) && !std::mem::replace(&mut has_warned, true) {
+                reporter.remark(
+                    "skipped messages whose headers and subject do not contain the type or aggregate: set \
+                     headers.aggregate_type = true and headers.event_type = true, or use --subject",
+                );
+            }
+        }
+        follower.close().await;
+        Ok(())
+    })
+}
+
+impl TailRequest {
+    /// Whether an event matches the filters.
+    fn matches(&self, fields: &Fields) -> bool {
+        let is = |wanted: &Option<String>, found: Option<&String>| wanted.is_none() || wanted.as_ref() == found;
+        is(&self.event_type, fields.event_type.as_ref()) && is(&self.aggregate, fields.aggregate().as_ref())
+    }
+
+    /// Whether a filter needs a field that neither the headers nor the subject contain.
+    fn lacks_field(&self, fields: &Fields) -> bool {
+        self.event_type.is_some() && fields.event_type.is_none()
+            || self.aggregate.is_some() && (fields.aggregate_type.is_none() || fields.aggregate_id.is_none())
+    }
+}
+
+impl Event {
+    /// Describes a message.
+    pub fn new(message: &Arrived, fields: Fields) -> Self {
+        let mut all = BTreeMap::<String, String>::new();
+        for (name, value) in &message.headers {
+            all.entry(name.clone())
+                .and_modify(|before| *before += &format!(", {value}"))
+                .or_insert_with(|| value.clone());
+        }
+        let own = |name| header(message, name).map(str::to_owned);
+        let payload = std::str::from_utf8(&message.payload).ok().map(str::to_owned);
+        Self {
+            sequence: message.sequence,
+            subject: message.subject.clone(),
+            fields,
+            commit_time: own(headers::COMMIT_TIME),
+            position: own(headers::POSITION).or_else(|| own(headers::REPLAY_POSITION)),
+            replay: own(headers::REPLAY),
+            headers: all,
+            payload_base64: payload.is_none().then(|| STANDARD.encode(&message.payload)),
+            payload,
+            bytes: message.payload.len() as u64,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_chosen_by_type_and_aggregate() {
+        let own = |text: &str| Some(text.to_owned());
+        let fields = |event_type| Fields { id: None, aggregate_type: own("a"), aggregate_id: own("4"), event_type };
+        let all =
+            || TailRequest { begin: Begin::Last(0), subject: None, aggregate: None, event_type: None, count: None };
+        let by_type = TailRequest { event_type: own("b"), ..all() };
+        assert!(by_type.matches(&fields(own("b"))) && !by_type.matches(&fields(own("c"))));
+        assert!(by_type.lacks_field(&fields(None)) && !by_type.lacks_field(&fields(own("c"))));
+        assert!(TailRequest { aggregate: own("a/4"), ..all() }.matches(&fields(None)));
+        assert!(!TailRequest { aggregate: own("a/5"), ..all() }.matches(&fields(None)));
+    }
+}

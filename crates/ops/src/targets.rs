@@ -1,0 +1,250 @@
+//! The endpoints of webhooks: list, show, test, pause, resume, send again and remove.
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_deliver::error::TARGET;
+use waljet_deliver::{Attempt, AttemptLog, TargetOptions, TargetRow, TargetStatus, Time};
+use waljet_event::Timestamp;
+use waljet_fault::{Fault, shell_operand, shell_option};
+use waljet_jetstream::StreamTimes;
+use waljet_job::halt;
+
+use crate::deliverer::{prepared, source};
+use crate::{Effect, Operation, Outcome};
+
+/// The targets of the outbox's database.
+#[derive(Debug)]
+pub struct Targets<'a> {
+    config: &'a Config,
+    store: waljet_deliver::Targets,
+}
+
+/// A target with its settings and its state.
+#[derive(Debug, Serialize)]
+pub struct Target {
+    /// The host of its URL.
+    pub host: Option<String>,
+    /// Whether its events wait.
+    pub paused: bool,
+    /// Whether its settings are in the configuration.
+    pub configured: bool,
+    /// The version of its secret.
+    pub secret_version: i32,
+    /// When it was added.
+    pub created_at: Time,
+    /// Its settings.
+    #[serde(flatten)]
+    pub options: TargetOptions,
+    /// Its name, state and counters.
+    #[serde(flatten)]
+    pub status: TargetStatus,
+}
+
+/// A target with its last attempts, oldest first.
+#[derive(Debug, Serialize)]
+pub struct TargetDetails {
+    /// The target.
+    #[serde(flatten)]
+    pub target: Target,
+    /// Its attempts.
+    pub attempts: Vec<Attempt>,
+}
+
+/// What a receiver needs to verify requests.
+#[derive(Serialize)]
+pub struct TargetSecret {
+    name: String,
+    /// The secret, or the public key.
+    pub secret: String,
+    secret_version: i32,
+}
+
+/// The result of a pause, or of its end.
+#[derive(Debug, Serialize)]
+pub struct Pause {
+    /// The target.
+    pub name: String,
+    paused: bool,
+    /// The events that have waited, at the end of a pause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<u64>,
+}
+
+/// Which events a target gets again.
+#[derive(Debug, Serialize)]
+pub struct Resend {
+    /// The target.
+    pub name: String,
+    after_sequence: u64,
+    /// Its events are among this many messages.
+    pub messages: u64,
+}
+
+/// What is removed with a target.
+#[derive(Debug, Serialize)]
+pub struct Removal {
+    /// The target.
+    pub name: String,
+    /// The events that it has not got.
+    pub waiting: u64,
+    /// Its dead letters.
+    pub dead_letters: u64,
+    /// `false` in a dry run.
+    pub removed: bool,
+}
+
+impl Target {
+    fn new(row: TargetRow, status: TargetStatus) -> Self {
+        let host = row.host();
+        let TargetRow { paused, configured, secret_version, created_at, options, .. } = row;
+        Self { host, paused, configured, secret_version, created_at, options, status }
+    }
+}
+
+impl<'a> Targets<'a> {
+    /// Connects when it is first used.
+    pub fn new(config: &'a Config) -> Self {
+        Self { config, store: waljet_deliver::Targets::new(&config.relay.source.connect) }
+    }
+
+    /// Lists all targets, in the order of their names.
+    pub fn list(&self) -> Operation<'_, Vec<Target>> {
+        Box::pin(async move {
+            let mut all = Vec::new();
+            self.store
+                .each(|row, status| all.push(Target::new(row.with(&self.config.deliver.options), status)))
+                .await?;
+            let none = all.is_empty().then_some(
+                "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', 'https://acme.example/hooks')",
+            );
+            Ok(Outcome::of(all).remarks(none).remarks(self.without_deliverer().await?))
+        })
+    }
+
+    /// Reads one target, and at most `limit` of its attempts.
+    pub fn show(&'a self, name: &'a str, limit: usize) -> Operation<'a, TargetDetails> {
+        Box::pin(async move {
+            let (row, status) = self.find(name).await?;
+            let (mut attempts, unread) = match self.attempts(&row).await {
+                Ok(attempts) => (attempts, None),
+                Err(fault) => (Vec::new(), Some(format!("warning: {}", fault.summary()))),
+            };
+            attempts.drain(..attempts.len().saturating_sub(limit));
+            let dead = (status.dead_letters > 0).then(|| {
+                format!("to see the dead letters: waljet dead-letters list {}", shell_option("--target", name))
+            });
+            let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts });
+            Ok(outcome.remarks(unread).remarks(dead).remarks(self.without_deliverer().await?))
+        })
+    }
+
+    /// Returns what the receiver needs to verify requests.
+    pub fn secret(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
+        Box::pin(async move {
+            let (prepared, (row, _)) = (prepared(self.config)?, self.find(name).await?);
+            let secret_version = row.secret_version;
+            Ok(Outcome::of(TargetSecret { name: name.to_owned(), secret: prepared.secret(row), secret_version }))
+        })
+    }
+
+    /// Changes the secret, and returns the new one.
+    pub fn rotate(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
+        Box::pin(async move {
+            // Without the key, nobody would learn the new secret.
+            prepared(self.config)?;
+            self.store.rotate(&self.find(name).await?.0).await?;
+            let previous = "the previous secret signs, too, for 24 hours; to end that now, rotate once more";
+            Ok(self.secret(name).await?.remark(previous))
+        })
+    }
+
+    /// Sends one signed event of the type `waljet.test`.
+    pub fn test(&'a self, name: &'a str) -> Operation<'a, Attempt> {
+        Box::pin(async move {
+            let attempt = prepared(self.config)?.endpoint(self.find(name).await?.0).test().await;
+            let refused = attempt.reason.map(|reason| {
+                let why = reason.explain(attempt.status);
+                halt(TARGET, format!("target {name:?} has not accepted the test event: {why}"))
+            });
+            Ok(Outcome::of(attempt).missing(refused.into_iter().collect()))
+        })
+    }
+
+    /// Lets the events of a target wait in the stream.
+    pub fn pause(&'a self, name: &'a str) -> Operation<'a, Pause> {
+        Box::pin(async move {
+            self.store.pause(&self.find(name).await?.0).await?;
+            let until = format!("its events wait until: waljet targets resume {}", shell_operand(name));
+            Ok(Outcome::of(Pause { name: name.to_owned(), paused: true, waiting: None }).remark(until))
+        })
+    }
+
+    /// Ends a pause, or tries an unhealthy target now.
+    pub fn resume(&'a self, name: &'a str) -> Operation<'a, Pause> {
+        Box::pin(async move {
+            let (row, TargetStatus { name, waiting, .. }) = self.find(name).await?;
+            self.store.resume(&row).await?;
+            let outcome = Outcome::of(Pause { name, paused: false, waiting: Some(waiting) });
+            Ok(outcome.remarks(self.without_deliverer().await?))
+        })
+    }
+
+    /// Sends the events again that the stream has stored since a time.
+    pub fn resend(&'a self, name: &'a str, since: Timestamp) -> Operation<'a, Resend> {
+        Box::pin(async move {
+            let ((row, _), relay) = (self.find(name).await?, &self.config.relay);
+            let client = waljet_jetstream::connect(&relay.nats).await?;
+            let stream = StreamTimes::read(&client, &relay.nats, &relay.stream.stream).await?;
+            let after = stream.last_before(since).await?;
+            self.store.resend(&row, after).await?;
+            let younger = (Time(since.0) < row.created_at)
+                .then(|| format!("the target was created at {}, and gets no older events", row.created_at));
+            let expired = (after > 0 && after < stream.first)
+                .then(|| format!("the stream has no messages before sequence {}", stream.first));
+            let report = Resend { name: row.name, after_sequence: after, messages: stream.last.saturating_sub(after) };
+            Ok(Outcome::of(report).remarks(younger).remarks(expired).remarks(self.without_deliverer().await?))
+        })
+    }
+
+    /// Removes a target with its waiting events and dead letters.
+    pub fn remove(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
+        Box::pin(async move {
+            let (row, TargetStatus { name, waiting, dead_letters, .. }) = self.find(name).await?;
+            if row.configured && row.options.url.is_some() {
+                let fault = halt(TARGET, format!("target {name:?} is in the configuration, so it would come back"));
+                return Err(fault.hint("remove it from [[targets]], then repeat this command").into());
+            }
+            let removed = effect.is_confirmed();
+            if removed {
+                self.store.remove(&row).await?;
+            }
+            let what =
+                format!("target {name:?} would be removed with {} events that it has not got", waiting + dead_letters);
+            Ok(Outcome::of(Removal { name, waiting, dead_letters, removed }).and(effect.confirm(&what)))
+        })
+    }
+
+    /// Finds a target. One of the configuration gets its row now, if no deliverer has seen it yet.
+    async fn find(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
+        let options = &self.config.deliver.options;
+        let (row, status) = match self.store.named(name).await {
+            Err(fault) if fault.code == TARGET && options.targets.iter().any(|target| target.name == name) => {
+                self.store.register(options).await?;
+                self.store.named(name).await?
+            }
+            found => found?,
+        };
+        Ok((row.with(options), status))
+    }
+
+    async fn attempts(&self, row: &TargetRow) -> Result<Vec<Attempt>, Fault> {
+        let Some(installation) = self.store.overview().await?.installation else { return Ok(Vec::new()) };
+        AttemptLog::new(&source(self.config).await?, &installation).read(row.id).await
+    }
+
+    /// Returns a remark if no deliverer runs.
+    async fn without_deliverer(&self) -> Result<Option<&'static str>, Fault> {
+        let owner = self.store.overview().await?.owner;
+        Ok(owner.is_none().then_some("no deliverer runs, so all events wait; start one: waljet deliver"))
+    }
+}

@@ -1,0 +1,233 @@
+//! Where one event is, from the table to the stream.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_jetstream::StoredEvent;
+use waljet_job::now;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::{Checkpoints, DeadLetterState};
+use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::{EventRow, RowOptions, ServerError, SharedControl, event_row};
+use waljet_relay::RelayOptions;
+use waljet_relay::checkpoint::Store;
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+use crate::dead_letters::is_open;
+use crate::status::running_relay;
+use crate::{Operation, Outcome};
+
+/// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be adjusted.
+const MARGIN: Duration = Duration::from_secs(60);
+
+/// The way of one event.
+#[derive(Debug, Serialize)]
+pub struct Trace {
+    /// The id, as it was given.
+    pub id: String,
+    /// How far it has come.
+    pub state: State,
+    /// Its row.
+    pub table: InTable,
+    /// Its message.
+    pub stream: InStream,
+    /// What the relay says, if the event waits for it.
+    pub relay: Option<RelayAnswer>,
+    /// The dead letter with its id.
+    pub dead_letter: Option<Letter>,
+}
+
+/// Where an event is. Scripts rely on the names of these states.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// In the stream.
+    Stored,
+    /// A dead letter: it cannot be published, or waits for an earlier event that cannot.
+    DeadLettered,
+    /// Committed, and not published yet.
+    Pending,
+    /// Committed, and not in the stream, although it may have been there earlier.
+    Missing,
+    /// Neither in the table nor in the stream.
+    Unknown,
+}
+
+/// What the outbox table has of an event.
+#[derive(Debug, Serialize)]
+pub struct InTable {
+    /// The table, or all tables if none has the row.
+    pub name: String,
+    /// Whether there is a row; `None` if the table cannot be read.
+    pub committed: Option<bool>,
+    /// The time in the row.
+    pub written_at: Option<Timestamp>,
+    /// Why the table cannot be read.
+    pub fault: Option<String>,
+    /// How to fix that.
+    pub hint: Option<String>,
+}
+
+/// What the stream has of an event. Without a message, only its name is known.
+#[derive(Debug, Default, Serialize)]
+#[allow(missing_docs, reason = "the members of a stored event")]
+pub struct InStream {
+    pub name: String,
+    pub sequence: Option<u64>,
+    pub subject: Option<String>,
+    pub stored_at: Option<String>,
+    pub position: Option<String>,
+    pub commit_time: Option<Timestamp>,
+}
+
+/// Whether a relay runs, and what it waits for.
+#[derive(Debug, Serialize)]
+pub struct RelayAnswer {
+    answers: bool,
+    /// Why events do not flow.
+    pub reason: Option<String>,
+    /// `None` if no relay answers.
+    #[serde(flatten)]
+    pub readiness: Option<Readiness>,
+}
+
+/// What a running relay says.
+#[derive(Debug, Serialize)]
+pub struct Readiness {
+    /// Whether events flow.
+    pub ready: bool,
+    /// What to do if they do not.
+    pub hint: Option<String>,
+}
+
+/// A dead letter of the relay.
+#[derive(Debug, Serialize)]
+#[allow(missing_docs, reason = "as in a list of dead letters")]
+pub struct Letter {
+    pub letter: u64,
+    pub state: DeadLetterState,
+    pub reason: String,
+    pub error: String,
+}
+
+/// Finds an event by its id. If its row is deleted, `since` limits the search in the stream.
+pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> Operation<'a, Trace> {
+    Box::pin(async move {
+        let relay = &config.relay.fitted().await?;
+        // Without the privilege to read the table, the stream can still be searched.
+        let (found, unread) = match Box::pin(find_row(relay, id)).await {
+            Ok(found) => (found, None),
+            Err(fault) if fault.code == PRIVILEGE => (None, Some(fault)),
+            Err(fault) => return Err(fault.into()),
+        };
+        // The event's exact id may differ from what the user typed.
+        let event_id = found.as_ref().map_or(id, |found| &found.event_id);
+        let row = found.as_ref().map(|found| &found.row);
+        let written_at = row.and_then(|row| row.created_at);
+        let begin = written_at.filter(|at| *at <= now()).map(earlier);
+        let mut stored = find_message(relay, event_id, since.or(begin)).await?;
+        if stored.is_none() && begin.is_some() && since.is_none() {
+            // The application may have set the row's time to any value, so search the whole stream.
+            stored = find_message(relay, event_id, None).await?;
+        }
+        // If the stream has the event, an open dead letter is a different event with the same id.
+        let letter = find_letter(relay, event_id).await.filter(|letter| stored.is_none() || is_open(letter.state));
+        let state = match row {
+            _ if stored.is_some() => State::Stored,
+            // A dead letter that was published later does not count: its message was removed from the stream.
+            _ if letter.as_ref().is_some_and(|letter| letter.state != DeadLetterState::Stored) => State::DeadLettered,
+            Some(row) if row.stored == Some(false) => State::Pending,
+            Some(_) => State::Missing,
+            None => State::Unknown,
+        };
+        let table = InTable {
+            committed: unread.is_none().then_some(row.is_some()),
+            name: found.map_or_else(|| relay.table_names(), |found| found.table),
+            written_at,
+            fault: unread.as_ref().map(Fault::summary),
+            hint: unread.and_then(|fault| fault.hint),
+        };
+        let stream = InStream { name: relay.stream.stream.clone(), ..stored.map(InStream::of).unwrap_or_default() };
+        let relay = if state == State::Pending { Some(ask_relay(config).await) } else { None };
+        let trace = Trace { id: id.to_owned(), state, table, stream, relay, dead_letter: letter };
+        Ok(Outcome::of(trace).shows_fault(!matches!(state, State::Stored | State::Pending)))
+    })
+}
+
+impl InStream {
+    fn of(StoredEvent { sequence, subject, time, position, commit_time }: StoredEvent) -> Self {
+        let (sequence, subject, stored_at) = (Some(sequence), Some(subject), Some(time));
+        let position = position.map(|position| position.to_string());
+        Self { name: String::new(), sequence, subject, stored_at, position, commit_time }
+    }
+}
+
+fn earlier(time: Timestamp) -> Timestamp {
+    Timestamp(time.0.saturating_sub(i64::try_from(MARGIN.as_micros()).unwrap_or(0)))
+}
+
+/// A row, and the id of its event.
+struct OutboxRow {
+    table: String,
+    event_id: String,
+    row: EventRow,
+}
+
+/// Finds the row of an event by the event id or the row's id, and whether it is stored according to the checkpoint.
+async fn find_row(relay: &RelayOptions, id: &str) -> Result<Option<OutboxRow>, Fault> {
+    let stored = Store::new(relay, SharedControl::default()).load().await.ok().flatten();
+    let visible = stored.and_then(|stored| stored.visible);
+    for (table, name) in relay.tables() {
+        let options = RowOptions {
+            connect: relay.source.connect.clone(),
+            table: name.clone(),
+            id: table.columns.id.clone(),
+            created_at: table.columns.created_at.clone(),
+            stored: table.columns.xid.clone().zip(visible.clone()),
+        };
+        let ids = relay.outbox.event_ids(table);
+        match event_row(&options, ids.row_id(id).unwrap_or(id)).await {
+            Ok(Some(row)) => {
+                let event_id = ids.event_id(&row.id).into_owned();
+                return Ok(Some(OutboxRow { table: name.to_string(), event_id, row }));
+            }
+            Ok(None) => {}
+            // The ids of another table may be of another type.
+            Err(fault) if relay.outbox.tables.len() > 1 && ServerError::is_behind(&fault, "22") => {}
+            Err(fault) => return Err(fault),
+        }
+    }
+    Ok(None)
+}
+
+/// Finds the last dead letter with this event id, and prefers an open one. A missing store counts as empty.
+async fn find_letter(relay: &RelayOptions, id: &str) -> Option<Letter> {
+    let mut found: Option<Letter> = None;
+    let each = |DeadLetterRecord { number, letter, .. }| {
+        let is_it = letter.event.id.as_deref() == Some(id.as_bytes());
+        if is_it && (is_open(letter.state) || !found.as_ref().is_some_and(|found| is_open(found.state))) {
+            found = Some(Letter { letter: number, state: letter.state, reason: letter.reason, error: letter.error });
+        }
+    };
+    RelayDeadLetters::new(relay).list(&Scope::All, each).await.ok();
+    found
+}
+
+async fn find_message(relay: &RelayOptions, id: &str, since: Option<Timestamp>) -> Result<Option<StoredEvent>, Fault> {
+    let client = waljet_jetstream::connect(&relay.nats).await?;
+    let place = (relay.stream.stream.as_str(), relay.stream.subject_space.as_str());
+    waljet_jetstream::find(&client, &relay.nats, place, id, since).await
+}
+
+async fn ask_relay(config: &Config) -> RelayAnswer {
+    match running_relay(config).await {
+        Ok((relay, _)) => {
+            let readiness = Some(Readiness { ready: relay.ready, hint: relay.details.hint });
+            RelayAnswer { answers: true, reason: relay.details.reason, readiness }
+        }
+        Err(why) => RelayAnswer { answers: false, reason: Some(why), readiness: None },
+    }
+}

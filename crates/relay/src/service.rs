@@ -1,0 +1,149 @@
+//! A relay for the life of a process: it publishes events, and if it finds a gap that may be closed, it catches up
+//! and begins again.
+
+mod catching_up;
+mod publishing;
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use waljet_fault::Fault;
+use waljet_job::{Failure, Job, Reporter, Shutdown};
+use waljet_pipeline::beats;
+use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+
+use self::catching_up::CaughtUp;
+use crate::assemble::{Gap, Views, assemble};
+use crate::catch_up::{self, Policy};
+use crate::process_state::{self, ProcessState};
+use crate::spans::Traces;
+use crate::{RelayOptions, notify};
+
+/// What the operator has asked for at the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnGap {
+    /// What `postgres.on_gap` says.
+    #[default]
+    AsConfigured,
+    /// Start despite a gap.
+    Accept,
+    /// Publish the missing events from the table.
+    CatchUp,
+}
+
+/// Shows the relay that runs now. A catch-up and the run after it are relays of their own.
+#[derive(Clone)]
+pub struct RelayHandle(Arc<Mutex<Arc<Views>>>);
+
+impl RelayHandle {
+    /// Returns its state.
+    pub fn views(&self) -> Arc<Views> {
+        Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn show(&self, views: &Arc<Views>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(views);
+    }
+
+    async fn take_samples(&self) -> Infallible {
+        let mut ticks = beats(process_state::EVERY);
+        loop {
+            ticks.tick().await;
+            self.views().sample();
+        }
+    }
+}
+
+/// A relay that has not connected to anything yet.
+pub struct Service<'a> {
+    config: &'a RelayOptions,
+    on_gap: OnGap,
+    process: ProcessState,
+    handle: RelayHandle,
+}
+
+impl<'a> Service<'a> {
+    /// Puts it together.
+    ///
+    /// # Errors
+    ///
+    /// The metrics could not be registered.
+    pub fn new(config: &'a RelayOptions, on_gap: OnGap) -> Result<Self, Fault> {
+        let process = ProcessState::default();
+        process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
+        let handle = RelayHandle(Arc::new(Mutex::new(assemble(config, Gap::Refuse, &process)?.views)));
+        Ok(Self { config, on_gap, process, handle })
+    }
+
+    /// Returns what shows its state, from any thread.
+    pub fn handle(&self) -> RelayHandle {
+        self.handle.clone()
+    }
+
+    /// Runs until it is stopped, or until a person has to act.
+    pub fn run(self, mut shutdown: Shutdown, traces: Option<&'a Traces>, reporter: &'a dyn Reporter) -> Job<'a, ()> {
+        Box::pin(async move {
+            let _notifier = notify::start(&self.handle);
+            tokio::select! {
+                ended = self.publish_and_catch_up(&mut shutdown, traces, reporter) => ended,
+                never = self.handle.take_samples() => match never {},
+            }
+        })
+    }
+
+    async fn publish_and_catch_up(
+        &self,
+        shutdown: &mut Shutdown,
+        traces: Option<&Traces>,
+        reporter: &dyn Reporter,
+    ) -> Result<(), Failure> {
+        let mut gap = if self.on_gap == OnGap::Accept { Gap::Accept } else { Gap::Refuse };
+        // The gap that the last catch-up has closed.
+        let mut closed = None;
+        loop {
+            let failure = match Box::pin(self.publish(gap, traces, shutdown)).await {
+                Err(failure) if self.catches_up_after(&failure.faults) => failure,
+                ended => return ended,
+            };
+            // --accept-gap is about what was found at the start only.
+            gap = Gap::Refuse;
+            let what: Vec<String> = failure.faults.iter().map(Fault::summary).collect();
+            if closed.as_ref() == Some(&what) {
+                // The same gap again: more catch-ups would be an endless loop.
+                return Err(failure);
+            }
+            let caught_up = Box::pin(self.catch_up(failure.faults, shutdown, reporter)).await?;
+            closed = (caught_up == CaughtUp::Here).then_some(what);
+            if caught_up == CaughtUp::Stopped {
+                let what = "stopped in the middle of a catch-up: some events are not published yet";
+                let hint = "nothing is lost: the next start repeats the catch-up";
+                return Err(Fault::new(NOT_DRAINED, what).hint(hint).into());
+            }
+        }
+    }
+
+    fn policy(&self) -> Policy {
+        if self.on_gap == OnGap::CatchUp || self.config.catches_up { Policy::Any } else { Policy::Publication }
+    }
+
+    fn catches_up_after(&self, faults: &[Fault]) -> bool {
+        // Only on request: a copy of the database for tests must not publish to the stream of the original by itself.
+        let follows_move = self.on_gap == OnGap::CatchUp && self.config.polls();
+        catch_up::closes(faults, self.policy())
+            || follows_move && faults.iter().any(|fault| fault.code == OTHER_CLUSTER)
+    }
+}
+
+/// Reports that the process is alive while it waits for `other`, such as a server that does not answer.
+async fn staying_alive<F: Future>(views: &Views, other: F) -> F::Output {
+    let mut ticks = tokio::time::interval(Duration::from_secs(1));
+    tokio::pin!(other);
+    loop {
+        tokio::select! {
+            biased;
+            output = &mut other => return output,
+            _ = ticks.tick() => views.mark_alive(),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Runs a catch-up until one ends, or until a person has to act.
+
+use std::time::Duration;
+
+use tracing::warn;
+use waljet_fault::{Action, Fault};
+use waljet_job::{Exit, Failure, Reporter, Shutdown};
+use waljet_pipeline::Part;
+use waljet_pipeline::poll::Compare;
+use waljet_postgres::Failover;
+use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
+
+use super::{Service, staying_alive};
+use crate::assemble::{CatchingUp, Gap, assemble};
+use crate::catch_up;
+use crate::drive::Ended;
+
+/// The reason that is shown while missing events are looked for.
+const PREPARING: &str = "finding out which events are missing, and waiting for older transactions to end";
+
+/// The pause between a failed catch-up and the next one.
+const CATCH_UP_AGAIN: Duration = Duration::from_secs(2);
+
+/// How a catch-up ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CaughtUp {
+    /// Nothing is missing any more.
+    Here,
+    /// Another relay does it, or did.
+    Elsewhere,
+    /// It was stopped.
+    Stopped,
+}
+
+impl Service<'_> {
+    /// Publishes the events that the slot lost from the table, and retries as often as necessary.
+    pub(super) async fn catch_up(
+        &self,
+        mut lost: Vec<Fault>,
+        shutdown: &mut Shutdown,
+        reporter: &dyn Reporter,
+    ) -> Result<CaughtUp, Failure> {
+        for fault in &lost {
+            let what = "publishing the missing events from the table";
+            warn!(code = %fault.code, error = fault.summary(), "{what}");
+            self.process.changes.note(Part::Relay, Some(fault.code.name()), what);
+        }
+        let mut last_warned = None;
+        loop {
+            let failure = match Box::pin(self.catch_up_once(shutdown, reporter)).await {
+                Ok(Ended::Done) => return Ok(CaughtUp::Here),
+                Ok(Ended::Stopped) => return Ok(CaughtUp::Stopped),
+                Err(failure) => failure,
+            };
+            if failure.faults.iter().any(|fault| fault.code == SLOT_ACTIVE) {
+                tokio::time::sleep(CATCH_UP_AGAIN).await;
+                return Ok(CaughtUp::Elsewhere);
+            }
+            let again =
+                |fault: &Fault| fault.action == Action::Retry || fault.code == CATCH_UP && fault.action == Action::Gap;
+            if failure.faults.is_empty() || !failure.faults.iter().all(again) {
+                // Report both the gap and why the catch-up could not close it.
+                lost.extend(failure.faults);
+                return Err(Failure { exit: Exit::Gap, faults: lost });
+            }
+            for fault in &failure.faults {
+                // Some faults last until a person fixes them, so do not repeat the warning.
+                if last_warned.replace(fault.code) != Some(fault.code) {
+                    let hint = fault.hint.as_deref();
+                    warn!(code = %fault.code, error = fault.summary(), hint, "the catch-up starts again");
+                }
+            }
+            tokio::select! {
+                () = shutdown.draining() => return Ok(CaughtUp::Stopped),
+                () = tokio::time::sleep(CATCH_UP_AGAIN) => {}
+            }
+        }
+    }
+
+    async fn catch_up_once(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<Ended, Failure> {
+        let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
+        views.catches_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
+        self.handle.show(&views);
+        let prepare =
+            catch_up::prepare(self.config, Failover::Off, (self.policy(), Compare::Unconfirmed), &self.process);
+        let prepared = tokio::select! {
+            biased;
+            () = shutdown.draining() => return Ok(Ended::Stopped),
+            prepared = staying_alive(&views, Box::pin(prepare)) => prepared?,
+        };
+        let Some(prepared) = prepared else { return Ok(Ended::Done) };
+        self.handle.show(prepared.views());
+        Box::pin(prepared.run(shutdown, reporter.begin("catching up"))).await
+    }
+}

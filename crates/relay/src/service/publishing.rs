@@ -1,0 +1,153 @@
+//! One run of the relay: the checks, the pipeline, and how it stops.
+
+use std::convert::Infallible;
+use std::panic::resume_unwind;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+use waljet_fault::{Action, Fault, Finding};
+use waljet_jetstream::JetStreamSink;
+use waljet_job::error::ABORTED;
+use waljet_job::{Exit, Failure, Shutdown, halt};
+use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::{Pipeline, Stopped};
+use waljet_postgres::SharedControl;
+
+use super::{Service, staying_alive};
+use crate::assemble::{Gap, Views, assemble};
+use crate::checkpoint::Store;
+use crate::dead_letters::RelayDeadLetters;
+use crate::preflight::Preflight;
+use crate::source::RelaySource;
+use crate::spans::Traces;
+use crate::{RelayOptions, retention};
+
+impl Service<'_> {
+    /// Checks both servers, and publishes events.
+    pub(super) async fn publish(
+        &self,
+        gap: Gap,
+        traces: Option<&Traces>,
+        shutdown: &mut Shutdown,
+    ) -> Result<(), Failure> {
+        let config = self.config;
+        let mut relay = assemble(config, gap, &self.process)?;
+        if let Some(traces) = traces {
+            relay = traces.follow(relay)?;
+        }
+        self.handle.show(&relay.views);
+        info!(
+            version = env!("CARGO_PKG_VERSION"),
+            slot = config.source.slot,
+            publication = (!config.polls()).then_some(&*config.source.publication),
+            tables = config.table_names(),
+            stream = config.stream.stream,
+            subjects = config.stream.subject_space,
+            "starting"
+        );
+        tokio::select! {
+            biased;
+            () = shutdown.draining() => return Err(unreached()),
+            checked = staying_alive(&relay.views, checked(config, relay.pipeline.source().control())) => checked?,
+        }
+        tokio::select! {
+            stopped = Box::pin(pipeline(relay.pipeline, shutdown)) => confirmed(stopped?, &relay.views),
+            never = count_lost(&relay.views) => match never {},
+            never = Box::pin(retention::keep(config, &relay.views)) => match never {},
+        }
+    }
+}
+
+/// Counts the connections to NATS that were lost, until it is dropped.
+async fn count_lost(views: &Views) -> Infallible {
+    let mut sink = views.sink_watch();
+    let mut connected = false;
+    while sink.changed().await.is_ok() {
+        let now = sink.borrow_and_update().connected;
+        if connected && !now {
+            views.count_lost_sink();
+        }
+        connected = now;
+    }
+    std::future::pending().await
+}
+
+/// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the start.
+async fn checked(config: &RelayOptions, control: SharedControl) -> Result<(), Failure> {
+    let preflight = Preflight::make(config, &control).await;
+    for (end, check) in preflight.checks() {
+        match &check.finding {
+            Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),
+            Finding::Warning { message, hint } => warn!(end, check = check.name, found = message, hint, "check warns"),
+            Finding::Fault(fault) if fault.action == Action::Retry => {
+                let hint = fault.hint.as_deref();
+                warn!(end, check = check.name, code = %fault.code, error = fault.summary(), hint, "waiting until this is fixed");
+            }
+            // Printed at the end, all together.
+            Finding::Fault(_) => {}
+        }
+    }
+    let (faults, _) = preflight.into_faults();
+    if faults.is_empty() {
+        return Ok(());
+    }
+    let gap = faults.iter().any(|fault| fault.action == Action::Gap);
+    Err(Failure { exit: if gap { Exit::Gap } else { Exit::CheckFault }, faults })
+}
+
+/// Runs the pipeline: the first signal lets it drain, the second drops it.
+async fn pipeline(
+    pipeline: Pipeline<RelaySource, JetStreamSink, Store, RelayDeadLetters>,
+    shutdown: &mut Shutdown,
+) -> Result<Stopped, Failure> {
+    let (stop, stopped) = watch::channel(false);
+    // A separate task, so that its wake-ups do not poll the other futures of this process.
+    let mut running = JoinSet::new();
+    running.spawn(pipeline.run(stopped));
+    let mut aborting = shutdown.clone();
+    loop {
+        tokio::select! {
+            biased;
+            // 1. Nothing may keep the second signal waiting.
+            () = aborting.aborting() => {
+                let fault = halt(ABORTED, "aborted by a second signal before all events were acknowledged");
+                return Err(fault.hint("nothing is lost: events that were not confirmed are read again at the next start").into());
+            }
+            // 2. The first signal is passed on once.
+            () = shutdown.draining(), if !*stop.borrow() => drop(stop.send_replace(true)),
+            // 3. The work itself.
+            Some(ended) = running.join_next() => {
+                let ended = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+                return ended.map_err(Failure::from);
+            }
+        }
+    }
+}
+
+/// Returns the result of a stop. The stream or the subjects may be changed before the next start only if everything is confirmed.
+fn confirmed(stopped: Stopped, views: &Views) -> Result<(), Failure> {
+    let status = views.snapshot();
+    if stopped.drained {
+        // If another relay has the slot, that relay is responsible for confirming.
+        let knows = status.is_standby() || status.pipeline.source.history.is_some();
+        return if knows { Ok(()) } else { Err(unreached()) };
+    }
+    let events = Some(status.pipeline.window.events).filter(|events| *events > 0);
+    let events = events.map_or_else(|| "events".to_owned(), |events| format!("{events} events"));
+    let position = stopped
+        .confirmed
+        .map_or_else(|| "none was confirmed".to_owned(), |lsn| format!("all before {lsn} are confirmed"));
+    let fault = Fault::new(NOT_DRAINED, format!("stopped with {events} unconfirmed; {position}"));
+    Err(fault.hint(NOTHING_LOST).into())
+}
+
+/// The hint after a stop with unconfirmed events.
+const NOTHING_LOST: &str = "nothing is lost: the next start looks them up in the stream and publishes what is missing; until then, do not \
+ change nats.stream or route.subject";
+
+/// The error for a relay that was stopped before it read the position of the previous run from the database.
+fn unreached() -> Failure {
+    let what = "stopped before the database was reached: an earlier run may have left events unconfirmed";
+    Fault::new(NOT_DRAINED, what).hint(NOTHING_LOST).into()
+}

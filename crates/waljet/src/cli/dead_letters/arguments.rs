@@ -1,0 +1,231 @@
+//! The flags of `waljet dead-letters`, and the requests that they make.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use waljet_event::Timestamp;
+use waljet_job::{Failure, halt};
+use waljet_ops::Caller;
+use waljet_ops::dead_letters::{self, EditRequest, Filter, ListRequest, NewPayload, is_open};
+use waljet_ops::error::DEAD_LETTER;
+use waljet_pipeline::DeadLetterState;
+use waljet_pipeline::dead_letter::TEXT_FIELDS;
+
+use crate::cli::{duration, effect, time};
+
+/// Lists dead letters.
+#[derive(Debug, Args)]
+pub(super) struct List {
+    #[command(flatten)]
+    pub(super) which: Selection,
+    /// Only those with this error code, and the events that wait for them
+    #[arg(long, alias = "reason", value_name = "CODE")]
+    pub(super) code: Option<String>,
+    /// Only those in this state: dead, parked, retry, stored or discarded
+    #[arg(long, value_name = "STATE", value_parser = state)]
+    pub(super) state: Option<DeadLetterState>,
+    /// Also list those that were published or discarded
+    #[arg(long)]
+    pub(super) all: bool,
+    /// Print at most this many
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    pub(super) limit: usize,
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Retries dead letters.
+#[derive(Debug, Args)]
+pub(super) struct Retry {
+    #[command(flatten)]
+    pub(super) which: Which,
+    /// Why, for the history
+    #[arg(long, value_name = "TEXT")]
+    pub(super) reason: Option<String>,
+    #[command(flatten)]
+    pub(super) who: Who,
+    /// Wait up to this long until they are published; exit code 1 if one is not
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(super) wait: Option<Duration>,
+}
+
+/// Discards dead letters.
+#[derive(Debug, Args)]
+pub(super) struct Discard {
+    #[command(flatten)]
+    pub(super) which: Which,
+    /// Why, for the history
+    #[arg(long, value_name = "TEXT", required = true)]
+    pub(super) reason: String,
+    #[command(flatten)]
+    pub(super) who: Who,
+}
+
+/// Who does it.
+#[derive(Debug, Args)]
+pub(super) struct Who {
+    /// Who does it, for the history [default: the user of the system]
+    #[arg(long, value_name = "NAME")]
+    pub(super) by: Option<String>,
+}
+
+/// Shows a dead letter.
+#[derive(Debug, Args)]
+pub(super) struct Show {
+    /// The dead letter's number
+    #[arg(value_name = "NUMBER")]
+    pub(super) number: u64,
+    /// Print payload and header values, too, except those that `dead_letter.redact` names
+    #[arg(long)]
+    pub(super) payload: bool,
+    /// Write the payload to this file, byte for byte and with nothing hidden
+    #[arg(long, value_name = "FILE")]
+    pub(super) save: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Corrects a dead letter.
+#[derive(Debug, Args)]
+pub(super) struct EditDeadLetter {
+    /// The dead letter's number
+    #[arg(value_name = "NUMBER")]
+    pub(super) number: u64,
+    /// Set a field of the event: id, aggregate_type, aggregate_id, event_type, headers (a JSON object), tenant_id or schema_version
+    #[arg(long, value_name = "FIELD=VALUE", value_parser = field)]
+    pub(super) set: Vec<(String, Option<String>)>,
+    /// Set a field to NULL
+    #[arg(long, value_name = "FIELD", value_parser = known)]
+    pub(super) null: Vec<String>,
+    /// Take the payload from this file, byte for byte; - is standard input
+    #[arg(long, value_name = "FILE")]
+    pub(super) payload: Option<PathBuf>,
+    /// Accept a payload that is not JSON in place of one that was
+    #[arg(long, requires = "payload")]
+    pub(super) not_json: bool,
+    /// Set the payload to NULL: an empty message
+    #[arg(long, conflicts_with = "payload")]
+    pub(super) no_payload: bool,
+    /// Publish to this subject instead of the route's; an empty one leaves it to the route again
+    #[arg(long, value_name = "SUBJECT")]
+    pub(super) subject: Option<String>,
+    /// Why, for the history
+    #[arg(long, value_name = "TEXT", required = true)]
+    pub(super) reason: String,
+    #[command(flatten)]
+    pub(super) who: Who,
+}
+
+/// Conditions that select dead letters.
+#[derive(Clone, Debug, Args)]
+pub(super) struct Selection {
+    /// Only the event of this id
+    #[arg(long, value_name = "ID")]
+    pub(super) id: Option<String>,
+    /// Only events of this ordering key, as aggregate type and aggregate id
+    #[arg(long, value_name = "TYPE/ID")]
+    pub(super) aggregate: Option<String>,
+    /// Only events of this type
+    #[arg(long = "type", value_name = "TYPE")]
+    pub(super) event_type: Option<String>,
+    /// Only events of this tenant
+    #[arg(long, value_name = "TENANT")]
+    pub(super) tenant: Option<String>,
+    /// Only those that became dead letters at this time or later: RFC 3339, or how long ago, such as 2h
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(super) since: Option<Timestamp>,
+    /// Only those that became dead letters before this time
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(super) until: Option<Timestamp>,
+}
+
+/// Dead letters by their numbers, or by conditions.
+#[derive(Debug, Args)]
+pub(super) struct Which {
+    /// The numbers of the dead letters, as `waljet dead-letters list` shows them
+    #[arg(value_name = "NUMBER")]
+    pub(super) numbers: Vec<u64>,
+    #[command(flatten)]
+    pub(super) like: Selection,
+    /// Only those with this error code
+    #[arg(long, value_name = "CODE")]
+    pub(super) code: Option<String>,
+    /// All dead letters
+    #[arg(long, conflicts_with = "numbers")]
+    pub(super) all: bool,
+    /// Confirm, if the dead letters are not named by their numbers
+    #[arg(long)]
+    pub(super) yes: bool,
+}
+
+impl Who {
+    pub(super) fn caller(&self, reason: Option<&String>) -> Caller {
+        let user = || ["USER", "LOGNAME", "USERNAME"].iter().find_map(|name| std::env::var(name).ok());
+        Caller { name: self.by.clone().or_else(user).unwrap_or_else(|| "somebody".to_owned()), reason: reason.cloned() }
+    }
+}
+
+impl Selection {
+    fn filter(&self, code: Option<&String>) -> Filter {
+        let Self { id, aggregate, event_type, tenant, since, until } = self.clone();
+        Filter { id, aggregate, event_type, tenant, code: code.cloned(), since, until }
+    }
+}
+
+impl List {
+    pub(super) fn request(&self) -> ListRequest {
+        use DeadLetterState::{Dead, Discarded, Parked, Retry, Stored};
+        let is_wanted = |state: &_| self.state.map_or(self.all || is_open(*state), |wanted| wanted == *state);
+        let states = [Dead, Parked, Retry, Stored, Discarded].into_iter().filter(is_wanted).collect();
+        ListRequest { filter: self.which.filter(self.code.as_ref()), states, limit: self.limit }
+    }
+}
+
+impl Which {
+    pub(super) fn selection(&self) -> Result<dead_letters::Selection, Failure> {
+        let filter = self.like.filter(self.code.as_ref());
+        if !self.numbers.is_empty() {
+            return Ok(dead_letters::Selection::Exactly(self.numbers.clone(), filter));
+        }
+        if !self.all && filter == Filter::default() {
+            let hint = "name their numbers, or select them by --code, --type or others, or add --all";
+            return Err(Failure::usage([halt(DEAD_LETTER, "no dead letters are selected").hint(hint)]));
+        }
+        Ok(dead_letters::Selection::Matching(filter, effect(self.yes)))
+    }
+}
+
+impl EditDeadLetter {
+    pub(super) fn request(&self) -> EditRequest {
+        let nulls = self.null.iter().map(|name| (name.clone(), None));
+        EditRequest {
+            number: self.number,
+            fields: self.set.iter().cloned().chain(nulls).collect(),
+            subject: self.subject.clone(),
+            payload: match self.payload.clone() {
+                Some(file) if self.not_json => NewPayload::Unchecked(file),
+                Some(file) => NewPayload::Checked(file),
+                None if self.no_payload => NewPayload::Null,
+                None => NewPayload::Unchanged,
+            },
+            caller: self.who.caller(Some(&self.reason)),
+        }
+    }
+}
+
+fn state(text: &str) -> Result<DeadLetterState, String> {
+    DeadLetterState::named(text).ok_or_else(|| "expected dead, parked, retry, stored or discarded".to_owned())
+}
+
+fn known(name: &str) -> Result<String, String> {
+    let known = TEXT_FIELDS.contains(&name);
+    if known { Ok(name.to_owned()) } else { Err(format!("expected one of {}", TEXT_FIELDS.join(", "))) }
+}
+
+fn field(text: &str) -> Result<(String, Option<String>), String> {
+    let (name, value) = text.split_once('=').ok_or("expected a field, = and the value")?;
+    Ok((known(name)?, Some(value.to_owned())))
+}

@@ -1,0 +1,231 @@
+//! The status as text, one line for each item.
+
+use waljet_job::units::human_bytes;
+use waljet_ops::status::running::{Checkpoint, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
+use waljet_ops::status::{Answer, Status, StreamState};
+
+use crate::render::{Style, lines, word};
+
+type Line = (&'static str, String);
+
+const UNREAD: &str = "does not exist, or cannot be read";
+
+pub(super) fn text(status: &Status, style: Style) -> String {
+    let mut rows = vec![("from", status.from.clone())];
+    match &status.answer {
+        Answer::Relay(relay) => {
+            rows.extend(readiness(relay));
+            rows.extend(details(&relay.details));
+        }
+        Answer::Polled { checkpoint: polled, stream: state, .. } => {
+            let who = polled.as_ref().map(|polled| if polled.owned { "a" } else { "no" });
+            let lease = who.map(|who| format!(", {who} relay has the lease")).unwrap_or_default();
+            let (store, confirmed_lsn) =
+                polled.as_ref().map(|polled| (polled.store, polled.confirmed_lsn.clone())).unzip();
+            rows.push(("source", format!("polling{lease}")));
+            rows.push(checkpoint(&Checkpoint {
+                store: word(&store),
+                confirmed_lsn: confirmed_lsn.flatten(),
+                fault: None,
+            }));
+            rows.extend(polled.as_ref().and_then(|polled| polled.gap.clone()).map(|gap| ("gap", gap)));
+            rows.extend(stream(state.as_ref()));
+        }
+        Answer::Replicated { slot: state, stream: stream_state } => {
+            rows.push(slot(state.as_deref().map(Slot::from).as_ref()));
+            rows.extend(stream(stream_state.as_ref()));
+        }
+    }
+    let paint = |line: &str| match &status.answer {
+        Answer::Relay(relay) if line.starts_with("ready ") && relay.ready => style.green(line) + "\n",
+        Answer::Relay(_) if line.starts_with("ready ") => style.red(line) + "\n",
+        _ => format!("{line}\n"),
+    };
+    lines(rows).lines().map(paint).collect()
+}
+
+/// Says whether events flow, with "reading" for the source and "publishing" for the sink.
+fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<Line> {
+    let reason = word(&details.reason);
+    let answer = match reason.split_once(": ") {
+        _ if *ready => "yes".to_owned(),
+        Some(("source", what)) => format!("no: reading: {what}"),
+        Some(("sink", what)) => format!("no: publishing: {what}"),
+        _ => format!("no: {reason}"),
+    };
+    let mut rows = vec![("ready", answer)];
+    rows.extend(details.hint.clone().map(|hint| ("hint", hint)));
+    for (end, fault) in [("reading", &details.source.fault), ("publishing", &details.sink.fault)] {
+        if let Some(Retries { attempts: attempts @ 1.., seconds, next_attempt_seconds, .. }) = fault {
+            let next = next_attempt_seconds.map(|next| format!(", again in {next:.1} s")).unwrap_or_default();
+            rows.push(("retries", format!("{end} failed {attempts} times in {seconds:.0} s{next}")));
+        }
+    }
+    rows
+}
+
+fn details(relay: &RelayDetails) -> Vec<Line> {
+    let RelayDetails { source, sink, window, events, postgres, nats, .. } = relay;
+    let (lag, behind) =
+        (word(&relay.lag_bytes.map(human_bytes)), word(&relay.lag_seconds.map(|lag| format!("{lag:.1}"))));
+    let (bytes, max_bytes) = (human_bytes(window.bytes), human_bytes(window.max_bytes));
+    let mut rows = vec![
+        ("version", relay.version.clone()),
+        ("postgres", format!("{}, server {}", source.state, word(&postgres.server_version))),
+        ("nats", format!("{}, server {} {}", sink.state, word(&nats.server), word(&nats.server_version))),
+        ("stream", format!("{}, mode {}, last sequence {}", nats.stream, word(&sink.mode), word(&sink.last_sequence))),
+        ("received", word(&source.received_lsn)),
+        ("confirmed", word(&source.confirmed_lsn)),
+        ("lag", format!("{lag}, {behind} s, oldest unacknowledged {:.1} s", window.oldest_unacked_seconds)),
+        ("in flight", format!("{} of {} events, {bytes} of {max_bytes}", window.events, window.max_events)),
+        (
+            "events",
+            format!("{} stored since start, {} already stored", events.stored, events.duplicate + events.skipped),
+        ),
+    ];
+    rows.extend(read_back(sink));
+    rows.push(checkpoint(&relay.checkpoint));
+    rows.extend(dead_letters(&relay.dead_letter_store));
+    rows.push(if relay.polling {
+        ("source", "polling, without a slot".to_owned())
+    } else {
+        slot(postgres.slot.as_ref())
+    });
+    rows.extend(
+        postgres.held_back.iter().map(|holder| ("old WAL", format!("kept by {}: {}", holder.what, holder.remedy))),
+    );
+    rows
+}
+
+/// Says how much of the stream was read back, and what could not be found out.
+fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<Line> {
+    let read = format!("{} messages in {} read-backs and {:.1} s", all.messages, all.count, all.seconds);
+    let unknown = last.as_ref().and_then(|last| last.missing.as_ref()).map(|missing| {
+        ("not known", format!("{missing}; {} events were sent without knowing whether they are stored", all.unsure))
+    });
+    [("read back", format!("{read}, {} events found", all.found))].into_iter().chain(unknown).collect()
+}
+
+fn checkpoint(Checkpoint { store, confirmed_lsn, fault }: &Checkpoint) -> Line {
+    let text = match (fault, confirmed_lsn) {
+        (Some(fault), Some(lsn)) => format!("{store}, position {lsn}: {}", fault.message),
+        (None, Some(lsn)) => format!("{store}, position {lsn}"),
+        (Some(fault), None) => format!("none: {}", fault.message),
+        (None, None) => format!("{store}, none yet"),
+    };
+    ("checkpoint", text)
+}
+
+fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> Vec<Line> {
+    let more = if dead + parked > 0 { ": waljet dead-letters list" } else { "" };
+    let parked = match parked {
+        0 => String::new(),
+        1 => ", and 1 later event waits".to_owned(),
+        _ => format!(", and {parked} later events wait"),
+    };
+    let mut rows = vec![("dead letters", format!("{dead} open{parked}{more}"))];
+    rows.extend(reasons.iter().map(|(code, of)| ("", format!("{code}: {} open, {} waiting", of.dead, of.parked))));
+    rows.extend(fault.as_ref().map(|fault| ("", format!("they cannot be read: {}", fault.message))));
+    rows
+}
+
+fn slot(slot: Option<&Slot>) -> Line {
+    let Some(slot) = slot else { return ("slot", UNREAD.to_owned()) };
+    let reader = slot.active_pid.map_or_else(|| "nobody reads it".to_owned(), |pid| format!("read by PID {pid}"));
+    let left = slot.safe_wal_size.map(|left| human_bytes(left.try_into().unwrap_or(0)));
+    let safe = left.map_or_else(|| "no limit".to_owned(), |left| format!("{left} left"));
+    let [confirmed, kept, status] =
+        [&slot.confirmed_flush, &slot.retained_bytes.map(human_bytes), &slot.wal_status].map(word);
+    ("slot", format!("{}, {reader}, confirmed {confirmed}, WAL kept {kept} ({safe}), wal_status {status}", slot.name))
+}
+
+fn stream(stream: Option<&StreamState>) -> Vec<Line> {
+    let Some(stream) = stream else { return vec![("stream", UNREAD.to_owned())] };
+    vec![
+        ("nats", format!("server {} {}", stream.server, stream.server_version)),
+        ("stream", format!("{}, last event at sequence {}", stream.name, stream.last_sequence)),
+        ("last event", word(&stream.last_position)),
+    ]
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use serde_json::json;
+    use waljet_event::Lsn;
+    use waljet_postgres::SlotState;
+
+    use super::*;
+
+    #[test]
+    fn a_running_relay_is_shown_with_its_reason_and_remedy() {
+        let status = json!({
+            "version": "0.1.0", "ready": false, "reason": "sink: no stream [stream-missing]",
+            "hint": "waljet init",
+            "source": { "state": "open", "received_lsn": "0/20", "confirmed_lsn": "0/10", "fault": null },
+            "sink": {
+                "state": "waiting", "mode": null, "last_sequence": 7, "fault": { "code": "stream-missing" },
+                "read_back": { "missing": "messages were removed", "messages": 5, "found": 2, "seconds": 0.5 },
+                "read_backs": { "count": 2, "messages": 12, "found": 4, "seconds": 1.25, "unsure": 3 },
+            },
+            "window": { "events": 3, "bytes": 2048, "max_events": 1024, "max_bytes": 8_388_608, "oldest_unacked_seconds": 1.25 },
+            "events": { "stored": 7, "duplicate": 1, "skipped": 0 }, "lag_bytes": 16, "lag_seconds": 2.5, "dead_letters": 0,
+            "checkpoint": { "store": "postgres", "confirmed_lsn": "0/10", "fault": null },
+            "postgres": { "server_version": "18.1", "slot": null },
+            "nats": { "server": "n1", "server_version": "2.12.0", "stream": "OUTBOX" },
+        });
+        let answer = Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap()));
+        let status = Status { from: "the relay at 127.0.0.1:9464".to_owned(), answer };
+        let expected = "\
+from          the relay at 127.0.0.1:9464
+ready         no: publishing: no stream [stream-missing]
+hint          waljet init
+version       0.1.0
+postgres      open, server 18.1
+nats          waiting, server n1 2.12.0
+stream        OUTBOX, mode -, last sequence 7
+received      0/20
+confirmed     0/10
+lag           16 B, 2.5 s, oldest unacknowledged 1.2 s
+in flight     3 of 1024 events, 2.0 KiB of 8.0 MiB
+events        7 stored since start, 1 already stored
+read back     12 messages in 2 read-backs and 1.2 s, 4 events found
+not known     messages were removed; 3 events were sent without knowing whether they are stored
+checkpoint    postgres, position 0/10
+dead letters  0 open
+slot          does not exist, or cannot be read
+";
+        assert_eq!(text(&status, Style::Plain), expected);
+        let red = "\n\u{1b}[1;31mready         no: publishing: no stream [stream-missing]\u{1b}[0m\nhint ";
+        assert!(text(&status, Style::Colour).contains(red));
+    }
+
+    #[test]
+    fn what_the_servers_know_is_shown_where_no_relay_runs() {
+        let (confirmed_flush, wal_status) = (Some(Lsn(0x10)), Some("reserved".to_owned()));
+        let slot = SlotState {
+            name: "waljet".into(),
+            confirmed_flush,
+            retained_bytes: Some(4096),
+            wal_status,
+            ..SlotState::default()
+        };
+        let stream = StreamState {
+            name: "OUTBOX".into(),
+            last_sequence: 5,
+            last_position: Some("7:1:0/10:0".into()),
+            server: "n1".into(),
+            server_version: "2.12.0".into(),
+        };
+        let answer = Answer::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
+        let status = Status { from: "the servers, since admin.listen is \"off\"".to_owned(), answer };
+        let expected = "\
+from        the servers, since admin.listen is \"off\"
+slot        waljet, nobody reads it, confirmed 0/10, WAL kept 4.0 KiB (no limit), wal_status reserved
+nats        server n1 2.12.0
+stream      OUTBOX, last event at sequence 5
+last event  7:1:0/10:0
+";
+        assert_eq!(text(&status, Style::Plain), expected);
+    }
+}
