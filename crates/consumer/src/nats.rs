@@ -110,7 +110,8 @@ impl Nats {
         };
         let mut options = ConnectOptions::new().name("waljet-consumer");
         if let Some(file) = self.credentials {
-            options = options.credentials_file(file).await.map_err(|error| failed(error.into()))?;
+            let bytes = tls::read_file(&file).map_err(failed)?;
+            options = options.credentials(&String::from_utf8_lossy(&bytes)).map_err(|error| failed(error.into()))?;
         }
         if let Some(seed) = self.nkey {
             options = options.nkey(seed.trim().to_owned());
@@ -152,5 +153,38 @@ impl From<String> for Nats {
 impl fmt::Debug for Nats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Nats").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use async_nats::rustls::crypto::CryptoProvider;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Whoever asks rustls for the provider of the process installs one, or panics if a service has enabled two.
+    #[tokio::test]
+    async fn a_handshake_needs_no_crypto_provider_of_the_process() {
+        const HANDSHAKE: u8 = 22;
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let nats = Nats::new(format!("tls://{}", server.local_addr().unwrap())).tls_first();
+        let first_byte = async { server.accept().await.unwrap().0.read_u8().await.unwrap() };
+        let (first_byte, _) = tokio::join!(first_byte, Box::pin(nats.connect()));
+        assert_eq!(first_byte, HANDSHAKE);
+        assert!(CryptoProvider::get_default().is_none());
+    }
+
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn an_endless_file_is_refused() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (nats, endless) = (Nats::new(server.local_addr().unwrap().to_string()), "/dev/zero");
+        let with_identity = nats.clone().identity(endless, endless);
+        for nats in [nats.clone().credentials(endless), nats.authorities(endless), with_identity] {
+            let why = Box::pin(nats.connect()).await.unwrap_err().summary();
+            assert!(why.contains("/dev/zero is larger than 16 MiB"), "{why}");
+        }
     }
 }

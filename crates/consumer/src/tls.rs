@@ -4,6 +4,8 @@
 //! both ring and aws-lc-rs, so the provider is named here.
 
 use std::error::Error as StdError;
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +17,19 @@ use async_nats::rustls::sign::CertifiedKey;
 use async_nats::rustls::{ClientConfig, RootCertStore, SignatureScheme};
 
 type Cause = Box<dyn StdError + Send + Sync>;
+
+/// The largest file with certificates, a key or credentials.
+const MAX_FILE_MIB: usize = 16;
+
+/// Reads a file up to the limit. It may be a pipe or a device, so its size is not known before.
+pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Cause> {
+    let (mut bytes, limit) = (Vec::new(), MAX_FILE_MIB << 20);
+    let read = File::open(file).and_then(|opened| opened.take(limit as u64 + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| format!("read {}: {error}", file.display()))? > limit {
+        return Err(format!("{} is larger than {MAX_FILE_MIB} MiB, which is the limit", file.display()).into());
+    }
+    Ok(bytes)
+}
 
 /// Trusts the authorities of a file, or else those of the machine.
 pub(crate) fn config(authorities: Option<&Path>, identity: Option<(PathBuf, PathBuf)>) -> Result<ClientConfig, Cause> {
@@ -33,7 +48,7 @@ pub(crate) fn config(authorities: Option<&Path>, identity: Option<(PathBuf, Path
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
-    let all = CertificateDer::pem_file_iter(file).and_then(|all| all.collect::<Result<Vec<_>, _>>());
+    let all = CertificateDer::pem_slice_iter(&read_file(file)?).collect::<Result<Vec<_>, _>>();
     all.map_err(|error| format!("read certificates from {}: {error}", file.display()).into())
 }
 
@@ -47,7 +62,7 @@ struct Identity {
 
 impl Identity {
     fn read(&self) -> Result<CertifiedKey, Cause> {
-        let key = PrivateKeyDer::from_pem_file(&self.key);
+        let key = PrivateKeyDer::from_pem_slice(&read_file(&self.key)?);
         let key = key.map_err(|error| format!("read a key from {}: {error}", self.key.display()))?;
         Ok(CertifiedKey::new(certificates(&self.certificate)?, self.provider.key_provider.load_private_key(key)?))
     }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tokio_postgres::NoTls;
 use waljet_consumer::Database;
 use waljet_consumer::error::EVENTS_EXPIRED;
-use waljet_testbed::{JetStream, Nats, NatsOptions, Pair, PortLease, wait_for};
+use waljet_testbed::{Authority, JetStream, Nats, NatsOptions, Pair, PortLease, Validity, wait_for};
 
 use super::world::{LIMIT, STREAM, World, record};
 
@@ -81,4 +81,30 @@ async fn a_hub_that_limits_the_batch_is_read_through_a_leaf_node_also_after_a_la
     }
     ensure!(!leaf.log().to_lowercase().contains("leafnode connection closed"), "{}", leaf.log());
     world.check().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_logs_in_with_an_nkey_and_a_certificate_where_tls_comes_first() -> Result<()> {
+    let (pair, key, authority) = (Pair::newest()?, nkeys::KeyPair::new_user(), Authority::create()?);
+    authority.issue("server", "server", &["IP:127.0.0.1"], Validity::InForce)?;
+    let [ca, certificate, own] = ["ca.crt", "server.crt", "server.key"].map(|name| authority.path(name));
+    let extra = format!(
+        "tls {{ cert_file: server.crt, key_file: server.key, ca_file: ca.crt, verify: true, handshake_first: true }}
+         authorization {{ users: [{{ nkey: {} }}] }}",
+        key.public_key()
+    );
+    let files = authority.files(&["ca.crt", "server.crt", "server.key"])?;
+    let mut world = World::new(&pair, 2).await?;
+    world.nats = Nats::start(NatsOptions { extra, files, ..NatsOptions::new(&pair) }).await?;
+    let producer = async_nats::ConnectOptions::with_nkey(key.seed()?).tls_first().add_root_certificates(ca.clone());
+    let producer = producer.add_client_certificate(certificate.clone(), own.clone());
+    world.jetstream = async_nats::jetstream::new(producer.connect(world.nats.url()).await?);
+    world.create_stream().await?;
+    world.publish(10).await?;
+
+    let nats = waljet_consumer::Nats::new(world.nats.url()).tls_first().authorities(ca).identity(certificate, own);
+    let database = || Database::new(&world.postgres.url(), NoTls);
+    ensure!(waljet_consumer::connect(nats.clone(), database()?).await.is_err(), "the server needs no key");
+    let consumer = waljet_consumer::connect(nats.nkey(key.seed()?), database()?).await?;
+    until_all(&world, consumer.named("billing").subject("outbox.order.>")).await
 }
