@@ -1,7 +1,7 @@
 //! Bounds: memory, log, WAL and time, whatever the servers do.
 //!
 //! The tests are small by default. The same at full size: `WALJET_FREEZE_SECONDS=60`, `WALJET_OTHER_WAL_MB=500`,
-//! `WALJET_LARGE_ROWS=1000000`, `WALJET_LOST_ACKS=1000000`.
+//! `WALJET_LARGE_ROWS=1000000`, `WALJET_LOST_ACKS=1000000`, `WALJET_PARKED=90000`.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,8 @@ use waljet_integration::{confirmed, newest, options, status, unrelated_wal, wals
 use waljet_testbed::{
     Direction, Mode, Pair, Proxy, Rig, Workload, WorkloadOptions, connect, large_transaction, wait_for,
 };
+
+use crate::dead_letters::wait_for_dead_letters;
 
 /// How long the relay may need for a backlog.
 const LIMIT: Duration = Duration::from_secs(240);
@@ -262,5 +264,37 @@ async fn acknowledgements_that_are_lost_again_and_again_cost_no_memory() -> Resu
     rig.settle(LIMIT).await?;
     let stored = rig.stored().await?;
     ensure!(stored == committed, "{stored} of {committed} are stored");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_are_parked_in_nats_need_little_memory_after_a_restart_whatever_the_batch() -> Result<()> {
+    let parked = size("WALJET_PARKED", 6_000);
+    let mut options = options(&Pair::newest()?)?;
+    let extra = "limits { max_request_batch: 100 }".into();
+    options.nats.jetstream = Some(waljet_testbed::JetStream { extra, ..Default::default() });
+    let mut rig = Rig::start(options).await?;
+    rig.set("dead_letter.store", "nats")?;
+    rig.up().await?;
+    let client = connect(&rig.postgres.url()).await?;
+    let mut peaks = Vec::new();
+    // The header is reserved, so the first event is a dead letter.
+    for (headers, rows, waiting) in [(r#"{"Status": "paid"}"#, 1, 0), ("{}", parked, parked)] {
+        let sql = format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, headers)
+             SELECT 'order', '1', 'placed', '{headers}' FROM generate_series(1, {rows})"
+        );
+        client.batch_execute(&sql).await?;
+        wait_for_dead_letters(&rig, 1, waiting).await?;
+        rig.relay()?.terminate(LIMIT)?;
+        rig.start_relay()?;
+        wait_for_dead_letters(&rig, 1, waiting).await?;
+        peaks.extend(memory_kib(rig.relay()?.pid(), "VmHWM"));
+    }
+    if let [few, many] = peaks[..] {
+        println!("{few} KiB with one dead letter, {many} KiB with {parked} events behind it");
+        // Whole records would take more than 2 KiB each.
+        ensure!(many < few + 3_072 + parked * 3 / 4, "{few} KiB, then {many} KiB");
+    }
     Ok(())
 }

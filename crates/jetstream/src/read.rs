@@ -16,7 +16,7 @@ use waljet_stream::Refused;
 use crate::connect::answer::ApiError;
 
 /// Gives a failure of the shared reader the code that it has in this crate.
-fn failed(refused: Refused, stream: &str) -> Fault {
+pub(crate) fn failed(refused: Refused, stream: &str) -> Fault {
     let error = match refused {
         Refused::NotFound => ApiError::Broker { err_code: 10059, description: String::new() },
         Refused::Answered(err_code, description) => ApiError::Broker { err_code, description },

@@ -121,13 +121,7 @@ impl Cursor {
                 return Err(Refused::failed(format!("the consumer ended with {status} {}", text.unwrap_or_default())));
             };
             (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, receipt.pending);
-            if receipt.number != self.delivered {
-                return Err(Refused::failed(format!("message {} of the consumer got lost on its way", self.delivered)));
-            }
-            // A replica of 2.9 that is behind begins at its own end, and sends all that it catches up.
-            if receipt.position.sequence < self.from {
-                return Err(Refused::failed("the consumer's replica is behind the stream's leader"));
-            }
+            check(receipt, self.delivered, self.from)?;
             if self.filters.len() > 1 && !self.filters.iter().any(|filter| covers(filter, &answer.subject)) {
                 continue;
             }
@@ -168,6 +162,18 @@ impl Cursor {
     }
 }
 
+/// Fails unless a message is the consumer's with this number, and is not before the first wanted sequence.
+fn check(receipt: Receipt, number: u64, from: u64) -> Result<(), Refused> {
+    if receipt.number != number {
+        return Err(Refused::failed(format!("message {number} of the consumer got lost on its way")));
+    }
+    // A replica of 2.9 that is behind begins at its own end, and sends all that it catches up.
+    if receipt.position.sequence < from {
+        return Err(Refused::failed("the consumer's replica is behind the stream's leader"));
+    }
+    Ok(())
+}
+
 impl Requests {
     /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
     ///
@@ -197,5 +203,21 @@ impl Requests {
             return Ok(Some(found));
         }
         self.first_of_leader(selection).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StreamPosition;
+
+    /// A reader that took them would see its stream go back.
+    #[test]
+    fn old_messages_of_a_replica_that_catches_up_are_refused_and_so_is_one_after_a_lost_one() {
+        let first = |sequence| Receipt { position: StreamPosition { sequence, stored_at: 1 }, number: 1, pending: 0 };
+        let refusal = |receipt, number| check(receipt, number, 100).err().map(|why| why.fault("read").summary());
+        assert!(refusal(first(99), 1).is_some_and(|why| why.contains("replica is behind")));
+        assert_eq!((refusal(first(100), 1), refusal(first(150), 1)), (None, None));
+        assert!(refusal(Receipt { number: 3, ..first(150) }, 2).is_some_and(|why| why.contains("message 2")));
     }
 }

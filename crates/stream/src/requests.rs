@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use async_nats::Client;
+use async_nats::{Client, RequestErrorKind};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
@@ -112,8 +112,13 @@ impl Requests {
         let subject = format!("{}.{request}", self.prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let answer = timeout(TIMEOUT, self.client.request(subject.clone(), body.into())).await;
-        let silent = |_| Refused::failed(format!("no answer on {subject:?}; the user may lack the permission"));
-        let answer = answer.map_err(silent)?.map_err(Refused::failed)?.payload;
+        let silent = || Refused::failed(format!("no answer on {subject:?}; the user may lack the permission"));
+        let answer = match answer {
+            Ok(Ok(answer)) => answer.payload,
+            Ok(Err(error)) if error.kind() != RequestErrorKind::TimedOut => return Err(Refused::failed(error)),
+            // The client may have a time limit of its own.
+            _ => return Err(silent()),
+        };
         // An answer with an error is short. A message may be large, so it is parsed only once.
         match Some(&answer).filter(|answer| answer.len() < 4096).and_then(|answer| serde_json::from_slice(answer).ok())
         {

@@ -96,3 +96,16 @@ async fn a_hub_that_lost_events_is_a_gap_in_fast_mode() -> Result<()> {
 async fn a_hub_that_lost_events_and_has_the_same_sequence_again_is_a_gap_in_lanes_mode() -> Result<()> {
     hub_goes_back(&Pair::newest()?, "lanes", 21).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_last_message_of_another_publisher_does_not_end_the_connection_of_the_leaf_node() -> Result<()> {
+    let (mut rig, leaf) = behind_leaf(&Pair::newest()?, "").await?;
+    broker(&rig).await?.publish("outbox.audit.seen", vec![b'x'; 850_000].into()).await?.await?;
+    leaf.connected().await?;
+    rig.start_relay()?;
+    insert(&rig, 1..=2).await?;
+    let is_closed = || leaf.log().to_lowercase().contains("leafnode connection closed");
+    wait_for("the events", LIMIT, async || anyhow::Ok(is_closed() || rig.stored().await? == 3)).await?;
+    ensure!(!is_closed(), "{}", leaf.log());
+    Ok(())
+}

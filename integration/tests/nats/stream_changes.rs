@@ -151,3 +151,25 @@ async fn a_stream_that_only_reports_another_creation_time_is_no_gap() -> Result<
     rig.settle(LIMIT).await?;
     rig.compare().await?.check()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_stream_whose_messages_have_expired_can_be_edited_on_an_old_server() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=5).await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    let (url, short) = (rig.nats.url(), Duration::from_millis(100));
+    edit_stream(&url, |config| (config.max_age, config.duplicate_window) = (short, short)).await?;
+    let kept = async |rig: &Rig, messages| {
+        let state = broker(rig).await?.get_stream(STREAM).await?.cached_info().state.clone();
+        anyhow::Ok(state.messages == messages && state.last_sequence == 5 + messages)
+    };
+    wait_for("the messages to expire", LIMIT, async || kept(&rig, 0).await).await?;
+    edit_stream(&url, |config| config.max_age = short * 36_000).await?;
+    change_creation_time(&rig.nats).await?;
+    insert(&rig, 6..=8).await?;
+    rig.start_relay()?;
+    wait_for("only the new events", LIMIT, async || kept(&rig, 3).await).await.with_context(|| rig.log())
+}

@@ -2,12 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use waljet_integration::{broker, edit_stream, options, stored};
-use waljet_testbed::{JetStream, Pair, Rig, STREAM};
+use anyhow::{Context, Result, ensure};
+use waljet_integration::{broker, edit_stream, newest, options, rig, stored};
+use waljet_testbed::{JetStream, NatsCluster, NatsOptions, Operator, Pair, Rig, STREAM, wait_for};
 
-use super::world::{World, numbers};
+use super::world::{LIMIT, World, numbers};
 use crate::nats::behind_leaf;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,7 +63,6 @@ async fn a_stream_that_allows_no_consumer_is_delivered_and_its_holes_are_reporte
     stored(&world.rig, 6).await?;
     let stream = broker(&world.rig).await?.get_stream(STREAM).await?;
     stream.delete_message(4).await?;
-    // An account with only three replicas refuses the reader's consumer, too.
     let other =
         async_nats::jetstream::consumer::pull::Config { durable_name: Some("other".into()), ..Default::default() };
     stream.create_consumer(other).await?;
@@ -70,4 +70,39 @@ async fn a_stream_that_allows_no_consumer_is_delivered_and_its_holes_are_reporte
     world.deliverer.start_again()?;
     assert_eq!(world.delivered("acme", 5).await?, [1, 2, 3, 5, 6]);
     world.logs("target-events-expired").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_that_allows_only_three_replicas_is_delivered() -> Result<()> {
+    let operator = Operator::with_only_replicas(3)?;
+    let nats = NatsOptions { extra: operator.config().to_owned(), ..NatsOptions::new(&Pair::newest()?) };
+    let (cluster, mut rig) = tokio::try_join!(NatsCluster::start(nats, 3), newest())?;
+    let credentials = rig.config().with_file_name("user.creds");
+    operator.credentials(&credentials, Duration::from_secs(3_600))?;
+    rig.use_broker(&cluster.url())?;
+    rig.set("nats.credentials", &credentials.to_string_lossy())?;
+    rig.set_raw("nats.replicas", "3")?;
+    let world = World::on(rig, &[], &["acme"]).await?;
+    world.commit("acme", 1..=10, "'1'").await?;
+    assert_eq!(world.delivered("acme", 10).await?, numbers(1..=10));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deliverer_that_cannot_read_is_not_ready_and_says_why() -> Result<()> {
+    let user = |denied: &str| {
+        let user = format!("{{ user: all, password: all, permissions: {{ publish: {{ deny: \"{denied}\" }} }} }}");
+        format!("authorization {{ users: [{user}] }}\nno_auth_user: all")
+    };
+    let rig = rig(|options| options.nats.extra = user("$JS.API.CONSUMER.>")).await?;
+    let world = World::on(rig, &[], &["acme"]).await?;
+    world.commit("acme", 1..=3, "'1'").await?;
+    let answers = async |status: u16, reason: &str| {
+        let is_so = async || world.get("/readyz").map(|found| found.status == status && found.body.contains(reason));
+        wait_for(&format!("/readyz {status} {reason}"), LIMIT, is_so).await.with_context(|| world.deliverer.log())
+    };
+    answers(503, "$JS.API.CONSUMER.CREATE.OUTBOX").await?;
+    world.rig.nats.reload(&user("other")).await?;
+    assert_eq!(world.delivered("acme", 3).await?, [1, 2, 3]);
+    answers(200, "").await
 }

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Client, RequestErrorKind, Subscriber};
+use async_nats::{Client, RequestErrorKind};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -148,8 +149,14 @@ impl Api {
     /// its own. So it gets another one, if the server allows that.
     pub(crate) async fn requests_apart(&self) -> Requests {
         let Some((options, known)) = self.origin.as_deref() else { return self.requests() };
-        let opened = Box::pin(Connection::open(options, known, Reconnect::Once)).await;
+        let opened = Connection::open(options, known, Reconnect::Once).await;
         opened.map_or_else(|_| self.requests(), |connection| Requests::new(connection.client, &self.prefix))
+    }
+
+    /// Returns whether an answer with a whole message of this stream might be too large for a leaf node's connection,
+    /// which it would end. Half of the limit is safe.
+    pub(crate) fn may_end_leaf_connection(&self, info: &StreamInfo) -> bool {
+        self.requests().is_remote() && info.state.bytes >= self.client.server_info().max_payload as u64 / 2
     }
 
     /// Reads the headers of the first message at or after a sequence, if the leader's answer with the whole message
@@ -158,9 +165,9 @@ impl Api {
         if !self.requests().is_remote() {
             return None;
         }
-        // A consumer would be a real one in a stream that removes consumed messages. Half of the limit is safe.
+        // A consumer would be a real one in a stream that removes consumed messages.
         let info = self.stream_info(stream).await.ok()?;
-        if info.removes_consumed() || info.state.bytes < self.client.server_info().max_payload as u64 / 2 {
+        if info.removes_consumed() || !self.may_end_leaf_connection(&info) {
             return None;
         }
         let (filters, requests) = ([filter.to_owned()], self.requests_apart().await);
@@ -261,9 +268,11 @@ impl Api {
 
     /// Reads the last message that matches `filter`, from the stream's leader.
     ///
-    /// This is not a direct get, because any replica may answer that, even if it lacks the latest messages.
+    /// This is not a direct get, because any replica may answer that, even if it lacks the latest messages. The answer
+    /// has the whole message: see [`may_end_leaf_connection`](Self::may_end_leaf_connection).
     pub(crate) async fn last_message(&self, stream: &str, filter: &str) -> Result<Option<Stored>, ApiError> {
-        self.get(stream, json!({ "last_by_subj": filter })).await
+        let query = json!({ "last_by_subj": filter }).to_string();
+        stored(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.into()).await?)
     }
 
     /// Reads the sequence and the body of the last message on `subject`, from the stream's leader.
@@ -332,25 +341,19 @@ impl Api {
         Ok(info.state.deleted.unwrap_or_default())
     }
 
-    /// Creates a consumer that is removed when it is not used. Returns its name and its number of messages.
+    /// Creates a consumer that is removed when it is not used. Returns its name, and how many messages one request may
+    /// ask for.
     pub(crate) async fn create_consumer(&self, stream: &str, config: &Value) -> Result<(String, u64), ApiError> {
-        self.create_limited(stream, config).await.map(|(name, pending, _)| (name, pending))
-    }
-
-    /// The same, and also returns how many messages one request may ask for.
-    pub(crate) async fn create_limited(&self, stream: &str, config: &Value) -> Result<(String, u64, u64), ApiError> {
         #[derive(Deserialize)]
         struct Created {
             name: String,
-            #[serde(default)]
-            num_pending: u64,
             #[serde(default)]
             config: Value,
         }
         let body = json!({ "stream_name": stream, "config": config });
         let created: Created = self.request(&format!("CONSUMER.CREATE.{stream}"), body.to_string().into()).await?;
         let most = created.config["max_batch"].as_u64().filter(|most| *most > 0);
-        Ok((created.name, created.num_pending, most.unwrap_or(u64::MAX)))
+        Ok((created.name, most.unwrap_or(u64::MAX)))
     }
 
     /// Reads all consumers of a stream.
@@ -392,61 +395,40 @@ impl Api {
         Ok(())
     }
 
-    /// Requests the next messages of a consumer. If there are fewer, the last reply is a status.
-    pub(crate) async fn next_messages(
-        &self,
-        stream: &str,
-        consumer: &str,
-        batch: usize,
-        expires: Duration,
-    ) -> Result<Subscriber, Fault> {
-        let lost = |error: Box<dyn std::error::Error + Send + Sync>| {
-            Fault::new(error::DISCONNECTED, "request the messages of the stream").cause(error)
-        };
-        let inbox = self.client.new_inbox();
-        let answers = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(error.into()))?;
-        let subject = format!("{}.CONSUMER.MSG.NEXT.{stream}.{consumer}", self.prefix);
-        let body = json!({ "batch": batch, "expires": u64::try_from(expires.as_nanos()).unwrap_or(u64::MAX) });
-        let sent = self.client.publish_with_reply(subject, inbox, body.to_string().into()).await;
-        sent.map_err(|error| lost(error.into()))?;
-        Ok(answers)
-    }
-
-    async fn get(&self, stream: &str, query: Value) -> Result<Option<Stored>, ApiError> {
-        let subject = format!("STREAM.MSG.GET.{stream}");
-        stored(&self.request_raw(&subject, query.to_string().into()).await?)
-    }
-
     async fn request<T: DeserializeOwned>(&self, subject: &str, body: Bytes) -> Result<T, ApiError> {
         parse(&self.request_raw(subject, body).await?)
     }
 
     /// Sends a request, and waits for the answer, the time limit, or the server's error that the user lacks the permission.
-    async fn request_raw(&self, request: &str, body: Bytes) -> Result<Bytes, ApiError> {
-        let subject = format!("{}.{request}", self.prefix);
-        let answer = tokio::time::timeout(self.timeout, self.client.request(subject.clone(), body));
-        let refused = refused(self.events.clone(), request);
-        let result = tokio::select! {
-            biased;
-            // If both are available, the answer counts, not the refusal.
-            result = answer => result,
-            fault = refused => return Err(ApiError::Other(fault)),
-        };
-        let fault = match result {
-            Ok(Ok(message)) => return Ok(message.payload),
-            Ok(Err(error)) => match error.kind() {
-                RequestErrorKind::NoResponders => {
-                    let fault = Fault::new(error::JETSTREAM_UNAVAILABLE, "nobody answers JetStream requests");
-                    fault.hint(error::remedy(error::JETSTREAM_UNAVAILABLE, "").unwrap_or_default())
-                }
-                RequestErrorKind::TimedOut => silent(&subject, self.timeout),
-                RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
-                    Fault::new(error::DISCONNECTED, format!("send a request to {subject:?}")).cause(error)
-                }
-            },
-            Err(_) => silent(&subject, self.timeout),
-        };
-        Err(ApiError::Other(fault))
+    fn request_raw<'a>(&'a self, request: &'a str, body: Bytes) -> BoxFuture<'a, Result<Bytes, ApiError>> {
+        Box::pin(async move {
+            let subject = format!("{}.{request}", self.prefix);
+            let answer = tokio::time::timeout(self.timeout, self.client.request(subject.clone(), body));
+            let refused = refused(self.events.clone(), request);
+            let result = tokio::select! {
+                biased;
+                // If both are available, the answer counts, not the refusal.
+                result = answer => result,
+                fault = refused => return Err(ApiError::Other(fault)),
+            };
+            let fault = match result {
+                Ok(Ok(message)) => return Ok(message.payload),
+                Ok(Err(error)) => match error.kind() {
+                    RequestErrorKind::NoResponders => {
+                        let fault = Fault::new(error::JETSTREAM_UNAVAILABLE, "nobody answers JetStream requests");
+                        fault.hint(error::remedy(error::JETSTREAM_UNAVAILABLE, "").unwrap_or_default())
+                    }
+                    RequestErrorKind::TimedOut => silent(&subject, self.timeout),
+                    RequestErrorKind::InvalidSubject
+                    | RequestErrorKind::MaxPayloadExceeded
+                    | RequestErrorKind::Other => {
+                        Fault::new(error::DISCONNECTED, format!("send a request to {subject:?}")).cause(error)
+                    }
+                },
+                Err(_) => silent(&subject, self.timeout),
+            };
+            Err(ApiError::Other(fault))
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::{AuthError, Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError};
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_fault::Fault;
 use waljet_tls::{Names, Prepared, Session, Verify, Witness};
@@ -23,8 +24,8 @@ use crate::options::{NatsOptions, Secret, shown};
 ///
 /// Names the server that could not be reached, or the reason for its refusal. Most of these faults are retried, because credentials and
 /// certificates may be corrected while the relay waits. Options that cannot be used at all are not.
-pub async fn connect(options: &NatsOptions) -> Result<Client, Fault> {
-    Ok(Connection::open(options, &[], Reconnect::Unlimited).await?.client)
+pub fn connect(options: &NatsOptions) -> BoxFuture<'_, Result<Client, Fault>> {
+    Box::pin(async move { Ok(Connection::open(options, &[], Reconnect::Unlimited).await?.client) })
 }
 
 /// Whether the client reconnects by itself.
@@ -90,23 +91,29 @@ impl Violation {
 
 impl Connection {
     /// Connects once, to a configured server or to one that the cluster has announced earlier.
-    pub(crate) async fn open(options: &NatsOptions, known: &[String], reconnect: Reconnect) -> Result<Self, Fault> {
-        let servers = addresses(options, known)?;
-        let (sender, events) = watch::channel(ConnectionEvents::default());
-        let (mut connect, witness) = settings(options, &servers)?;
-        connect = connect.event_callback(move |event| {
-            note(&sender, &event);
-            async {}
-        });
-        if reconnect == Reconnect::Once {
-            connect = connect.max_reconnects(servers.len().max(1));
-        }
-        let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
-        match tokio::time::timeout(limit, connect.connect(servers)).await {
-            Ok(Ok(client)) => Ok(Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) }),
-            Ok(Err(error)) => Err(fault(options, &witness, error)),
-            Err(_) => Err(silent(options)),
-        }
+    pub(crate) fn open<'a>(
+        options: &'a NatsOptions,
+        known: &'a [String],
+        reconnect: Reconnect,
+    ) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let servers = addresses(options, known)?;
+            let (sender, events) = watch::channel(ConnectionEvents::default());
+            let (mut connect, witness) = settings(options, &servers)?;
+            connect = connect.event_callback(move |event| {
+                note(&sender, &event);
+                async {}
+            });
+            if reconnect == Reconnect::Once {
+                connect = connect.max_reconnects(servers.len().max(1));
+            }
+            let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
+            match tokio::time::timeout(limit, connect.connect(servers)).await {
+                Ok(Ok(client)) => Ok(Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) }),
+                Ok(Err(error)) => Err(fault(options, &witness, error)),
+                Err(_) => Err(silent(options)),
+            }
+        })
     }
 
     /// Returns whether the connection exists and was never lost.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
 use crate::connect::api::{Api, StreamInfo};
@@ -51,9 +52,11 @@ pub(crate) async fn now(nats: &NatsOptions, known_servers: &[String], stream: &s
 }
 
 /// Returns how many bytes of headers and payload server and stream accept in one message; `None` if they do not say it soon.
-pub async fn largest_message(nats: &NatsOptions, stream: &str) -> Option<usize> {
-    let limits = Box::pin(now(nats, &[], stream)).await?;
-    Some(limits.max_msg_size.map_or(limits.max_payload, |size| size.min(limits.max_payload)))
+pub fn largest_message<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Option<usize>> {
+    Box::pin(async move {
+        let limits = Box::pin(now(nats, &[], stream)).await?;
+        Some(limits.max_msg_size.map_or(limits.max_payload, |size| size.min(limits.max_payload)))
+    })
 }
 
 /// Returns the largest message that a server accepts from this user. An account or a user may have its own limit, which the server

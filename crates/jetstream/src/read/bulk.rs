@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use waljet_event::{Timestamp, headers};
@@ -88,15 +89,26 @@ impl BulkReader {
     /// # Errors
     ///
     /// The stream does not exist, or any fault of the connection.
-    pub async fn open(nats: &NatsOptions, stream: &str, space: &str) -> Result<Self, Fault> {
-        let client = connect(nats).await?;
-        let api = Api::on_client(&client, nats.js_prefix(), SILENCE);
-        let info = api.stream_info(stream).await.map_err(|error| error.fault("read the stream", stream))?;
-        // The server is faster without a filter.
-        let is_all = info.config.subjects.iter().all(|subjects| subject::covers(space, subjects));
-        let filters = if is_all { vec![">".to_owned()] } else { places(space, info.config.subject_transform.as_ref()) };
-        let next = info.state.first_seq.max(1);
-        Ok(Self { api, nats: nats.clone(), inbox: client.new_inbox(), stream: stream.to_owned(), filters, info, next })
+    pub fn open<'a>(nats: &'a NatsOptions, stream: &'a str, space: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let client = connect(nats).await?;
+            let api = Api::on_client(&client, nats.js_prefix(), SILENCE);
+            let info = api.stream_info(stream).await.map_err(|error| error.fault("read the stream", stream))?;
+            // The server is faster without a filter.
+            let is_all = info.config.subjects.iter().all(|subjects| subject::covers(space, subjects));
+            let filters =
+                if is_all { vec![">".to_owned()] } else { places(space, info.config.subject_transform.as_ref()) };
+            let next = info.state.first_seq.max(1);
+            Ok(Self {
+                api,
+                nats: nats.clone(),
+                inbox: client.new_inbox(),
+                stream: stream.to_owned(),
+                filters,
+                info,
+                next,
+            })
+        })
     }
 
     /// Returns whether the stream removes consumed messages. Do not read such a stream: that would consume them.
@@ -126,17 +138,19 @@ impl BulkReader {
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn skip_to(&mut self, time: Timestamp) -> Result<(), Fault> {
-        let is_before = |found: &Message| headers::parse_commit_time(&found.time).is_some_and(|at| at < time);
-        let mut high = self.info.state.last_seq + 1;
-        while self.next < high {
-            let middle = self.next.midpoint(high);
-            match self.message_from(middle).await?.filter(is_before) {
-                Some(found) => self.next = found.seq + 1,
-                None => high = middle,
+    pub fn skip_to(&mut self, time: Timestamp) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async move {
+            let is_before = |found: &Message| headers::parse_commit_time(&found.time).is_some_and(|at| at < time);
+            let mut high = self.info.state.last_seq + 1;
+            while self.next < high {
+                let middle = self.next.midpoint(high);
+                match self.message_from(middle).await?.filter(is_before) {
+                    Some(found) => self.next = found.seq + 1,
+                    None => high = middle,
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Finds out which messages the stream's limits may have removed until now.
@@ -144,27 +158,29 @@ impl BulkReader {
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn expiry(&mut self) -> Result<Expiry, Fault> {
-        self.last_sequence().await?;
-        let StreamInfo { config, state, .. } = &self.info;
-        let lost_front = state.first_seq > config.first_seq.max(1);
-        let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| lost_front && *limit > 0);
-        // A stream that is below its limits lost its first messages for another reason.
-        let sequences = (state.last_seq + 1).saturating_sub(state.first_seq);
-        let is_full = limit(config.max_msgs).is_some_and(|most| sequences >= most)
-            || limit(config.max_bytes).is_some_and(|most| state.bytes + LARGE_MESSAGE.min(most / 2) >= most);
-        let mut up_to = None;
-        if is_full && config.discard != "new" {
-            let first = self.api.next_head(&self.stream, ">", state.first_seq).await;
-            if let Some(first) = first.map_err(|error| self.failed(error))? {
-                // The database's clock may be ahead of the broker's.
-                up_to =
-                    headers::parse_commit_time(&first.time).max(Stored::read(first.seq, &first.headers()).commit_time);
+    pub fn expiry(&mut self) -> BoxFuture<'_, Result<Expiry, Fault>> {
+        Box::pin(async move {
+            self.last_sequence().await?;
+            let StreamInfo { config, state, .. } = &self.info;
+            let lost_front = state.first_seq > config.first_seq.max(1);
+            let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| lost_front && *limit > 0);
+            // A stream that is below its limits lost its first messages for another reason.
+            let sequences = (state.last_seq + 1).saturating_sub(state.first_seq);
+            let is_full = limit(config.max_msgs).is_some_and(|most| sequences >= most)
+                || limit(config.max_bytes).is_some_and(|most| state.bytes + LARGE_MESSAGE.min(most / 2) >= most);
+            let mut up_to = None;
+            if is_full && config.discard != "new" {
+                let first = self.api.next_head(&self.stream, ">", state.first_seq).await;
+                if let Some(first) = first.map_err(|error| self.failed(error))? {
+                    // The database's clock may be ahead of the broker's.
+                    up_to = headers::parse_commit_time(&first.time)
+                        .max(Stored::read(first.seq, &first.headers()).commit_time);
+                }
             }
-        }
-        let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
-        let per_subject = u64::try_from(config.max_msgs_per_subject).ok().filter(|_| replaces);
-        Ok(Expiry { max_age: limit(config.max_age).map(Duration::from_nanos), up_to, per_subject })
+            let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;
+            let per_subject = u64::try_from(config.max_msgs_per_subject).ok().filter(|_| replaces);
+            Ok(Expiry { max_age: limit(config.max_age).map(Duration::from_nanos), up_to, per_subject })
+        })
     }
 
     /// Reads all further messages up to the sequence `end`.
@@ -201,8 +217,8 @@ impl BulkReader {
             return Ok(());
         }
         let selection = Selection { stream: &self.stream, filters: &self.filters, from: self.next, part: Part::Whole };
-        let (consumer, batch) = match self.api.create_limited(&self.stream, &selection.consumer()).await {
-            Ok((consumer, _, most)) => (consumer, most.min(BATCH)),
+        let (consumer, batch) = match self.api.create_consumer(&self.stream, &selection.consumer()).await {
+            Ok((consumer, most)) => (consumer, most.min(BATCH)),
             // The maximum of consumers is reached, or this kind is not allowed.
             Err(ApiError::Broker { .. }) => return self.read_singly(end.min(self.next + BATCH), take).await,
             Err(error) => return Err(self.failed(error)),

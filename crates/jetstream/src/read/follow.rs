@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_nats::Client;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use waljet_event::Timestamp;
 use waljet_event::headers::{MARKER_REASON, parse_commit_time};
@@ -73,34 +74,36 @@ impl Follower {
     /// # Errors
     ///
     /// The stream does not exist, or any fault of a request.
-    pub async fn open(
-        client: &Client,
-        nats: &NatsOptions,
-        (stream, space): (&str, &str),
-        filter: Option<&str>,
+    pub fn open<'a>(
+        client: &'a Client,
+        nats: &'a NatsOptions,
+        (stream, space): (&'a str, &'a str),
+        filter: Option<&'a str>,
         begin: Begin,
-    ) -> Result<Self, Fault> {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-        let info = api.stream_info(stream).await.map_err(|error| error.fault("read the stream", stream))?;
-        let next = match begin {
-            Begin::Last(count) => (info.state.last_seq + 1).saturating_sub(count).max(info.state.first_seq),
-            Begin::Since(time) => seek(client, nats, stream, space, SeekTarget::Time(time)).await?.sequence,
-        };
-        let filters = match filter {
-            Some(filter) => vec![filter.to_owned()],
-            None => places(space, info.config.subject_transform.as_ref()),
-        };
-        let consumes = !info.removes_consumed();
-        Ok(Self {
-            was_empty: info.state.messages == 0,
-            api,
-            stream: stream.to_owned(),
-            created: info.created,
-            filters,
-            next: next.max(1),
-            consumes,
-            is_queue: !consumes,
-            cursor: None,
+    ) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+            let info = api.stream_info(stream).await.map_err(|error| error.fault("read the stream", stream))?;
+            let next = match begin {
+                Begin::Last(count) => (info.state.last_seq + 1).saturating_sub(count).max(info.state.first_seq),
+                Begin::Since(time) => seek(client, nats, stream, space, SeekTarget::Time(time)).await?.sequence,
+            };
+            let filters = match filter {
+                Some(filter) => vec![filter.to_owned()],
+                None => places(space, info.config.subject_transform.as_ref()),
+            };
+            let consumes = !info.removes_consumed();
+            Ok(Self {
+                was_empty: info.state.messages == 0,
+                api,
+                stream: stream.to_owned(),
+                created: info.created,
+                filters,
+                next: next.max(1),
+                consumes,
+                is_queue: !consumes,
+                cursor: None,
+            })
         })
     }
 

@@ -138,7 +138,7 @@ impl<'a> Scan<'a> {
             from = first.sequence + 1;
             let requests = match &requests {
                 Some(requests) => requests,
-                None => &*requests.insert(Box::pin(self.api.requests_apart()).await),
+                None => &*requests.insert(self.api.requests_apart().await),
             };
             let selection = Selection { stream: self.stream, filters: &self.filters, from, part: Part::Headers };
             let opened = Box::pin(Cursor::open(requests, selection, BATCH.min(end + 1 - from))).await;
@@ -234,9 +234,4 @@ impl<'a> Scan<'a> {
     fn failed(&self, error: ApiError) -> Fault {
         error.fault("read back the stream", self.stream)
     }
-}
-
-/// Returns the stream sequence and the number of pending messages from the reply subject of a delivered message.
-pub(crate) fn place(reply: &str) -> Option<(u64, u64)> {
-    waljet_stream::Receipt::parse(reply.as_bytes()).map(|receipt| (receipt.position.sequence, receipt.pending))
 }

@@ -162,7 +162,8 @@ async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Resu
     // A relay of another version is not another publisher.
     let copies = last.as_ref().is_some_and(|last| last.copy.is_some());
     let other_publisher = !copies && last.is_some_and(|last| !last.unreadable);
-    let below = api.last_message(stream, space).await.map_err(failed)?;
+    let below =
+        if api.may_end_leaf_connection(info) { None } else { api.last_message(stream, space).await.map_err(failed)? };
     if let Some(tail) = below.as_ref().and_then(ours) {
         return Ok(Tail { other_publisher, copies, ..tail });
     }

@@ -1,6 +1,7 @@
 //! When a stream stored its messages, whoever published them.
 
 use async_nats::Client;
+use futures_util::future::BoxFuture;
 use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
@@ -31,13 +32,15 @@ impl StreamTimes {
     /// # Errors
     ///
     /// Any fault of the request.
-    pub async fn read(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Self, Fault> {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-        let info =
-            api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
-        let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
-        let (created, last_at) = (parse_commit_time(&info.created), parse_commit_time(&info.state.last_ts));
-        Ok(Self { api, stream: stream.to_owned(), created, first, last, last_at })
+    pub fn read<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+            let info =
+                api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
+            let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
+            let (created, last_at) = (parse_commit_time(&info.created), parse_commit_time(&info.state.last_ts));
+            Ok(Self { api, stream: stream.to_owned(), created, first, last, last_at })
+        })
     }
 
     /// Returns sequence and time of the first message with a subject of `filter`, at or after a sequence.
@@ -66,21 +69,23 @@ impl StreamTimes {
     /// # Errors
     ///
     /// Any fault of the request.
-    pub async fn gap(
+    pub fn gap(
         &self,
         created: Timestamp,
         sequence: u64,
         stored_at: Option<Timestamp>,
-    ) -> Result<Option<Gap>, Fault> {
-        let micros = |time: Option<Timestamp>| time.map_or(0, |time| time.0);
-        let seen = Seen {
-            created: micros(self.created),
-            first: self.first,
-            last: StreamPosition { sequence: self.last, stored_at: micros(self.last_at) },
-            stored_at: self.stored_at(sequence).await?.map(|time| time.0),
-            ..Seen::default()
-        };
-        Ok(can_begin(created.0, StreamPosition { sequence, stored_at: micros(stored_at) }, &seen).err())
+    ) -> BoxFuture<'_, Result<Option<Gap>, Fault>> {
+        Box::pin(async move {
+            let micros = |time: Option<Timestamp>| time.map_or(0, |time| time.0);
+            let seen = Seen {
+                created: micros(self.created),
+                first: self.first,
+                last: StreamPosition { sequence: self.last, stored_at: micros(self.last_at) },
+                stored_at: self.stored_at(sequence).await?.map(|time| time.0),
+                ..Seen::default()
+            };
+            Ok(can_begin(created.0, StreamPosition { sequence, stored_at: micros(stored_at) }, &seen).err())
+        })
     }
 
     /// Returns the sequence after which all messages were stored at this time or later.
@@ -88,15 +93,17 @@ impl StreamTimes {
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn last_before(&self, time: Timestamp) -> Result<u64, Fault> {
-        let (mut low, mut high) = (self.first - 1, self.last);
-        while low < high {
-            let middle = low + (high - low).div_ceil(2);
-            match self.next(">", middle).await? {
-                Some((sequence, stored)) if stored < time => low = sequence,
-                _ => high = middle - 1,
+    pub fn last_before(&self, time: Timestamp) -> BoxFuture<'_, Result<u64, Fault>> {
+        Box::pin(async move {
+            let (mut low, mut high) = (self.first - 1, self.last);
+            while low < high {
+                let middle = low + (high - low).div_ceil(2);
+                match self.next(">", middle).await? {
+                    Some((sequence, stored)) if stored < time => low = sequence,
+                    _ => high = middle - 1,
+                }
             }
-        }
-        Ok(low)
+            Ok(low)
+        })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use waljet_fault::{Action, Check, Fault, shell_word};
 
 use crate::connect::answer::ApiError;
@@ -17,53 +18,55 @@ use crate::{error, subject};
 const OLDEST: (u64, u64, u64) = (2, 9, 0);
 
 /// Checks the broker. Stops after a fault that makes the other checks impossible.
-pub async fn check(nats: &NatsOptions, options: &StreamOptions) -> Vec<Check> {
-    let mut checks = Vec::new();
-    let connection = match Connection::open(nats, &[], Reconnect::Once).await {
-        Ok(connection) => connection,
-        Err(fault) => return vec![Check::fault("nats server", fault)],
-    };
-    let server = connection.client.server_info();
-    let named = format!("{} of {}", server.server_name, nats.describe());
-    let max_payload = limits::max_payload(nats, &[]).await.unwrap_or(server.max_payload);
-    checks.push(Check::good("nats server", format!("{named}, max_payload {max_payload} bytes")));
-    checks.push(match version(&server.version) {
-        Some(found) if found < OLDEST => {
-            let what = format!("nats-server is {}, expected 2.9 or newer", server.version);
-            Check::fault("nats server version", Fault::new(error::SERVER_VERSION, what).hint("upgrade nats-server"))
+pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Vec<Check>> {
+    Box::pin(async move {
+        let mut checks = Vec::new();
+        let connection = match Connection::open(nats, &[], Reconnect::Once).await {
+            Ok(connection) => connection,
+            Err(fault) => return vec![Check::fault("nats server", fault)],
+        };
+        let server = connection.client.server_info();
+        let named = format!("{} of {}", server.server_name, nats.describe());
+        let max_payload = limits::max_payload(nats, &[]).await.unwrap_or(server.max_payload);
+        checks.push(Check::good("nats server", format!("{named}, max_payload {max_payload} bytes")));
+        checks.push(match version(&server.version) {
+            Some(found) if found < OLDEST => {
+                let what = format!("nats-server is {}, expected 2.9 or newer", server.version);
+                Check::fault("nats server version", Fault::new(error::SERVER_VERSION, what).hint("upgrade nats-server"))
+            }
+            _ => Check::good("nats server version", server.version.clone()),
+        });
+        let api = Api::new(&connection, nats.js_prefix(), nats.connect_timeout);
+        match jetstream(&api, &nats.js_prefix()).await {
+            Ok(check) => checks.extend(check),
+            Err(check) => {
+                checks.push(check);
+                return checks;
+            }
         }
-        _ => Check::good("nats server version", server.version.clone()),
-    });
-    let api = Api::new(&connection, nats.js_prefix(), nats.connect_timeout);
-    match jetstream(&api, &nats.js_prefix()).await {
-        Ok(check) => checks.extend(check),
-        Err(check) => {
-            checks.push(check);
-            return checks;
+        let name = format!("stream {:?}", options.stream);
+        let info = match api.stream_info(&options.stream).await {
+            Ok(info) => info,
+            Err(failed) => {
+                checks.push(Check::fault(name, failed.fault("read the stream", &options.stream)));
+                checks.extend(overlaps(&api, options).await);
+                return checks;
+            }
+        };
+        let state = &info.state;
+        checks.push(Check::good(
+            name,
+            format!("{} messages, {} bytes, last sequence {}", state.messages, state.bytes, state.last_seq),
+        ));
+        checks.extend(subjects(&info, options, nats.inbox_prefix.as_deref()));
+        checks.extend(overlaps(&api, options).await);
+        checks.push(mode(&server.version, &info, options));
+        checks.extend(settings(&info, options));
+        if !info.config.no_ack && !info.config.sealed {
+            checks.push(permission::check(&server.version, nats, &options.subject_space).await);
         }
-    }
-    let name = format!("stream {:?}", options.stream);
-    let info = match api.stream_info(&options.stream).await {
-        Ok(info) => info,
-        Err(failed) => {
-            checks.push(Check::fault(name, failed.fault("read the stream", &options.stream)));
-            checks.extend(overlaps(&api, options).await);
-            return checks;
-        }
-    };
-    let state = &info.state;
-    checks.push(Check::good(
-        name,
-        format!("{} messages, {} bytes, last sequence {}", state.messages, state.bytes, state.last_seq),
-    ));
-    checks.extend(subjects(&info, options, nats.inbox_prefix.as_deref()));
-    checks.extend(overlaps(&api, options).await);
-    checks.push(mode(&server.version, &info, options));
-    checks.extend(settings(&info, options));
-    if !info.config.no_ack && !info.config.sealed {
-        checks.push(permission::check(&server.version, nats, &options.subject_space).await);
-    }
-    checks
+        checks
+    })
 }
 
 /// Finds an account without JetStream. A user who is not allowed to read the account's information may still be able to publish.

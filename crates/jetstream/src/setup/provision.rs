@@ -1,6 +1,7 @@
 //! Creates the stream if it does not exist.
 
 use async_nats::Client;
+use futures_util::future::BoxFuture;
 use serde::Serialize;
 use waljet_fault::{Action, Fault};
 
@@ -95,13 +96,15 @@ pub enum Outcome {
 /// # Errors
 ///
 /// Any fault of the connection, or JetStream is off.
-pub async fn check_init(nats: &NatsOptions, options: &StreamOptions) -> Result<(), Fault> {
-    let client = crate::connect::client::connect(nats).await?;
-    let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
-    match api.stream_info(&options.stream).await {
-        Ok(_) | Err(ApiError::Broker { err_code: 10059, .. }) => Ok(()),
-        Err(error) => Err(error.fault("look for the stream", &options.stream)),
-    }
+pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Result<(), Fault>> {
+    Box::pin(async move {
+        let client = crate::connect::client::connect(nats).await?;
+        let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
+        match api.stream_info(&options.stream).await {
+            Ok(_) | Err(ApiError::Broker { err_code: 10059, .. }) => Ok(()),
+            Err(error) => Err(error.fault("look for the stream", &options.stream)),
+        }
+    })
 }
 
 /// Creates the stream if it does not exist. An existing one is never changed.
@@ -109,11 +112,13 @@ pub async fn check_init(nats: &NatsOptions, options: &StreamOptions) -> Result<(
 /// # Errors
 ///
 /// Any fault of the connection, and the broker's reason for not creating it.
-pub async fn init(nats: &NatsOptions, options: &StreamOptions) -> Result<Vec<Done>, Fault> {
-    let client = crate::connect::client::connect(nats).await?;
-    let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
-    let outcome = create(&client, &api, options).await?;
-    Ok(vec![Done { what: format!("stream {:?}", options.stream), outcome }])
+pub fn init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Result<Vec<Done>, Fault>> {
+    Box::pin(async move {
+        let client = crate::connect::client::connect(nats).await?;
+        let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
+        let outcome = create(&client, &api, options).await?;
+        Ok(vec![Done { what: format!("stream {:?}", options.stream), outcome }])
+    })
 }
 
 async fn create(client: &Client, api: &Api, options: &StreamOptions) -> Result<Outcome, Fault> {

@@ -7,28 +7,23 @@ use std::time::Duration;
 
 use async_nats::{Client, HeaderMap, Request};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use serde_json::json;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
 use waljet_fault::Fault;
+use waljet_stream::{Cursor, Part, Refused, Selection};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
-use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::limits;
-use crate::read::scan::place;
 use crate::setup::provision::{Done, Outcome};
+use crate::{error, read};
 
 /// How long a write waits for its acknowledgement.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of values in one request.
-const BATCH: usize = 256;
-
-/// How long a read waits for the next value.
-const SILENCE: Duration = Duration::from_secs(5);
+const BATCH: u64 = 256;
 
 /// A bucket, and the connection to it.
 #[derive(Debug)]
@@ -195,73 +190,41 @@ impl Bucket {
         &self,
         filter: &str,
         missing: impl FnOnce() -> Fault,
-        each: impl FnMut(Value),
+        mut each: impl FnMut(Value),
     ) -> Result<(), Fault> {
         let (api, stream, subject) = (self.api().await?.1, self.stream(), self.subject(filter));
         let failed = |error: ApiError| error.fault("read the bucket", &stream);
-        // A replica that lacks the latest changes may serve the consumer. So only the leader's last message shows that everything was
-        // read.
-        let last = match api.last_message(&stream, &subject).await {
-            Ok(Some(last)) => last.sequence,
+        let mut from = match api.next_value(&stream, &subject, 1).await {
+            Ok(Some((first, ..))) => first,
             Ok(None) => return Ok(()),
             Err(ApiError::Broker { err_code: 10059, .. }) => return Err(missing()),
             Err(error) => return Err(failed(error)),
         };
-        let config = json!({
-            "deliver_policy": "all", "ack_policy": "none", "replay_policy": "instant", "filter_subject": subject,
-            "mem_storage": true, "num_replicas": 1, "inactive_threshold": 30_000_000_000_u64,
-        });
-        let (consumer, pending) = match api.create_consumer(&stream, &config).await {
-            Ok(created) => created,
-            // The account may allow no more consumers, or not this kind.
-            Err(ApiError::Broker { .. }) => return self.singly(&api, &subject, last, each).await.map_err(failed),
-            Err(error) => return Err(failed(error)),
-        };
-        let result = self.pull(&api, &consumer, pending, last, each).await;
-        // If this fails, the server removes it after a while.
-        let _ = api.delete_consumer(&stream, &consumer).await;
-        result
-    }
-
-    /// Requests each value up to a sequence.
-    async fn singly(&self, api: &Api, filter: &str, last: u64, mut each: impl FnMut(Value)) -> Result<(), ApiError> {
-        let (stream, mut next) = (self.stream(), 1);
-        while let Some((sequence, subject, value)) = api.next_value(&stream, filter, next).await? {
-            if sequence > last {
-                break;
-            }
-            each(Value { key: key(&subject), sequence, value: value.into() });
-            next = sequence + 1;
-        }
-        Ok(())
-    }
-
-    async fn pull(
-        &self,
-        api: &Api,
-        consumer: &str,
-        mut pending: u64,
-        last: u64,
-        mut each: impl FnMut(Value),
-    ) -> Result<(), Fault> {
-        let stream = self.stream();
-        let silent = || Fault::new(error::TIMEOUT, format!("read the bucket {:?}: no more values arrived", self.name));
-        let mut reached = 0;
-        while pending > 0 || reached < last {
-            let mut batch = api.next_messages(&stream, consumer, BATCH, SILENCE).await?;
-            let before = reached;
-            for _ in 0..BATCH {
-                let Ok(Some(message)) = timeout(SILENCE * 2, batch.next()).await else { return Err(silent()) };
-                let Some((sequence, left)) = message.reply.as_deref().and_then(place) else { break };
-                (reached, pending) = (sequence, left);
-                each(Value { key: key(&message.subject), sequence, value: message.payload });
-                if pending == 0 && reached >= last {
+        // A replica that lacks the latest changes may serve the consumer. Only the leader knows which is the last one.
+        let last = api.last_message(&stream, &subject).await.map_err(failed)?;
+        let selection = Selection { stream: &stream, filters: std::slice::from_ref(&subject), from, part: Part::Whole };
+        match Box::pin(Cursor::open(&api.requests(), selection, BATCH)).await {
+            Ok(mut cursor) => {
+                while cursor.pending() > 0
+                    && let Ok(Some(message)) = cursor.next().await
+                {
+                    let sequence = message.position.sequence;
+                    each(Value { key: key(&message.subject), sequence, value: message.payload });
+                    from = sequence + 1;
+                }
+                let is_complete = cursor.pending() == 0 && last.is_some_and(|last| last.sequence < from);
+                Box::pin(cursor.close()).await;
+                if is_complete {
                     return Ok(());
                 }
             }
-            if reached == before {
-                return Err(silent());
-            }
+            // The account may allow no more consumers, or not this kind.
+            Err(Refused::Answered(..)) => {}
+            Err(refused) => return Err(read::failed(refused, &stream)),
+        }
+        while let Some((sequence, subject, value)) = api.next_value(&stream, &subject, from).await.map_err(failed)? {
+            each(Value { key: key(&subject), sequence, value: value.into() });
+            from = sequence + 1;
         }
         Ok(())
     }

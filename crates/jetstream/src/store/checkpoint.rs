@@ -1,5 +1,6 @@
 //! Stores the checkpoint as a key in a JetStream bucket, for roles that are not allowed to write to the database.
 
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Check, Fault};
@@ -64,21 +65,23 @@ impl CheckpointBucket {
     /// # Errors
     ///
     /// Any fault of the connection, and the broker's reason for not creating it.
-    pub async fn init(&self, options: &StreamOptions) -> Result<Done, Fault> {
-        self.bucket.init(options).await
+    pub fn init<'a>(&'a self, options: &'a StreamOptions) -> BoxFuture<'a, Result<Done, Fault>> {
+        Box::pin(async move { self.bucket.init(options).await })
     }
 
     /// Checks whether the checkpoint can be read.
-    pub async fn check(&self) -> Check {
-        let place = format!("key {:?} of bucket {CHECKPOINT_BUCKET:?}", self.key);
-        match self.load().await {
-            Ok(Some(found)) => Check::good("checkpoint", format!("{place} is at {}", found.confirmed.lsn)),
-            Ok(None) => Check::good("checkpoint", format!("{place} does not exist yet")),
-            Err(fault) if fault.code == CHECKPOINT_MISSING => {
-                Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
+    pub fn check(&self) -> BoxFuture<'_, Check> {
+        Box::pin(async move {
+            let place = format!("key {:?} of bucket {CHECKPOINT_BUCKET:?}", self.key);
+            match self.load().await {
+                Ok(Some(found)) => Check::good("checkpoint", format!("{place} is at {}", found.confirmed.lsn)),
+                Ok(None) => Check::good("checkpoint", format!("{place} does not exist yet")),
+                Err(fault) if fault.code == CHECKPOINT_MISSING => {
+                    Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
+                }
+                Err(fault) => Check::fault("checkpoint", fault),
             }
-            Err(fault) => Check::fault("checkpoint", fault),
-        }
+        })
     }
 
     /// Reads the key with its sequence, 0 if it does not exist.
