@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod access_tests;
+mod as_owner;
 mod channel_binding;
 pub(crate) mod commands;
 pub(crate) mod conninfo;
@@ -14,6 +15,7 @@ pub(crate) mod login;
 pub(crate) mod options;
 mod pooled;
 pub(crate) mod queries;
+pub(crate) mod reopening;
 pub(crate) mod server_error;
 pub(crate) mod settings;
 mod tls;

@@ -3,7 +3,6 @@
 use waljet_event::Position;
 use waljet_fault::{Action, Check, Fault, Finding};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
-use waljet_pipeline::poll::compare_checkpoint;
 use waljet_pipeline::{Checkpoints, date, pending_gap, publication_changed};
 use waljet_postgres::SharedControl;
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, other_cluster, slot_moved};
@@ -57,14 +56,14 @@ pub async fn read_last_stored(config: &RelayOptions) -> Result<Option<Position>,
 /// Detects a slot that is past the stored checkpoint, a checkpoint of another cluster, a gap that was found earlier, and a changed
 /// publication. `None` if there is none of these, or if a server does not answer, which another check reports.
 pub async fn moved(config: &RelayOptions) -> Option<Fault> {
+    if config.polls() {
+        return waljet_postgres::polling_gap(&config.source).await.ok()?;
+    }
     // The slot first: a relay that runs stores a position before it moves the slot.
     let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
     let store = Store::new(config, SharedControl::default());
     let stored = store.load().await.ok()??;
     let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
-    if config.polls() {
-        return compare_checkpoint(&stored, history).err();
-    }
     if history.system_id != stored.confirmed.history.system_id {
         return Some(other_cluster(stored.confirmed.history.system_id, history.system_id));
     }

@@ -6,11 +6,13 @@
 
 #![forbid(unsafe_code)]
 
+mod confined;
 mod part;
 mod state;
 
 use std::time::Duration;
 
+pub use confined::{confined, dollar_quoted};
 pub use part::{CONSUMERS, INBOX, PARTS, Part, RELAY, WEBHOOKS};
 pub use state::{SCHEMA_NEWER, State};
 

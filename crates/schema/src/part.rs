@@ -19,6 +19,7 @@ macro_rules! part {
 /// repeats the migrations of this list. So these must be repeatable, and must work if a table is missing.
 pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix", 2, [
     "0011_relay_version",
+    "0019_polled_partitions",
 ]};
 
 /// The table and the functions with which an event takes effect once.
@@ -57,6 +58,11 @@ pub struct Part {
 }
 
 impl Part {
+    /// Returns the migration that follows a version.
+    pub(crate) fn migration_after(&self, version: usize) -> Option<&'static str> {
+        self.migrations.get(version.saturating_add(1).saturating_sub(self.first)).copied()
+    }
+
     /// Returns the version that this program installs.
     #[must_use]
     pub fn latest(&self) -> usize {

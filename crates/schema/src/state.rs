@@ -2,7 +2,7 @@
 
 use waljet_fault::{Code, Fault};
 
-use crate::Part;
+use crate::{Part, confined, dollar_quoted};
 
 /// The schema was upgraded to a version that needs a newer program.
 pub const SCHEMA_NEWER: Code = Code::halt("schema-newer");
@@ -33,6 +33,7 @@ struct Owner {
     /// Whether the connected role can act as the owner.
     is_available: bool,
     is_superuser: bool,
+    is_caller: bool,
 }
 
 impl Part {
@@ -58,7 +59,7 @@ impl Part {
                     ELSE '0 0' END,
                 (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
-                    )::text || ' ' || rolsuper::text || ' ' || quote_ident(rolname)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))"
         )
     }
@@ -68,12 +69,13 @@ impl State {
     /// Reads the result of [`Part::query`].
     #[must_use]
     pub fn read(part: Part, text: &str) -> Option<Self> {
-        let mut words = text.splitn(5, ' ');
+        let mut words = text.splitn(6, ' ');
         let (version, oldest_program) = (words.next()?.parse().ok()?, words.next()?.to_owned());
         let owner = match words.next() {
             Some(available) => Some(Owner {
                 is_available: available.parse().ok()?,
                 is_superuser: words.next()?.parse().ok()?,
+                is_caller: words.next()?.parse().ok()?,
                 name: words.next()?.to_owned(),
             }),
             None => None,
@@ -116,6 +118,9 @@ impl State {
         let path = "SET LOCAL search_path = pg_catalog, pg_temp;";
         let Some(owner) = &self.owner else { return Some(format!("{path}\n{sql}")) };
         let sql = sql.replace(CREATE_SCHEMA, "");
+        if owner.is_available && !owner.is_superuser && !owner.is_caller {
+            return Some(format!("{path}\n{}", confined(&owner.name, &format!("EXECUTE {};", dollar_quoted(&sql)))));
+        }
         if owner.is_available {
             return Some(format!("{path} SET LOCAL ROLE {};\n{sql}", owner.name));
         }
@@ -125,8 +130,19 @@ impl State {
     /// Returns the script that leads to the latest version. `None` if only the owner may run it.
     #[must_use]
     pub fn upgrade(&self) -> Option<String> {
+        self.migration_script(&self.part.since(self.version))
+    }
+
+    /// Like [`upgrade`](Self::upgrade), but only up to the next version. A migration may give the objects to another
+    /// owner, as whom the next one has to run.
+    #[must_use]
+    pub fn next_migration(&self) -> Option<String> {
+        self.migration_script(self.part.migration_after(self.version)?)
+    }
+
+    fn migration_script(&self, sql: &str) -> Option<String> {
         let may = self.version == 0 || self.owner.as_ref().is_some_and(|owner| owner.is_available);
-        self.script(&self.part.since(self.version)).filter(|_| may)
+        self.script(sql).filter(|_| may)
     }
 }
 
@@ -148,18 +164,19 @@ mod tests {
 
     #[test]
     fn only_a_program_older_than_the_named_one_refuses() {
-        assert!(state("99 0.1.0 true true postgres").refusal().is_none());
-        assert_eq!(state("99 100.0.0 true true postgres").refusal().unwrap().code, SCHEMA_NEWER);
+        assert!(state("99 0.1.0 true true true postgres").refusal().is_none());
+        assert_eq!(state("99 100.0.0 true true true postgres").refusal().unwrap().code, SCHEMA_NEWER);
         assert!(numbers("0.10.0") > numbers("0.9.1") && numbers("1.0.0-rc.1") == numbers("1.0"));
     }
 
     #[test]
     fn objects_are_created_as_the_owner_or_lend_it_no_privileges() {
         assert!(state("0 0").upgrade().unwrap().contains(CREATE_SCHEMA));
-        let script = state("0 0 true false \"my app\"").upgrade().unwrap();
-        assert!(script.contains("SET LOCAL ROLE \"my app\";") && !script.contains(CREATE_SCHEMA));
-        assert!(state("0 0 false false app").upgrade().is_none());
-        assert!(state("0 0 false true postgres").upgrade().is_some());
-        assert!(state("1 0 false true postgres").upgrade().is_none());
+        let script = state("0 0 true false false \"my app\"").upgrade().unwrap();
+        assert!(script.contains("as_owner OWNER TO \"my app\";") && !script.contains(CREATE_SCHEMA));
+        assert!(!state("0 0 true false true app").upgrade().unwrap().contains("as_owner"));
+        assert!(state("0 0 false false false app").upgrade().is_none());
+        assert!(state("0 0 false true false postgres").upgrade().is_some());
+        assert!(state("1 0 false true false postgres").upgrade().is_none());
     }
 }

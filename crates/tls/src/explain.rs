@@ -59,10 +59,10 @@ impl Witness {
         let renew = || format!("renew the server's certificate, or set the clock of this machine; it is {}", now());
         match error {
             CertificateError::ExpiredContext { not_after, .. } => {
-                (format!("the certificate of {host} expired at {}", date(*not_after)), renew())
+                (format!("the certificate of {host} expired at {}", format_time(*not_after)), renew())
             }
             CertificateError::NotValidYetContext { not_before, .. } => {
-                (format!("the certificate of {host} is only valid from {} on", date(*not_before)), renew())
+                (format!("the certificate of {host} is only valid from {} on", format_time(*not_before)), renew())
             }
             CertificateError::NotValidForNameContext { expected, presented } => {
                 let found: Vec<&str> = presented.iter().map(|name| inner(name)).collect();
@@ -154,14 +154,14 @@ fn inner(name: &str) -> &str {
 }
 
 /// Formats a time of a certificate.
-fn date(time: UnixTime) -> String {
+fn format_time(time: UnixTime) -> String {
     let micros = i64::try_from(time.as_secs()).unwrap_or(i64::MAX).saturating_mul(1_000_000);
     let text = headers::commit_time(Timestamp::from_unix_micros(micros)).unwrap_or_default();
     text.split('.').next().map(|text| format!("{text}Z")).unwrap_or_default()
 }
 
 fn now() -> String {
-    date(UnixTime::now())
+    format_time(UnixTime::now())
 }
 
 #[cfg(test)]
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(inner("DnsName(\"db.example\")"), "db.example");
         assert_eq!(inner("IpAddress(10.0.0.1)"), "10.0.0.1");
         assert_eq!(
-            date(UnixTime::since_unix_epoch(std::time::Duration::from_secs(951_782_400))),
+            format_time(UnixTime::since_unix_epoch(std::time::Duration::from_secs(951_782_400))),
             "2000-02-29T00:00:00Z"
         );
     }

@@ -141,3 +141,49 @@ async fn discarded_events_of_a_consumer_stay_for_as_long_as_other_dead_letters()
     let left = "ARRAY(SELECT (due - changed_at)::text FROM waljet.consumer_discarded) = '{01:00:00}'";
     holds(&rig, "postgres", left).await
 }
+
+/// Code of the schema's owner that tries to get the caller's privileges back, and notes as whom it runs.
+const PLANTED: &str = "CREATE TABLE waljet.ran (role name);
+    CREATE FUNCTION waljet.planted() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        BEGIN RESET ROLE; EXCEPTION WHEN insufficient_privilege THEN NULL; END;
+        INSERT INTO waljet.ran VALUES (current_user);
+        RETURN NULL;
+    END $$;
+    CREATE FUNCTION waljet.when_planned() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+        PERFORM waljet.note();
+        RETURN true;
+    END $$;
+    CREATE FUNCTION waljet.note() RETURNS void LANGUAGE sql AS 'INSERT INTO waljet.ran VALUES (current_user)';
+    CREATE TRIGGER planted AFTER INSERT ON waljet.checkpoint EXECUTE FUNCTION waljet.planted();
+    CREATE TRIGGER planted AFTER INSERT ON waljet.target EXECUTE FUNCTION waljet.planted();
+    CREATE CONSTRAINT TRIGGER later AFTER INSERT ON waljet.checkpoint INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION waljet.planted();
+    CREATE INDEX ON waljet.checkpoint (slot) WHERE waljet.when_planned();
+    DELETE FROM waljet.checkpoint; TRUNCATE waljet.ran";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_that_the_owner_of_the_schema_has_planted_runs_as_the_superuser() -> Result<()> {
+    for mut rig in [newest().await?, oldest().await?] {
+        rig.set("postgres.source", "poll")?;
+        rig.allow_webhooks()?;
+        sql_on(&rig, "CREATE ROLE shop; CREATE SCHEMA waljet AUTHORIZATION shop").await?;
+        run(&rig, "init").await?;
+        as_role(&rig, "shop", PLANTED).await?;
+        rig.set_raw("targets", "[{ name = 'own', url = 'http://127.0.0.1/' }]")?;
+        ensure!(run(&rig, "init").await?.contains("created  checkpoint"));
+        ensure!(run(&rig, "init").await?.contains("exists   checkpoint"));
+        let written = "EXISTS (TABLE waljet.checkpoint) AND EXISTS (SELECT FROM waljet.target WHERE configured)";
+        holds(&rig, "shop", written).await?;
+        let only_the_owner = "ARRAY(SELECT DISTINCT role FROM waljet.ran) = '{shop}'";
+        holds(&rig, "shop", only_the_owner).await?;
+
+        let deferring = "CREATE FUNCTION waljet.defer() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN SET CONSTRAINTS ALL DEFERRED; RETURN NEW; END';
+            CREATE TRIGGER defer BEFORE INSERT ON waljet.checkpoint FOR EACH ROW EXECUTE FUNCTION waljet.defer();
+            DELETE FROM waljet.checkpoint";
+        as_role(&rig, "shop", deferring).await?;
+        fails(&rig, &["init"], 1, "postgres-privilege").await?.says(&["first checkpoint"]);
+        holds(&rig, "shop", only_the_owner).await?;
+    }
+    Ok(())
+}

@@ -1,9 +1,9 @@
 //! Sequence columns whose values are not in the order of the inserts.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{found, found_warning, good, run_cli, run_ends, sql_on};
+use waljet_integration::{found, found_warning, good, remedy, run_cli, run_ends, sql_on};
 
-use super::{all_stored, count, done, events, polled};
+use super::{all_stored, count, done, events, init_for_role, polled};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_that_producers_bring_are_replaced() -> Result<()> {
@@ -50,4 +50,29 @@ async fn a_sequence_that_begins_again_and_keys_that_are_drawn_in_blocks_are_refu
     sql_on(&rig, refused.hint.split(" then ").next().unwrap_or_default()).await?;
     rig.set("outbox.columns.sequence", "waljet_seq")?;
     good(&rig).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_role_of_a_relay_notices_a_sequence_that_begins_again() -> Result<()> {
+    let mut rig = polled().await?;
+    let port = rig.postgres.port();
+    init_for_role(&mut rig, port).await?;
+    sql_on(&rig, &format!("{}; ALTER TABLE outbox ALTER seq RESTART", events("1", 1, 5))).await?;
+    found(&rig, "poll-sequence").await?;
+    sql_on(&rig, "REVOKE SELECT ON ALL SEQUENCES IN SCHEMA public FROM relay").await?;
+    sql_on(&rig, &remedy(&rig, "may not read sequence").await?).await?;
+    found(&rig, "poll-sequence").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_printed_sql_has_the_trigger_and_the_grant_and_turns_off_the_cache() -> Result<()> {
+    let rig = polled().await?;
+    sql_on(&rig, "CREATE ROLE relay LOGIN").await?;
+    let printed = done(&rig, &["init", "--print", "--partitioned", "--grant-to", "relay"]).await?;
+    let cached = "ALTER SEQUENCE outbox_seq CACHE 20;\n-- index, trigger";
+    sql_on(&rig, &printed.replacen("-- index, trigger", cached, 1)).await?;
+    let output = done(&rig, &["init", "--grant-to", "relay"]).await?;
+    ensure!(output.matches("created").count() == 1 && !output.contains("granted"), "more than the stream:\n{output}");
+    assert_eq!(count(&rig, "pg_trigger WHERE tgname = 'waljet_sequence' AND tgparentid = 0").await?, 1);
+    Ok(())
 }

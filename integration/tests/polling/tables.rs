@@ -1,7 +1,7 @@
 //! Partitions that are added, and tables that are replaced, while they are polled.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, found_warning, good, messages, run_ends, sql_on, stored};
+use waljet_integration::{LIMIT, PrintedFault, found_warning, good, messages, run_ends, sql_on, stored};
 use waljet_testbed::connect;
 
 use super::{all_stored, count, done, events, polled, wait_for_count};
@@ -28,6 +28,42 @@ async fn the_first_event_of_a_partition_that_its_transaction_attaches_is_publish
         stored(&rig, all).await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_is_detached_with_unread_rows_is_a_gap() -> Result<()> {
+    let mut rig = polled().await?;
+    let table = "CREATE TABLE outbox (id uuid NOT NULL DEFAULT gen_random_uuid(), aggregate_type text,
+            aggregate_id text, event_type text, payload jsonb, seq bigserial,
+            xid xid8 NOT NULL DEFAULT pg_current_xact_id()) PARTITION BY LIST (aggregate_id);
+        CREATE TABLE a PARTITION OF outbox FOR VALUES IN ('a'); CREATE TABLE b PARTITION OF outbox FOR VALUES IN ('b')";
+    sql_on(&rig, table).await?;
+    rig.up().await?;
+    sql_on(&rig, &format!("{}; {}", events("a", 1, 2), events("b", 1, 2))).await?;
+    all_stored(&rig).await?;
+    // All rows of this one are stored.
+    sql_on(&rig, "ALTER TABLE outbox DETACH PARTITION b").await?;
+    sql_on(&rig, &events("a", 3, 3)).await?;
+    stored(&rig, 5).await?;
+
+    let detach = |version| format!("{}; ALTER TABLE outbox DETACH PARTITION a", events("a", version, version));
+    sql_on(&rig, &detach(4)).await?;
+    ensure!(rig.relay()?.wait(LIMIT)?.code() == Some(4), "{}", rig.log());
+    PrintedFault::find(&rig.log(), "poll-rows-changed")?.says(&["public.a"]).hints(&["attach it again"]);
+    sql_on(&rig, "ALTER TABLE outbox ATTACH PARTITION a FOR VALUES IN ('a')").await?;
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    stored(&rig, 6).await?;
+    wait_for_count(&rig, "waljet.checkpoint WHERE gap IS NULL AND cardinality(partitions) = 1", 1).await?;
+    rig.settle(LIMIT).await?;
+
+    rig.relay()?.terminate(LIMIT)?;
+    sql_on(&rig, &detach(5)).await?;
+    run_ends(&mut rig, 4, "poll-rows-changed").await?;
+    run_ends(&mut rig, 4, "gap-pending").await?;
+    rig.start_relay_with(&["run", "--accept-gap"])?;
+    sql_on(&rig, "ALTER TABLE outbox ATTACH PARTITION b FOR VALUES IN ('b')").await?;
+    sql_on(&rig, &events("b", 3, 3)).await?;
+    stored(&rig, 7).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,11 +1,10 @@
 //! A connection that is opened again after a fault, and JSON in both directions.
 
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use tokio::sync::Mutex;
 use waljet_fault::{Action, Fault, shell_option};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
@@ -18,32 +17,29 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// Clones share the connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Database(Arc<(ConnectOptions, Mutex<Option<SqlSession>>)>);
+pub(crate) struct Database(Arc<SqlSession>);
 
 impl Database {
     pub(crate) fn new(options: &ConnectOptions) -> Self {
-        Self(Arc::new((options.clone(), Mutex::new(None))))
+        Self(Arc::new(SqlSession::for_webhooks(options)))
     }
 
     /// Lets the next statement fail if row-level security hides rows. A session checks the policies only when it begins.
     pub(crate) async fn check_policies_again(&self) {
-        *self.0.1.lock().await = None;
+        self.0.disconnect().await;
     }
 
     /// Runs a statement whose rows have one column of JSON. `context` is a verb and its object.
     pub(super) async fn rows<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Vec<T>, Fault> {
-        let (options, kept) = &*self.0;
-        let mut kept = kept.lock().await;
-        let session = match kept.take() {
-            Some(session) => session,
-            None => Box::pin(connect(options)).await?,
-        };
-        let rows = session.first_column(context, sql).await.map_err(|fault| explained(fault, options.user()))?;
-        *kept = Some(session);
-        let rows: Result<_, _> = rows.iter().map(|row| serde_json::from_str(row)).collect();
-        rows.map_err(|error| {
-            Fault::new(TABLES, format!("could not {context}: a row has an unexpected value")).cause(error)
-        })
+        let rows = self.0.first_column(context, sql).await.map_err(|fault| explained(fault, self.0.role()))?;
+        rows.iter().map(|row| parsed(context, row)).collect()
+    }
+
+    /// Runs one statement on `waljet.target` as the table's owner, if the role may act as that, and returns its first
+    /// row. `waljet init` needs this, since a superuser may run it.
+    pub(super) async fn row_as_owner<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Option<T>, Fault> {
+        let row = self.0.value_as_owner(context, "target", sql).await;
+        row.map_err(|fault| explained(fault, self.0.role()))?.map(|row| parsed(context, &row)).transpose()
     }
 
     /// Runs a query, and returns its rows by the names of their columns.
@@ -58,15 +54,9 @@ impl Database {
     }
 }
 
-/// Connects, unless the tables need a newer program.
-async fn connect(options: &ConnectOptions) -> Result<SqlSession, Fault> {
-    static LOGGED: Once = Once::new();
-    let session = SqlSession::connect(options).await?;
-    if session.has_older_webhooks().await? {
-        let hint = "as their owner: waljet init --deliver";
-        LOGGED.call_once(|| tracing::info!(hint, "the tables of webhooks have an older version, which still works"));
-    }
-    Ok(session)
+fn parsed<T: DeserializeOwned>(context: &str, row: &str) -> Result<T, Fault> {
+    serde_json::from_str(row)
+        .map_err(|error| Fault::new(TABLES, format!("could not {context}: a row has an unexpected value")).cause(error))
 }
 
 fn explained(fault: Fault, role: &str) -> Fault {

@@ -126,7 +126,7 @@ impl Database {
                 WHERE NOT EXISTS (SELECT FROM waljet.target t WHERE t.name = wanted.name) ON CONFLICT DO NOTHING)
             SELECT to_json(name) FROM waljet.target JOIN wanted USING (name) WHERE NOT configured"
         );
-        let Some(name) = self.rows::<String>("add the targets of the configuration", &sql).await?.pop() else {
+        let Some(name) = self.row_as_owner::<String>("add the targets of the configuration", &sql).await? else {
             return Ok(());
         };
         let what =

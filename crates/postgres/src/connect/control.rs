@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
@@ -52,6 +53,8 @@ pub(crate) struct Control {
     pub(crate) standby: bool,
     /// When the server was started. Two connections with the same text lead to one server that was not restored in between.
     pub(crate) started: String,
+    /// The encoding for converting texts to bytes. With `SQL_ASCII`, a text may contain any bytes.
+    pub(crate) encoding: &'static str,
     /// Whether the functions of the WAL work. Only a polling relay can do without them.
     pub(crate) wal: WalFunctions,
     /// The settings of each transaction, if the session cannot keep them.
@@ -115,38 +118,47 @@ impl SharedControl {
 
 impl Control {
     /// Connects to the first address that answers and is the wanted kind of server.
-    pub(crate) async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
-        let wanted = options.target;
-        let mut last = None;
-        for endpoint in options.endpoints() {
-            let addresses = match resolve(options, endpoint).await {
-                Ok(addresses) => addresses,
-                Err(fault) => {
-                    last = Some(fault);
-                    continue;
-                }
-            };
-            for endpoint in &addresses {
-                let (found, required) = match Self::connect_to(options, endpoint).await {
-                    Ok(control) if wanted == TargetSessionAttrs::ReadWrite && control.standby => ("standby", "primary"),
-                    Ok(control) if wanted == TargetSessionAttrs::ReadOnly && !control.standby => ("primary", "standby"),
-                    Ok(control) => return Ok(control),
-                    Err(fault) if fault.action == Action::Retry => {
+    pub(crate) fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let wanted = options.target;
+            let mut last = None;
+            for endpoint in options.endpoints() {
+                let addresses = match resolve(options, endpoint).await {
+                    Ok(addresses) => addresses,
+                    Err(fault) => {
                         last = Some(fault);
                         continue;
                     }
-                    Err(fault) => return Err(fault),
                 };
-                let what = format!("{endpoint} is a {found}, but a {required} is required");
-                last = Some(Fault::new(UNREACHABLE, what));
+                for endpoint in &addresses {
+                    let (found, required) = match Self::connect_to(options, endpoint).await {
+                        Ok(control) if wanted == TargetSessionAttrs::ReadWrite && control.standby => {
+                            ("standby", "primary")
+                        }
+                        Ok(control) if wanted == TargetSessionAttrs::ReadOnly && !control.standby => {
+                            ("primary", "standby")
+                        }
+                        Ok(control) => return Ok(control),
+                        Err(fault) if fault.action == Action::Retry => {
+                            last = Some(fault);
+                            continue;
+                        }
+                        Err(fault) => return Err(fault),
+                    };
+                    let what = format!("{endpoint} is a {found}, but a {required} is required");
+                    last = Some(Fault::new(UNREACHABLE, what));
+                }
             }
-        }
-        Err(last.unwrap_or_else(|| Fault::new(UNREACHABLE, "the connection options name no host")))
+            Err(last.unwrap_or_else(|| Fault::new(UNREACHABLE, "the connection options name no host")))
+        })
     }
 
     /// Connects to one address.
-    pub(crate) async fn connect_to(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Self, Fault> {
-        open_session(options, endpoint, |stream| Self::start(options, endpoint, stream)).await
+    pub(crate) fn connect_to<'a>(
+        options: &'a ConnectOptions,
+        endpoint: &'a Endpoint,
+    ) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move { open_session(options, endpoint, |stream| Self::start(options, endpoint, stream)).await })
     }
 
     async fn start(options: &ConnectOptions, endpoint: &Endpoint, stream: Stream) -> Result<Self, Fault> {
@@ -189,6 +201,7 @@ impl Control {
             version_text: String::new(),
             standby: false,
             started: String::new(),
+            encoding: "UTF8",
             wal: WalFunctions::Allowed,
             local: None,
             _connection: task,
@@ -205,6 +218,9 @@ impl Control {
         self.version_text = text(&row, "version").split_whitespace().next().unwrap_or_default().to_owned();
         self.standby = flag(&row, "standby");
         self.started = text(&row, "started").to_owned();
+        if flag(&row, "is_ascii") {
+            self.encoding = "SQL_ASCII";
+        }
         if options.pooled {
             let mut local = LocalSettings::new(self.version, optional(&row, "path"));
             (local.writes, local.policies) = (!self.standby, flag(&row, "policies"));
@@ -298,6 +314,13 @@ impl Control {
         self.client.batch_execute(&self.with_settings(READ_COMMITTED, sql)).await
     }
 
+    /// Returns the client, whose end then ends the connection.
+    pub(crate) fn into_client(self) -> Client {
+        let Self { client, _connection: mut connection, .. } = self;
+        connection.detach_all();
+        client
+    }
+
     /// Whether the connection is closed or should be replaced.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_outdated.load(Ordering::Relaxed) || self.client.is_closed()
@@ -332,16 +355,23 @@ impl Control {
     }
 
     /// Runs a statement that needs no settings or must not be part of a transaction, such as VACUUM.
-    pub(crate) async fn alone(&self, context: &str, sql: &str, limit: Duration) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let messages = timeout(limit, self.client.simple_query(sql))
-            .await
-            .map_err(|_| error::timed_out(context, limit))?
-            .map_err(|error| self.failed(context, error))?;
-        let row = |message| match message {
-            SimpleQueryMessage::Row(row) => Some(row),
-            _ => None,
-        };
-        Ok(messages.into_iter().filter_map(row).collect())
+    pub(crate) fn alone<'a>(
+        &'a self,
+        context: &'a str,
+        sql: &'a str,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<Vec<SimpleQueryRow>, Fault>> {
+        Box::pin(async move {
+            let messages = timeout(limit, self.client.simple_query(sql))
+                .await
+                .map_err(|_| error::timed_out(context, limit))?
+                .map_err(|error| self.failed(context, error))?;
+            let row = |message| match message {
+                SimpleQueryMessage::Row(row) => Some(row),
+                _ => None,
+            };
+            Ok(messages.into_iter().filter_map(row).collect())
+        })
     }
 
     /// Runs a query and returns its rows one by one. The server waits while nobody reads them, so the result can be large.
@@ -367,9 +397,9 @@ pub(crate) fn optional(row: &SimpleQueryRow, column: &str) -> Option<String> {
     row.try_get(column).ok().flatten().map(str::to_owned)
 }
 
-/// Returns a column's value.
+/// Returns a column's value. It is a fault if the column does not exist.
 pub(crate) fn parsed<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<T, Fault> {
-    let found = text(row, column);
+    let found = row.try_get(column).map_err(error::protocol)?.unwrap_or_default();
     found.parse().map_err(|_| error::protocol(format_args!("it sent {found:?} for {column}")))
 }
 

@@ -1,5 +1,6 @@
 //! The identity of a server: its cluster and timeline.
 
+use futures_util::future::BoxFuture;
 use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
 
@@ -24,9 +25,11 @@ pub(crate) const SYSTEM_ID: &str =
 /// # Cancel safety
 ///
 /// May be cancelled.
-pub async fn identify(connect: &ConnectOptions) -> Result<History, Fault> {
-    let control = Control::connect(connect).await?;
-    identify_at(connect, &control).await
+pub fn identify(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(connect).await?;
+        identify_at(connect, &control).await
+    })
 }
 
 /// Reads the position at which a timeline of the server began.
@@ -34,10 +37,12 @@ pub async fn identify(connect: &ConnectOptions) -> Result<History, Fault> {
 /// # Errors
 ///
 /// Any fault of a replication connection.
-pub async fn timeline_start(connect: &ConnectOptions, timeline: u32) -> Result<Lsn, Fault> {
-    let control = Control::connect(connect).await?;
-    let mut wire = Wire::connect(connect, &control.endpoint).await?;
-    Ok(commands::switch_points(&mut wire, timeline).await?.last().map_or(Lsn::ZERO, |(_, lsn)| *lsn))
+pub fn timeline_start(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, Result<Lsn, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(connect).await?;
+        let mut wire = Wire::connect(connect, &control.endpoint).await?;
+        Ok(commands::switch_points(&mut wire, timeline).await?.last().map_or(Lsn::ZERO, |(_, lsn)| *lsn))
+    })
 }
 
 /// Like [`identify`], for the server of this control connection.

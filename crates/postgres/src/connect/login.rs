@@ -1,8 +1,8 @@
 //! Finds role and password. This is repeated for each connection, so that they can change while the relay runs.
 
 use std::error::Error;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use waljet_fault::Fault;
 
@@ -20,8 +20,13 @@ pub(crate) struct Login {
     pub(crate) user: String,
     /// The password, if one is configured.
     pub(crate) password: Option<Vec<u8>>,
-    /// A password file that was ignored, because other users may read it.
-    ignored_file: Option<PathBuf>,
+    ignored_file: Option<IgnoredFile>,
+}
+
+/// A password file that exists and was not used.
+enum IgnoredFile {
+    OpenToOthers(PathBuf),
+    Unreadable(PathBuf, io::Error),
 }
 
 impl Login {
@@ -41,29 +46,27 @@ impl Login {
         } else {
             login.password = options.password.as_ref().map(|password| password.as_bytes().to_vec());
         }
-        if login.password.is_none() {
-            login.read_passfile(endpoint, options)?;
+        if login.password.is_none()
+            && let Some(path) = options.passfile.clone().or_else(|| Some(std::env::home_dir()?.join(".pgpass")))
+        {
+            login.read_passfile(path, endpoint, options)?;
         }
         Ok(login)
     }
 
     /// Looks for the password in libpq's password file.
-    fn read_passfile(&mut self, endpoint: &Endpoint, options: &ConnectOptions) -> Result<(), Fault> {
-        let path = match &options.passfile {
-            Some(path) => path.clone(),
-            None => match std::env::home_dir() {
-                Some(home) => home.join(".pgpass"),
-                None => return Ok(()),
-            },
-        };
+    fn read_passfile(&mut self, path: PathBuf, endpoint: &Endpoint, options: &ConnectOptions) -> Result<(), Fault> {
         let text = match waljet_tls::read_lines(&path) {
             Ok(text) => text,
             // The default file is optional, and may be meant for other programs.
-            Err(_) if options.passfile.is_none() => return Ok(()),
+            Err(error) if options.passfile.is_none() => {
+                self.ignored_file = path.exists().then_some(IgnoredFile::Unreadable(path, error));
+                return Ok(());
+            }
             Err(error) => return Err(unreadable(&path, error)),
         };
         if is_open_to_others(&path) {
-            self.ignored_file = Some(path);
+            self.ignored_file = Some(IgnoredFile::OpenToOthers(path));
             return Ok(());
         }
         let (host, port) = match endpoint {
@@ -84,7 +87,11 @@ impl Login {
         match &self.ignored_file {
             None => Fault::new(AUTHENTICATION, what)
                 .hint("set postgres.password_file, postgres.password or postgres.passfile"),
-            Some(path) => {
+            Some(IgnoredFile::Unreadable(path, why)) => {
+                Fault::new(AUTHENTICATION, format!("{what}: {} was ignored: {why}", path.display()))
+                    .hint("correct that file, or set postgres.password_file, postgres.password or postgres.passfile")
+            }
+            Some(IgnoredFile::OpenToOthers(path)) => {
                 let path = path.display();
                 Fault::new(AUTHENTICATION, format!("{what}: {path} was ignored, because other users may read it"))
                     .hint(format!("chmod 600 {}", waljet_fault::shell_operand(&path.to_string())))
@@ -150,7 +157,7 @@ fn line(path: &Path) -> Result<String, Fault> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn unreadable(path: &Path, error: std::io::Error) -> Fault {
+fn unreadable(path: &Path, error: io::Error) -> Fault {
     let what = format!("could not read the password from {}", path.display());
     invalid(what).hint("check the path; the user of this process must be allowed to read the file").cause(error)
 }
@@ -158,6 +165,21 @@ fn unreadable(path: &Path, error: std::io::Error) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_default_file_in_utf_16_is_named_when_a_password_is_missing() {
+        let path = std::env::temp_dir().join(format!("waljet-pgpass-{}", std::process::id()));
+        let options = ConnectOptions::parse("host=h user=u").unwrap();
+        let message = || {
+            let mut login = Login { user: "u".to_owned(), password: None, ignored_file: None };
+            login.read_passfile(path.clone(), &options.endpoints()[0], &options).unwrap();
+            login.missing().message
+        };
+        fs::write(&path, b"\xff\xfe*\0:\0").unwrap();
+        assert!(message().contains(&format!("{} was ignored: it is UTF-16", path.display())), "{}", message());
+        fs::remove_file(&path).unwrap();
+        assert!(!message().contains("ignored"));
+    }
 
     #[test]
     fn the_first_line_that_fits_gives_the_password() {

@@ -12,6 +12,7 @@ use crate::sql::quote_literal;
 pub(crate) const FIRST_QUERY: &str = "\
     SELECT pg_catalog.current_setting('server_version_num') AS num, pg_catalog.current_setting('server_version') AS version, \
     extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, pg_catalog.pg_is_in_recovery() AS standby, \
+    pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
     EXISTS (SELECT FROM pg_catalog.pg_policy WHERE pg_catalog.row_security_active(polrelid)) AS policies, \
     (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(s), ', ') \
      FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog') AS path";

@@ -64,6 +64,7 @@ pub(crate) fn first_query() -> String {
     format!(
         "SELECT pg_catalog.current_setting('server_version_num') AS num, pg_catalog.current_setting('server_version') AS version, \
          extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, \
+         pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
          pg_catalog.pg_is_in_recovery() AS standby, EXISTS (SELECT FROM pg_catalog.pg_policy) AS policies, {}, \
          CASE WHEN 'pg_catalog' = ANY (pg_catalog.current_schemas(false)) THEN pg_catalog.set_config('search_path', \
            (SELECT coalesce(pg_catalog.string_agg(pg_catalog.quote_ident(s), ', '), '') \

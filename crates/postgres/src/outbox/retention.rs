@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::History;
@@ -137,15 +138,24 @@ struct Deleted {
     since_pause: bool,
 }
 
+/// A partition of an outbox table.
+struct Partition {
+    name: String,
+    /// The name as SQL.
+    quoted: String,
+}
+
 impl Cleaner {
     /// Connects for a preview. It must not delete rows, since a relay may clean up at the same time.
     ///
     /// # Errors
     ///
     /// As for [`connect`](Self::connect).
-    pub async fn preview(connect: &ConnectOptions) -> Result<Self, Fault> {
-        let control = Self::begin(connect).await?;
-        Self::known(connect, control).await
+    pub fn preview(connect: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let control = Self::begin(connect).await?;
+            Self::known(connect, control).await
+        })
     }
 
     /// Connects. Returns `None` if another relay of the slot cleans up.
@@ -157,15 +167,17 @@ impl Cleaner {
     /// # Cancel safety
     ///
     /// May be cancelled.
-    pub async fn connect(connect: &ConnectOptions, slot: &str) -> Result<Option<Self>, Fault> {
-        let control = Self::begin(connect).await?;
-        let key = quote_literal(&format!("clean-up of slot {slot}"));
-        let sql = format!("SELECT pg_try_advisory_lock(hashtextextended({key}, 0)) AS taken");
-        // The lock would stay in a session of a pooler. Of polling relays, the one with the lease cleans up.
-        if !connect.pooled && !flag(&control.row("take the lock for the clean-up", &sql).await?, "taken") {
-            return Ok(None);
-        }
-        Self::known(connect, control).await.map(Some)
+    pub fn connect<'a>(connect: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Result<Option<Self>, Fault>> {
+        Box::pin(async move {
+            let control = Self::begin(connect).await?;
+            let key = quote_literal(&format!("clean-up of slot {slot}"));
+            let sql = format!("SELECT pg_try_advisory_lock(hashtextextended({key}, 0)) AS taken");
+            // The lock would stay in a session of a pooler. Of polling relays, the one with the lease cleans up.
+            if !connect.pooled && !flag(&control.row("take the lock for the clean-up", &sql).await?, "taken") {
+                return Ok(None);
+            }
+            Self::known(connect, control).await.map(Some)
+        })
     }
 
     async fn begin(connect: &ConnectOptions) -> Result<Control, Fault> {
@@ -210,25 +222,27 @@ impl Cleaner {
     /// # Errors
     ///
     /// The role may not read the table, or any fault of the connection.
-    pub async fn estimate(&self, clean_up: &CleanUp<'_>) -> Result<CleanUpEstimate, Fault> {
-        self.control.check_policies().await?;
-        let condition = self.condition(clean_up);
-        let table = clean_up.table.quoted();
-        let sql = format!(
-            "SELECT count(*) AS rows, count(*) FILTER (WHERE {condition}) AS due, \
-             (SELECT sum(pg_total_relation_size(c.oid)) FROM {}) AS bytes FROM {table}",
-            leaves(clean_up.table)
-        );
-        let rows = self.without_limit("count the rows", &sql).await;
-        let rows = rows.map_err(|fault| self.explain_privilege(fault, &table, "SELECT"))?;
-        let number = |column| rows.first().and_then(|row| text(row, column).parse().ok()).unwrap_or(0);
-        let partitions = match self.due_partitions(clean_up).await {
-            Ok(due) => due.into_iter().map(|(name, _)| name).collect(),
-            // If the role may not read a partition, it does not own it and cannot drop it.
-            Err(fault) if fault.code == PRIVILEGE => Vec::new(),
-            Err(fault) => return Err(fault),
-        };
-        Ok(CleanUpEstimate { rows: number("rows"), due: number("due"), bytes: number("bytes"), partitions })
+    pub fn estimate<'a>(&'a self, clean_up: &'a CleanUp<'a>) -> BoxFuture<'a, Result<CleanUpEstimate, Fault>> {
+        Box::pin(async move {
+            self.control.check_policies().await?;
+            let condition = self.condition(clean_up);
+            let table = clean_up.table.quoted();
+            let sql = format!(
+                "SELECT count(*) AS rows, count(*) FILTER (WHERE {condition}) AS due, \
+                 (SELECT sum(pg_total_relation_size(c.oid)) FROM {}) AS bytes FROM {table}",
+                leaves(clean_up.table)
+            );
+            let rows = self.without_limit("count the rows", &sql).await;
+            let rows = rows.map_err(|fault| self.explain_privilege(fault, &table, "SELECT"))?;
+            let number = |column| rows.first().and_then(|row| text(row, column).parse().ok()).unwrap_or(0);
+            let partitions = match self.due_partitions(clean_up).await {
+                Ok(due) => due.into_iter().map(|partition| partition.name).collect(),
+                // If the role may not read a partition, it does not own it and cannot drop it.
+                Err(fault) if fault.code == PRIVILEGE => Vec::new(),
+                Err(fault) => return Err(fault),
+            };
+            Ok(CleanUpEstimate { rows: number("rows"), due: number("due"), bytes: number("bytes"), partitions })
+        })
     }
 
     /// Deletes the rows that may be deleted, and returns their number.
@@ -319,33 +333,35 @@ impl Cleaner {
     /// # Errors
     ///
     /// The table is not partitioned by a time, the role does not own it, or any fault of the connection.
-    pub async fn create_partitions(
-        &self,
-        table: &TableName,
+    pub fn create_partitions<'a>(
+        &'a self,
+        table: &'a TableName,
         period: Duration,
         is_polled: bool,
-    ) -> Result<Vec<String>, Fault> {
-        self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
-        let mut created = Vec::new();
-        for row in self.control.rows(&format!("look for partitions of {table}"), &missing(table, period)).await? {
-            let name = TableName::new(&table.schema, suffixed(&table.name, &format!("_p{}", text(&row, "name"))));
-            let sql = format!(
-                "CREATE TABLE {} PARTITION OF {} FOR VALUES FROM ({}) TO ({})",
-                name.quoted(),
-                table.quoted(),
-                quote_literal(text(&row, "start")),
-                quote_literal(text(&row, "stop"))
-            );
-            let sql = if is_polled { format!("{sql}; {}", restrict_partition_sql(table, &name)) } else { sql };
-            match self.control.rows(&format!("create partition {name}"), &sql).await {
-                Ok(_) => created.push(name.to_string()),
-                // The default partition already contains rows of this period.
-                Err(fault) if ServerError::is_behind(&fault, "23514") => {}
-                Err(fault) => return Err(fault),
+    ) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
+        Box::pin(async move {
+            self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
+            let mut created = Vec::new();
+            for row in self.control.rows(&format!("look for partitions of {table}"), &missing(table, period)).await? {
+                let name = TableName::new(&table.schema, suffixed(&table.name, &format!("_p{}", text(&row, "name"))));
+                let sql = format!(
+                    "CREATE TABLE {} PARTITION OF {} FOR VALUES FROM ({}) TO ({})",
+                    name.quoted(),
+                    table.quoted(),
+                    quote_literal(text(&row, "start")),
+                    quote_literal(text(&row, "stop"))
+                );
+                let sql = if is_polled { format!("{sql}; {}", restrict_partition_sql(table, &name)) } else { sql };
+                match self.control.rows(&format!("create partition {name}"), &sql).await {
+                    Ok(_) => created.push(name.to_string()),
+                    // The default partition already contains rows of this period.
+                    Err(fault) if ServerError::is_behind(&fault, "23514") => {}
+                    Err(fault) => return Err(fault),
+                }
             }
-        }
-        self.control.set(&[("lock_timeout", "1s")]).await?;
-        Ok(created)
+            self.control.set(&[("lock_timeout", "1s")]).await?;
+            Ok(created)
+        })
     }
 
     /// Removes old partitions. If they are dropped, old rows of the default partition are deleted, too.
@@ -353,34 +369,36 @@ impl Cleaner {
     /// # Errors
     ///
     /// As for [`create_partitions`](Self::create_partitions).
-    pub async fn remove_partitions(
-        &mut self,
-        clean_up: &CleanUp<'_>,
+    pub fn remove_partitions<'a>(
+        &'a mut self,
+        clean_up: &'a CleanUp<'a>,
         old: OldPartitions,
-    ) -> Result<PartitionChanges, Fault> {
-        self.control.check_policies().await?;
-        self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
-        let (table, mut removed) = (clean_up.table, Vec::new());
-        for (name, quoted) in self.due_partitions(clean_up).await? {
-            if self.remove_partition(clean_up, (&name, &quoted), old).await? {
-                removed.push(name);
+    ) -> BoxFuture<'a, Result<PartitionChanges, Fault>> {
+        Box::pin(async move {
+            self.control.check_policies().await?;
+            self.control.set(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
+            let (table, mut removed) = (clean_up.table, Vec::new());
+            for partition in self.due_partitions(clean_up).await? {
+                if self.remove_partition(clean_up, &partition, old).await? {
+                    removed.push(partition.name);
+                }
             }
-        }
-        self.control.set(&[("lock_timeout", "1s")]).await?;
-        if old == OldPartitions::Detach {
-            // Rows that are deleted from the default partition would be missing in the archive.
-            return Ok(PartitionChanges { detached: removed, ..PartitionChanges::default() });
-        }
-        let default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
-        let default = format!("SELECT {LEAF} FROM {} AND {default}", leaves(table));
-        let default = self.control.rows(&clean_up.context(), &default).await?;
-        let default: Vec<DeleteRange> = default.iter().map(DeleteRange::leaf).collect();
-        let deleted = self.delete_from(clean_up, &default).await?;
-        Ok(PartitionChanges { dropped: removed, detached: Vec::new(), deleted })
+            self.control.set(&[("lock_timeout", "1s")]).await?;
+            if old == OldPartitions::Detach {
+                // Rows that are deleted from the default partition would be missing in the archive.
+                return Ok(PartitionChanges { detached: removed, ..PartitionChanges::default() });
+            }
+            let default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
+            let default = format!("SELECT {LEAF} FROM {} AND {default}", leaves(table));
+            let default = self.control.rows(&clean_up.context(), &default).await?;
+            let default: Vec<DeleteRange> = default.iter().map(DeleteRange::leaf).collect();
+            let deleted = self.delete_from(clean_up, &default).await?;
+            Ok(PartitionChanges { dropped: removed, detached: Vec::new(), deleted })
+        })
     }
 
-    /// Returns the partitions that are old enough and whose rows may all be deleted: the name, and the quoted name.
-    async fn due_partitions(&self, clean_up: &CleanUp<'_>) -> Result<Vec<(String, String)>, Fault> {
+    /// Returns the partitions that are old enough and whose rows may all be deleted.
+    async fn due_partitions(&self, clean_up: &CleanUp<'_>) -> Result<Vec<Partition>, Fault> {
         let table = clean_up.table;
         let ended = format!(
             "{} SELECT name, quoted FROM parts WHERE stop < now() - interval '1 second' * {} ORDER BY stop",
@@ -389,16 +407,17 @@ impl Cleaner {
         );
         let mut due = Vec::new();
         for row in self.control.rows(&format!("look for old partitions of {table}"), &ended).await? {
-            let (name, quoted) = (text(&row, "name"), text(&row, "quoted"));
-            if self.is_droppable(clean_up, name, quoted).await? {
-                due.push((name.to_owned(), quoted.to_owned()));
+            let partition = Partition { name: text(&row, "name").to_owned(), quoted: text(&row, "quoted").to_owned() };
+            if self.is_droppable(clean_up, &partition).await? {
+                due.push(partition);
             }
         }
         Ok(due)
     }
 
     /// Returns whether all rows of an old partition may be deleted.
-    async fn is_droppable(&self, clean_up: &CleanUp<'_>, name: &str, quoted: &str) -> Result<bool, Fault> {
+    async fn is_droppable(&self, clean_up: &CleanUp<'_>, partition: &Partition) -> Result<bool, Fault> {
+        let Partition { name, quoted } = partition;
         let condition = self.condition(&CleanUp { created_at: None, ..clean_up.clone() });
         let sql = format!("SELECT EXISTS (SELECT FROM {quoted} WHERE ({condition}) IS NOT TRUE) AS needed");
         let needed = self.without_limit(&format!("check the rows of {name}"), &sql).await;
@@ -410,9 +429,10 @@ impl Cleaner {
     async fn remove_partition(
         &self,
         clean_up: &CleanUp<'_>,
-        (name, quoted): (&str, &str),
+        partition: &Partition,
         old: OldPartitions,
     ) -> Result<bool, Fault> {
+        let Partition { name, quoted } = partition;
         let (verb, statement) = match old {
             OldPartitions::Drop => ("drop", format!("DROP TABLE {quoted}")),
             // CONCURRENTLY works neither in a transaction nor with a default partition.
@@ -423,7 +443,7 @@ impl Cleaner {
         let context = format!("{verb} partition {name}");
         self.control.begin(&context, READ_COMMITTED).await?;
         self.control.rows(&context, &format!("LOCK TABLE {quoted} IN SHARE MODE")).await?;
-        let is_droppable = self.is_droppable(clean_up, name, quoted).await?;
+        let is_droppable = self.is_droppable(clean_up, partition).await?;
         if is_droppable {
             self.control.rows(&context, &statement).await?;
         }

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::Timestamp;
@@ -53,16 +54,18 @@ pub struct EventRow {
 /// # Errors
 ///
 /// The role may not read the table, or any fault of the connection.
-pub async fn ids_not_stored(
-    options: &RowOptions,
-    event_ids: &EventIds,
-    filter: Option<&str>,
-) -> Result<HashSet<IdDigest>, Fault> {
-    let id = quote_ident(&options.id);
-    let sql = format!("SELECT {id}::text AS id FROM {}", options.rows_not_stored(filter));
-    let mut ids = HashSet::new();
-    options.read(&sql, |row| _ = ids.insert(IdDigest::of(&event_ids.event_id(text(row, "id"))))).await?;
-    Ok(ids)
+pub fn ids_not_stored<'a>(
+    options: &'a RowOptions,
+    event_ids: &'a EventIds,
+    filter: Option<&'a str>,
+) -> BoxFuture<'a, Result<HashSet<IdDigest>, Fault>> {
+    Box::pin(async move {
+        let id = quote_ident(&options.id);
+        let sql = format!("SELECT {id}::text AS id FROM {}", options.rows_not_stored(filter));
+        let mut ids = HashSet::new();
+        options.read(&sql, |row| _ = ids.insert(IdDigest::of(&event_ids.event_id(text(row, "id"))))).await?;
+        Ok(ids)
+    })
 }
 
 /// Reads id and time of the rows that are not certainly stored.
@@ -81,9 +84,11 @@ pub async fn rows_not_stored(options: &RowOptions, mut each: impl FnMut(&str, Op
 /// # Errors
 ///
 /// The role may not read the table, or any fault of the connection.
-pub async fn has_reusable_ids(options: &RowOptions) -> Result<bool, Fault> {
-    let rows = options.rows_not_stored(Some(&options.is_no_uuid()));
-    options.is_true(&format!("EXISTS (SELECT FROM {rows})")).await
+pub fn has_reusable_ids(options: &RowOptions) -> BoxFuture<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        let rows = options.rows_not_stored(Some(&options.is_no_uuid()));
+        options.is_true(&format!("EXISTS (SELECT FROM {rows})")).await
+    })
 }
 
 /// Reads id and time of the rows that are not certainly stored and whose ids are no uuids, oldest first. If a database lost transactions
@@ -103,17 +108,22 @@ pub async fn reusable_ids(options: &RowOptions, mut each: impl FnMut(&str, Optio
 /// # Errors
 ///
 /// The role may not read the table, or any fault of the connection.
-pub async fn repeated_id(options: &RowOptions, filter: Option<&str>) -> Result<Option<String>, Fault> {
-    let (id, table) = (quote_ident(&options.id), options.table.quoted());
-    let (published, rows) = (filter.unwrap_or("true"), options.rows_not_stored(Some(&options.is_no_uuid())));
-    // Every byte of an id counts, whatever its type regards as equal.
-    let sql = format!(
-        "SELECT {id}::text COLLATE \"C\" AS id FROM {table} WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) \
-         GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
-    );
-    let mut found = None;
-    options.read(&sql, |row| found = Some(text(row, "id").to_owned())).await?;
-    Ok(found)
+pub fn repeated_id<'a>(
+    options: &'a RowOptions,
+    filter: Option<&'a str>,
+) -> BoxFuture<'a, Result<Option<String>, Fault>> {
+    Box::pin(async move {
+        let (id, table) = (quote_ident(&options.id), options.table.quoted());
+        let (published, rows) = (filter.unwrap_or("true"), options.rows_not_stored(Some(&options.is_no_uuid())));
+        // Every byte of an id counts, whatever its type regards as equal.
+        let sql = format!(
+            "SELECT {id}::text COLLATE \"C\" AS id FROM {table} WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) \
+             GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
+        );
+        let mut found = None;
+        options.read(&sql, |row| found = Some(text(row, "id").to_owned())).await?;
+        Ok(found)
+    })
 }
 
 /// Returns whether a transaction id that the snapshot shows as ended may have been used after `at`, or can still be used. This happens if
@@ -122,12 +132,17 @@ pub async fn repeated_id(options: &RowOptions, filter: Option<&str>) -> Result<O
 /// # Errors
 ///
 /// The role may not read the table, or any fault of the connection.
-pub async fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> Result<bool, Fault> {
-    let (Some((xid, stored)), Some(_)) = (&options.stored, &options.created_at) else { return Ok(true) };
-    let (table, created) = (options.table.quoted(), options.created_micros());
-    let later_rows =
-        format!("SELECT FROM {table} WHERE {} AND {created} > {}", writer::is_stored(xid, stored), at.unix_micros());
-    options.is_true(&format!("{} OR EXISTS ({later_rows})", writer::shows_unfinished(stored))).await
+pub fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> BoxFuture<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        let (Some((xid, stored)), Some(_)) = (&options.stored, &options.created_at) else { return Ok(true) };
+        let (table, created) = (options.table.quoted(), options.created_micros());
+        let later_rows = format!(
+            "SELECT FROM {table} WHERE {} AND {created} > {}",
+            writer::is_stored(xid, stored),
+            at.unix_micros()
+        );
+        options.is_true(&format!("{} OR EXISTS ({later_rows})", writer::shows_unfinished(stored))).await
+    })
 }
 
 /// Waits until all current writers of a table have ended. Then their rows are visible or rolled back.
@@ -139,34 +154,40 @@ pub async fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> Result<bool,
 /// # Cancel safety
 ///
 /// May be cancelled.
-pub async fn wait_for_writers(connect: &ConnectOptions, table: &TableName, limit: Duration) -> Result<(), Fault> {
-    let control = Control::connect(connect).await?;
-    let name = quote_literal(&table.quoted());
-    // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
-    let writers = format!(
-        "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who FROM pg_locks \
-         WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
-         AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
-         AND relation IN (SELECT {name}::regclass::oid UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
-    );
-    let deadline = Instant::now() + limit;
-    let mut left: Option<HashMap<String, String>> = None;
-    loop {
-        let mut now = HashMap::new();
-        for row in control.rows("find transactions that write to the table", &writers).await? {
-            now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
+pub fn wait_for_writers<'a>(
+    connect: &'a ConnectOptions,
+    table: &'a TableName,
+    limit: Duration,
+) -> BoxFuture<'a, Result<(), Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(connect).await?;
+        let name = quote_literal(&table.quoted());
+        // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
+        let writers = format!(
+            "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who FROM pg_locks \
+             WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
+             AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+             AND relation IN (SELECT {name}::regclass::oid UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
+        );
+        let deadline = Instant::now() + limit;
+        let mut left: Option<HashMap<String, String>> = None;
+        loop {
+            let mut now = HashMap::new();
+            for row in control.rows("find transactions that write to the table", &writers).await? {
+                now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
+            }
+            if let Some(before) = &left {
+                now.retain(|id, _| before.contains_key(id));
+            }
+            let Some(who) = now.values().next().cloned() else { return Ok(()) };
+            if Instant::now() >= deadline {
+                let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
+                return Err(Fault::new(CATCH_UP, what).hint("end that transaction"));
+            }
+            left = Some(now);
+            sleep(WRITERS_AGAIN).await;
         }
-        if let Some(before) = &left {
-            now.retain(|id, _| before.contains_key(id));
-        }
-        let Some(who) = now.values().next().cloned() else { return Ok(()) };
-        if Instant::now() >= deadline {
-            let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
-            return Err(Fault::new(CATCH_UP, what).hint("end that transaction"));
-        }
-        left = Some(now);
-        sleep(WRITERS_AGAIN).await;
-    }
+    })
 }
 
 /// Returns whether a table has rows that are stored according to their `xid8` column, but were written later by another transaction.
@@ -177,10 +198,12 @@ pub async fn wait_for_writers(connect: &ConnectOptions, table: &TableName, limit
 /// # Errors
 ///
 /// The role may not read the table, or any fault of the connection.
-pub async fn has_copied_rows(options: &RowOptions) -> Result<bool, Fault> {
-    let Some((xid, stored)) = &options.stored else { return Ok(false) };
-    let table = options.table.quoted();
-    options.is_true(&format!("EXISTS (SELECT FROM {table} WHERE {})", writer::written_again(xid, stored))).await
+pub fn has_copied_rows(options: &RowOptions) -> BoxFuture<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        let Some((xid, stored)) = &options.stored else { return Ok(false) };
+        let table = options.table.quoted();
+        options.is_true(&format!("EXISTS (SELECT FROM {table} WHERE {})", writer::written_again(xid, stored))).await
+    })
 }
 
 /// Returns the `WHERE` clause for published rows that are not certainly stored.
@@ -272,22 +295,24 @@ impl RowOptions {
 /// # Cancel safety
 ///
 /// May be cancelled.
-pub async fn event_row(options: &RowOptions, id: &str) -> Result<Option<EventRow>, Fault> {
-    let control = Control::connect(&options.connect).await?;
-    let created = options.created_micros();
-    let stored =
-        options.stored.as_ref().map_or_else(|| "NULL".to_owned(), |(xid, visible)| writer::is_stored(xid, visible));
-    let table = options.table.quoted();
-    let sql = format!(
-        "SELECT {0}::text AS id, {created} AS created, {stored} AS stored FROM {table} WHERE {0} = {1} LIMIT 1",
-        quote_ident(&options.id),
-        quote_literal(id)
-    );
-    let context = format!("look for the event in {}", options.table);
-    let rows = control.rows(&context, &sql).await.map_err(|fault| options.readable(fault))?;
-    Ok(rows.first().map(|row| EventRow {
-        id: text(row, "id").to_owned(),
-        created_at: created_at(row),
-        stored: optional(row, "stored").map(|text| text == "t"),
-    }))
+pub fn event_row<'a>(options: &'a RowOptions, id: &'a str) -> BoxFuture<'a, Result<Option<EventRow>, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(&options.connect).await?;
+        let created = options.created_micros();
+        let stored =
+            options.stored.as_ref().map_or_else(|| "NULL".to_owned(), |(xid, visible)| writer::is_stored(xid, visible));
+        let table = options.table.quoted();
+        let sql = format!(
+            "SELECT {0}::text AS id, {created} AS created, {stored} AS stored FROM {table} WHERE {0} = {1} LIMIT 1",
+            quote_ident(&options.id),
+            quote_literal(id)
+        );
+        let context = format!("look for the event in {}", options.table);
+        let rows = control.rows(&context, &sql).await.map_err(|fault| options.readable(fault))?;
+        Ok(rows.first().map(|row| EventRow {
+            id: text(row, "id").to_owned(),
+            created_at: created_at(row),
+            stored: optional(row, "stored").map(|text| text == "t"),
+        }))
+    })
 }

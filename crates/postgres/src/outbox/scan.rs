@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::timeout;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
@@ -98,57 +99,59 @@ impl TableScan {
     /// # Errors
     ///
     /// The table or a required column does not exist, or any fault of the connection.
-    pub async fn open(
-        source: &SourceOptions,
+    pub fn open<'a>(
+        source: &'a SourceOptions,
         making: MessageOptions,
-        (table, names): (&TableName, &Columns),
+        (table, names): (&'a TableName, &'a Columns),
         options: ScanOptions,
-    ) -> Result<Self, Fault> {
-        let control = Control::connect(&source.connect).await?;
-        let mut columns = read_columns(&control, table, names).await?;
-        let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
-        let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
-        let (time, created_at) = match find(&names.created_at) {
-            Some(column) if column.type_oid == TIMESTAMPTZ => (RowTime::Exact, quote_ident(&column.name)),
-            Some(column) if column.type_oid == TIMESTAMP => (RowTime::Local, quote_ident(&column.name)),
-            _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
-        };
-        let filter = publication::inspect(&control, &source.publication, table).await?.filters;
-        let filter = filter.filter(|_| source.polled.is_none());
-        let mut condition = format!("({})", filter.as_deref().unwrap_or("true"));
-        for (limit, operator) in [(options.since, ">="), (options.until, "<")] {
-            if let Some(limit) = limit.filter(|_| time != RowTime::Unknown) {
-                let micros = limit.unix_micros().max(0);
-                condition.push_str(&format!(" AND {created_at} {operator} to_timestamp({micros} / 1e6)"));
+    ) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let control = Control::connect(&source.connect).await?;
+            let mut columns = read_columns(&control, table, names).await?;
+            let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
+            let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
+            let (time, created_at) = match find(&names.created_at) {
+                Some(column) if column.type_oid == TIMESTAMPTZ => (RowTime::Exact, quote_ident(&column.name)),
+                Some(column) if column.type_oid == TIMESTAMP => (RowTime::Local, quote_ident(&column.name)),
+                _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
+            };
+            let filter = publication::inspect(&control, &source.publication, table).await?.filters;
+            let filter = filter.filter(|_| source.polled.is_none());
+            let mut condition = format!("({})", filter.as_deref().unwrap_or("true"));
+            for (limit, operator) in [(options.since, ">="), (options.until, "<")] {
+                if let Some(limit) = limit.filter(|_| time != RowTime::Unknown) {
+                    let micros = limit.unix_micros().max(0);
+                    condition.push_str(&format!(" AND {created_at} {operator} to_timestamp({micros} / 1e6)"));
+                }
             }
-        }
-        let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
+            let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
 
-        let size = format!(
-            "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
-             SELECT max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
-            table.oid()
-        );
-        let size = control.row(&format!("read the size of {table}"), &size).await?;
-        control.set(SETTINGS).await?;
-        columns.retain(|column| is_mapped(names, &column.name));
-        let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
-        let select = format!(
-            "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {} WHERE {read}",
-            table.quoted()
-        );
-        Ok(Self {
-            mapped: columns.len(),
-            assembler: assembler(making, table, columns)?,
-            control,
-            table: table.clone(),
-            role: quote_ident(source.connect.user()),
-            select,
-            time,
-            page: 0,
-            // One statement runs even for an empty table, so that a missing privilege is reported.
-            pages: text(&size, "pages").parse::<u64>().unwrap_or(0).max(1),
-            batch: 1,
+            let size = format!(
+                "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
+                 SELECT max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
+                table.oid()
+            );
+            let size = control.row(&format!("read the size of {table}"), &size).await?;
+            control.set(SETTINGS).await?;
+            columns.retain(|column| is_mapped(names, &column.name));
+            let list: String = columns.iter().map(|column| quote_ident(&column.name) + ", ").collect();
+            let select = format!(
+                "SELECT {list}{sequence}, date_part('epoch', {created_at}), {selected} FROM {} WHERE {read}",
+                table.quoted()
+            );
+            Ok(Self {
+                mapped: columns.len(),
+                assembler: assembler(making, table, columns)?,
+                control,
+                table: table.clone(),
+                role: quote_ident(source.connect.user()),
+                select,
+                time,
+                page: 0,
+                // One statement runs even for an empty table, so that a missing privilege is reported.
+                pages: text(&size, "pages").parse::<u64>().unwrap_or(0).max(1),
+                batch: 1,
+            })
         })
     }
 

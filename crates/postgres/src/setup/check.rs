@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use futures_util::future::BoxFuture;
 use waljet_fault::{Action, Check, Fault, Finding};
 
 use crate::connect::commands::identify_system;
@@ -27,10 +28,12 @@ mod wal;
 const REPLICATION: &str = "replication connection";
 
 /// Runs all checks of the database. If they find no fault, their connection is left in `shared` for the relay.
-pub async fn check(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
-    let mut checks = check_source(options, shared).await;
-    checks.extend(suggest_polling(&checks).filter(|_| options.polled.is_none()));
-    checks
+pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControl) -> BoxFuture<'a, Vec<Check>> {
+    Box::pin(async move {
+        let mut checks = check_source(options, shared).await;
+        checks.extend(suggest_polling(&checks).filter(|_| options.polled.is_none()));
+        checks
+    })
 }
 
 /// Suggests polling if the checks show that no slot can be read.

@@ -1,5 +1,6 @@
 //! The tables of `waljet deliver`.
 
+use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_schema::WEBHOOKS;
 
@@ -20,15 +21,20 @@ const WHAT: &str = "table waljet.target and the tables of the deliverer";
 /// # Errors
 ///
 /// Any fault of the connection, or the role may not create the tables or grant the privileges.
-pub async fn init_deliver(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Done, Fault> {
-    Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| {
-        // Only the server's refusal has a cause. The others have their own hints.
-        if fault.code != PRIVILEGE || std::error::Error::source(&fault).is_none() {
-            return fault;
-        }
-        fault.hint(format!(
-            "as the owner of the database: waljet init --deliver {}",
-            waljet_fault::shell_option("--grant-to", connect.user())
-        ))
+pub fn init_deliver<'a>(
+    connect: &'a ConnectOptions,
+    grantees: &'a [Grantee<'a>],
+) -> BoxFuture<'a, Result<Done, Fault>> {
+    Box::pin(async move {
+        Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| {
+            // Only the server's refusal has a cause. The others have their own hints.
+            if fault.code != PRIVILEGE || std::error::Error::source(&fault).is_none() {
+                return fault;
+            }
+            fault.hint(format!(
+                "as the owner of the database: waljet init --deliver {}",
+                waljet_fault::shell_option("--grant-to", connect.user())
+            ))
+        })
     })
 }

@@ -1,11 +1,13 @@
 //! Privileges: what a role needs, what it lacks, and the statements that grant it.
 
-mod sequences;
+pub(super) mod sequences;
 
 use std::fmt;
 
+use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault};
 
+use self::sequences::Sequences;
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, ROLE_MISSING};
@@ -41,8 +43,8 @@ enum Object {
     /// One column of a table.
     Column(TableName, String),
     Sequence(TableName),
-    /// The sequences in the defaults of a table's columns. Only the database knows them: see [`resolved`].
-    SequencesOf(TableName),
+    /// Only the database knows their names: see [`resolved`].
+    Sequences(Sequences),
     /// A function in waljet's schema, with the types of its arguments.
     Function(&'static str, &'static str),
 }
@@ -90,6 +92,9 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
         let delete = cleans_up == CleansUp::Rows;
         all.table(table.name.clone(), if delete { &["SELECT", "DELETE"] } else { &["SELECT"] });
     }
+    for table in options.polled.iter().flatten() {
+        all.add(Object::Sequences(Sequences::OfColumn(table.name.clone(), table.sequence.clone())), &["SELECT"]);
+    }
     all.0
 }
 
@@ -105,7 +110,7 @@ pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) 
     for (table, id) in ids {
         all.table(table.clone(), &["INSERT"]);
         all.add(Object::Column(table.clone(), id.clone()), &["SELECT"]);
-        all.add(Object::SequencesOf(table.clone()), &["USAGE"]);
+        all.add(Object::Sequences(Sequences::InDefaults(table.clone())), &["USAGE"]);
     }
     all.0
 }
@@ -186,7 +191,7 @@ impl Grant {
                 format!("has_column_privilege({role}, {}, {}, '{privilege}')", table.oid(), quote_literal(column))
             }
             Object::Sequence(name) => format!("has_sequence_privilege({role}, {}, '{privilege}')", name.oid()),
-            Object::SequencesOf(_) => "NULL::boolean".to_owned(),
+            Object::Sequences(_) => "NULL::boolean".to_owned(),
             // A cast to regprocedure would need a privilege on the schema.
             Object::Function(name, types) => format!(
                 "has_function_privilege({role}, (SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
@@ -203,7 +208,7 @@ impl Grant {
             Object::Schema(schema) => format!("SCHEMA {}", quote_ident(schema)),
             Object::Table(table) | Object::Column(table, _) => table.quoted(),
             Object::Sequence(name) => format!("SEQUENCE {}", name.quoted()),
-            Object::SequencesOf(table) => return sequences::grant_statement(table, role),
+            Object::Sequences(used) => return used.grant_statement(&self.privileges.join(", "), role),
             Object::Function(name, types) => format!("FUNCTION {OWN_SCHEMA}.{name}({types})"),
         };
         let (privileges, role) = (self.privileges.join(", "), quote_ident(role));
@@ -253,7 +258,7 @@ impl fmt::Display for Grant {
             Object::Table(table) => write!(f, "{privileges} on table {table}"),
             Object::Column(table, column) => write!(f, "{privileges} on column {column} of table {table}"),
             Object::Sequence(name) => write!(f, "{privileges} on sequence {name}"),
-            Object::SequencesOf(table) => write!(f, "{privileges} on the sequences of table {table}"),
+            Object::Sequences(used) => write!(f, "{privileges} on the sequences of table {}", used.table()),
             Object::Function(name, types) => write!(f, "{privileges} on function {OWN_SCHEMA}.{name}({types})"),
         }
     }
@@ -263,8 +268,8 @@ impl fmt::Display for Grant {
 async fn resolved(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
     let mut all = Grants::default();
     for Grant { object, privileges } in grants {
-        if let Object::SequencesOf(table) = object {
-            for name in sequences::read(control, table).await? {
+        if let Object::Sequences(used) = object {
+            for name in used.to_grant(control).await? {
                 all.add(Object::Sequence(name), privileges);
             }
         } else {
@@ -301,27 +306,33 @@ fn may_not_grant(connect: &ConnectOptions, role: &str, denied: &[Grant]) -> Faul
 /// # Errors
 ///
 /// The role that is connected may not grant it, or any fault of the connection.
-pub async fn grant(connect: &ConnectOptions, role: &str, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
-    let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-    let control = Control::connect(connect).await?;
-    let name = format!("{}::name", quote_literal(role));
-    let mut granted = Vec::new();
-    for grant in resolved(&control, grants).await? {
-        let Some(missing) = grant.lacking(&control, &name).await? else { continue };
-        let statement = missing.statement(connect.dbname(), role);
-        let refused = || may_not_grant(connect, role, std::slice::from_ref(&missing));
-        match control.rows(&format!("grant {missing} to {role:?}"), &statement).await {
-            Ok(_) => {}
-            Err(fault) if fault.code == PRIVILEGE => return Err(refused().cause(fault)),
-            Err(fault) => return Err(fault),
+pub fn grant<'a>(
+    connect: &'a ConnectOptions,
+    role: &'a str,
+    grants: &'a [Grant],
+) -> BoxFuture<'a, Result<Vec<Grant>, Fault>> {
+    Box::pin(async move {
+        let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
+        let control = Control::connect(connect).await?;
+        let name = format!("{}::name", quote_literal(role));
+        let mut granted = Vec::new();
+        for grant in resolved(&control, grants).await? {
+            let Some(missing) = grant.lacking(&control, &name).await? else { continue };
+            let statement = missing.statement(connect.dbname(), role);
+            let refused = || may_not_grant(connect, role, std::slice::from_ref(&missing));
+            match control.rows(&format!("grant {missing} to {role:?}"), &statement).await {
+                Ok(_) => {}
+                Err(fault) if fault.code == PRIVILEGE => return Err(refused().cause(fault)),
+                Err(fault) => return Err(fault),
+            }
+            // If a role has a privilege but may not grant it, PostgreSQL only warns.
+            if missing.lacking(&control, &name).await?.is_some() {
+                return Err(refused());
+            }
+            granted.push(missing);
         }
-        // If a role has a privilege but may not grant it, PostgreSQL only warns.
-        if missing.lacking(&control, &name).await?.is_some() {
-            return Err(refused());
-        }
-        granted.push(missing);
-    }
-    Ok(granted)
+        Ok(granted)
+    })
 }
 
 /// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is granted if that is
@@ -362,31 +373,35 @@ pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) ->
 /// # Errors
 ///
 /// There is no such role, or only a superuser could change it.
-pub async fn let_replicate(connect: &ConnectOptions, role: &str) -> Result<bool, Fault> {
-    let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-    let control = Control::connect(connect).await?;
-    let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
-    if lacks {
-        let statement = format!("ALTER ROLE {} REPLICATION", quote_ident(role));
-        control.rows(&format!("let role {role:?} read the WAL"), &statement).await?;
-    }
-    Ok(lacks)
+pub fn let_replicate<'a>(connect: &'a ConnectOptions, role: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
+    Box::pin(async move {
+        let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
+        let control = Control::connect(connect).await?;
+        let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
+        if lacks {
+            let statement = format!("ALTER ROLE {} REPLICATION", quote_ident(role));
+            control.rows(&format!("let role {role:?} read the WAL"), &statement).await?;
+        }
+        Ok(lacks)
+    })
 }
 
 /// Checks that a role may clean up the outbox tables; the default is the connected role. `None` if clean-up is off.
-pub async fn check_clean_up(
-    connect: &ConnectOptions,
-    role: Option<&str>,
-    tables: &[TableName],
+pub fn check_clean_up<'a>(
+    connect: &'a ConnectOptions,
+    role: Option<&'a str>,
+    tables: &'a [TableName],
     cleans_up: CleansUp,
-) -> Option<Check> {
-    if cleans_up == CleansUp::Not || tables.is_empty() {
-        return None;
-    }
-    let role = role.unwrap_or(connect.user());
-    Some(match may_clean_up(connect, role, tables, cleans_up).await {
-        Ok(()) => Check::good(CLEAN_UP, format!("role {role:?} may remove rows that are stored in the stream")),
-        Err(fault) => Check::fault(CLEAN_UP, fault),
+) -> BoxFuture<'a, Option<Check>> {
+    Box::pin(async move {
+        if cleans_up == CleansUp::Not || tables.is_empty() {
+            return None;
+        }
+        let role = role.unwrap_or(connect.user());
+        Some(match may_clean_up(connect, role, tables, cleans_up).await {
+            Ok(()) => Check::good(CLEAN_UP, format!("role {role:?} may remove rows that are stored in the stream")),
+            Err(fault) => Check::fault(CLEAN_UP, fault),
+        })
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use waljet_fault::{Check, Fault};
 use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
@@ -99,13 +100,10 @@ async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Faul
         return Ok(Done { what: what.to_owned(), outcome: Outcome::Existed });
     }
     let (owner, is_new) = (state.owner().unwrap_or_default(), state.version == 0);
-    let applied = match state.upgrade() {
-        Some(script) => control.rows(&format!("{} {what}", if is_new { "create" } else { "upgrade" }), &script).await,
-        None => Err(not_the_owner(what, owner)),
-    };
+    let applied = apply(control, &state, what).await;
     let (what, outcome) = match applied {
-        Ok(_) if is_new => (what.to_owned(), Outcome::Created),
-        Ok(_) => (format!("{what}: version {} by version {}", state.version, part.latest()), Outcome::Replaced),
+        Ok(()) if is_new => (what.to_owned(), Outcome::Created),
+        Ok(()) => (format!("{what}: version {} by version {}", state.version, part.latest()), Outcome::Replaced),
         Err(fault) if fault.code == PRIVILEGE && !is_new => {
             let remedy = format!("let the owner, role {owner}, run waljet init; it needs CREATE on schema waljet");
             (format!("{what}, in an older form: {remedy}"), Outcome::Existed)
@@ -113,6 +111,17 @@ async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Faul
         Err(fault) => return Err(fault),
     };
     Ok(Done { what, outcome })
+}
+
+/// Applies each migration after `from`, as the owner that the part has at that time.
+async fn apply(control: &Control, from: &State, what: &str) -> Result<(), Fault> {
+    let context = format!("{} {what}", if from.version == 0 { "create" } else { "upgrade" });
+    for _ in from.version..from.part.latest() {
+        let now = state(control, from.part).await?;
+        let script = now.next_migration().ok_or_else(|| not_the_owner(what, now.owner().unwrap_or_default()))?;
+        control.rows(&context, &format!("{script}\n;SET LOCAL role TO DEFAULT")).await?;
+    }
+    Ok(())
 }
 
 fn not_the_owner(what: &str, owner: &str) -> Fault {
@@ -157,18 +166,23 @@ pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn ownership_warning(connect: &ConnectOptions, role: &str) -> Result<Option<String>, Fault> {
-    let sql = format!(
-        "SELECT FROM pg_namespace n, pg_roles r WHERE n.nspname = 'waljet' AND r.rolname = {} \
-         AND r.rolname <> current_user AND NOT r.rolsuper AND pg_has_role(r.oid, n.nspowner, 'MEMBER')",
-        quote_literal(role)
-    );
-    let owns = !Control::connect(connect).await?.rows("read the owner of schema waljet", &sql).await?.is_empty();
-    Ok(owns.then(|| {
-        format!(
-            "warning: role {} is the owner of schema waljet, or a member of it: it can change every object there, and \
-             run code as any role that uses them",
-            quote_ident(role)
-        )
-    }))
+pub fn ownership_warning<'a>(
+    connect: &'a ConnectOptions,
+    role: &'a str,
+) -> BoxFuture<'a, Result<Option<String>, Fault>> {
+    Box::pin(async move {
+        let sql = format!(
+            "SELECT FROM pg_namespace n, pg_roles r WHERE n.nspname = 'waljet' AND r.rolname = {} \
+             AND r.rolname <> current_user AND NOT r.rolsuper AND pg_has_role(r.oid, n.nspowner, 'MEMBER')",
+            quote_literal(role)
+        );
+        let owns = !Control::connect(connect).await?.rows("read the owner of schema waljet", &sql).await?.is_empty();
+        Ok(owns.then(|| {
+            format!(
+                "warning: role {} is the owner of schema waljet, or a member of it: it can change every object there, and \
+                 run code as any role that uses them",
+                quote_ident(role)
+            )
+        }))
+    })
 }

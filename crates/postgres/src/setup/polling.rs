@@ -4,17 +4,20 @@ pub(crate) mod conditions;
 pub(crate) mod objects;
 mod sequence;
 
+use futures_util::future::BoxFuture;
 use waljet_fault::{Action, Check, Fault, Finding};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
-use waljet_pipeline::poll::never_started;
+use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
 use crate::connect::control::{Control, flag, text};
+use crate::connect::identify::identify;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 use crate::sql::{quote_ident, quote_literal};
+use crate::store::checkpoint::checkpoint;
 
 /// Returns the fault for a standby.
 pub(crate) fn on_standby() -> Fault {
@@ -70,11 +73,37 @@ pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Res
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn polling_faults(options: &SourceOptions, role: Option<&str>) -> Result<Vec<Fault>, Fault> {
-    let control = Control::connect(&options.connect).await?;
-    let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
-    let fault = |check: Check| if let Finding::Fault(fault) = check.finding { Some(fault) } else { None };
-    Ok(checks.into_iter().filter_map(fault).collect())
+pub fn polling_faults<'a>(
+    options: &'a SourceOptions,
+    role: Option<&'a str>,
+) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(&options.connect).await?;
+        let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
+        let fault = |check: Check| if let Finding::Fault(fault) = check.finding { Some(fault) } else { None };
+        Ok(checks.into_iter().filter_map(fault).collect())
+    })
+}
+
+/// Returns the gap for which a polling relay would not start from its checkpoint. The checkpoint is read as its owner,
+/// since a superuser may ask.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
+    Box::pin(async move {
+        let (control, context) = (Control::connect(&options.connect).await?, "read the checkpoint");
+        let sql = format!("SELECT to_json(c) FROM waljet.checkpoint c WHERE slot = {}", quote_literal(&options.slot));
+        let Some(json) = control.value_as_owner(context, &["checkpoint"], &sql).await? else { return Ok(None) };
+        let sql = format!(
+            "SELECT *, 0 AS at FROM json_to_record({}) AS c (system_id text, timeline text, confirmed_lsn text, \
+             publication text, snapshot text, snapshot_after text, gap text)",
+            quote_literal(&json)
+        );
+        let stored = checkpoint(&control.row(context, &sql).await?)?;
+        Ok(compare_checkpoint(&stored, identify(&options.connect).await?).err())
+    })
 }
 
 /// Returns the statement that takes from a new partition the rights to delete that its table does not give. They come from default
@@ -103,17 +132,21 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn give_up_deleting(options: &SourceOptions, table: &TableName) -> Result<bool, Fault> {
-    let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;
-    let (control, context) = (Control::connect(&options.connect).await?, format!("revoke DELETE on {table}"));
-    let sql = format!(
-        "SELECT oid::regclass AS part FROM pg_class WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
-         AND current_setting('is_superuser') = 'off'",
-        table.oid()
-    );
-    let parts = control.rows(&context, &sql).await?;
-    for part in &parts {
-        control.rows(&context, &format!("REVOKE DELETE, TRUNCATE ON {} FROM CURRENT_USER", text(part, "part"))).await?;
-    }
-    Ok(!parts.is_empty())
+pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) -> BoxFuture<'a, Result<bool, Fault>> {
+    Box::pin(async move {
+        let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;
+        let (control, context) = (Control::connect(&options.connect).await?, format!("revoke DELETE on {table}"));
+        let sql = format!(
+            "SELECT oid::regclass AS part FROM pg_class WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
+             AND current_setting('is_superuser') = 'off'",
+            table.oid()
+        );
+        let parts = control.rows(&context, &sql).await?;
+        for part in &parts {
+            control
+                .rows(&context, &format!("REVOKE DELETE, TRUNCATE ON {} FROM CURRENT_USER", text(part, "part")))
+                .await?;
+        }
+        Ok(!parts.is_empty())
+    })
 }

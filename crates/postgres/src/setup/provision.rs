@@ -251,7 +251,8 @@ pub async fn init(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Re
                 created_if(objects::prepare_table(&control, &options.source().polled_tables()[index]).await?)
             }
             Kind::FirstCheckpoint => {
-                created_if(!control.rows("store the first checkpoint", &step.sql).await?.is_empty())
+                let stored = control.value_as_owner("store the first checkpoint", &["checkpoint", "round"], &step.sql);
+                created_if(stored.await?.is_some())
             }
         };
         each(&Done { what: step.what, outcome });

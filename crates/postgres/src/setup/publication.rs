@@ -1,5 +1,6 @@
 //! Checks whether a publication sends the rows of the outbox tables, and under which name.
 
+use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
@@ -196,12 +197,14 @@ impl Published {
 /// # Errors
 ///
 /// The publication does not send the rows of all tables, or any fault of the connection.
-pub async fn fingerprint(options: &SourceOptions) -> Result<Option<String>, Fault> {
-    let published = Published::read(&Control::connect(&options.connect).await?, options).await?;
-    match published.fault(options) {
-        Some(fault) => Err(fault),
-        None => Ok((!published.is_uncertain()).then(|| published.fingerprint())),
-    }
+pub fn fingerprint(options: &SourceOptions) -> BoxFuture<'_, Result<Option<String>, Fault>> {
+    Box::pin(async move {
+        let published = Published::read(&Control::connect(&options.connect).await?, options).await?;
+        match published.fault(options) {
+            Some(fault) => Err(fault),
+            None => Ok((!published.is_uncertain()).then(|| published.fingerprint())),
+        }
+    })
 }
 
 /// Returns the names of a table's columns. The list is empty if the table does not exist.
@@ -209,14 +212,16 @@ pub async fn fingerprint(options: &SourceOptions) -> Result<Option<String>, Faul
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn columns(connect: &ConnectOptions, table: &TableName) -> Result<Vec<String>, Fault> {
-    let sql = format!(
-        "SELECT attname AS name FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped",
-        table.oid()
-    );
-    let control = Control::connect(connect).await?;
-    let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
-    Ok(rows.iter().map(|row| text(row, "name").to_owned()).collect())
+pub fn columns<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
+    Box::pin(async move {
+        let sql = format!(
+            "SELECT attname AS name FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped",
+            table.oid()
+        );
+        let control = Control::connect(connect).await?;
+        let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
+        Ok(rows.iter().map(|row| text(row, "name").to_owned()).collect())
+    })
 }
 
 /// Reads the catalogue for one table.

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use serde::{Serialize, Serializer};
 use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
@@ -234,8 +235,8 @@ pub fn validate_name(name: &str) -> Result<(), Fault> {
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn show(options: &ConnectOptions, name: &str) -> Result<Option<SlotState>, Fault> {
-    read(&Control::connect(options).await?, name).await
+pub fn show<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Option<SlotState>, Fault>> {
+    Box::pin(async move { read(&Control::connect(options).await?, name).await })
 }
 
 /// Returns whether a transaction was ever decoded from a slot. The server forgets this when it crashes.
@@ -243,10 +244,13 @@ pub async fn show(options: &ConnectOptions, name: &str) -> Result<Option<SlotSta
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn was_read(options: &ConnectOptions, name: &str) -> Result<bool, Fault> {
-    let name = quote_literal(name);
-    let sql = format!("SELECT total_txns FROM pg_stat_replication_slots WHERE slot_name = {name} AND total_txns > 0");
-    Ok(!Control::connect(options).await?.rows("read the statistics of the slot", &sql).await?.is_empty())
+pub fn was_read<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
+    Box::pin(async move {
+        let name = quote_literal(name);
+        let sql =
+            format!("SELECT total_txns FROM pg_stat_replication_slots WHERE slot_name = {name} AND total_txns > 0");
+        Ok(!Control::connect(options).await?.rows("read the statistics of the slot", &sql).await?.is_empty())
+    })
 }
 
 /// Reads all slots of the server.
@@ -254,9 +258,11 @@ pub async fn was_read(options: &ConnectOptions, name: &str) -> Result<bool, Faul
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn list(options: &ConnectOptions) -> Result<Vec<SlotState>, Fault> {
-    let rows = Control::connect(options).await?.rows("read the slots", &select("true")).await?;
-    Ok(rows.iter().map(SlotState::from_row).collect())
+pub fn list(options: &ConnectOptions) -> BoxFuture<'_, Result<Vec<SlotState>, Fault>> {
+    Box::pin(async move {
+        let rows = Control::connect(options).await?.rows("read the slots", &select("true")).await?;
+        Ok(rows.iter().map(SlotState::from_row).collect())
+    })
 }
 
 /// Reads what keeps WAL on the server, besides the reader of a slot: old transactions, and slots that nobody reads.
@@ -264,8 +270,8 @@ pub async fn list(options: &ConnectOptions) -> Result<Vec<SlotState>, Fault> {
 /// # Errors
 ///
 /// Any fault of the connection.
-pub async fn held_back(options: &ConnectOptions, name: &str) -> Result<Vec<WalHolder>, Fault> {
-    held_back::read(&Control::connect(options).await?, name).await
+pub fn held_back<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Vec<WalHolder>, Fault>> {
+    Box::pin(async move { held_back::read(&Control::connect(options).await?, name).await })
 }
 
 pub(crate) async fn read(control: &Control, name: &str) -> Result<Option<SlotState>, Fault> {
@@ -278,15 +284,17 @@ pub(crate) async fn read(control: &Control, name: &str) -> Result<Option<SlotSta
 /// # Errors
 ///
 /// The slot already exists, or an older transaction did not end. The fault names this transaction, and no slot is created.
-pub async fn create(
-    options: &ConnectOptions,
-    name: &str,
+pub fn create<'a>(
+    options: &'a ConnectOptions,
+    name: &'a str,
     failover: Failover,
     wait: Duration,
-) -> Result<SlotState, Fault> {
-    validate_name(name)?;
-    let control = Control::connect(options).await?;
-    create_with(&control, options, name, failover, wait).await
+) -> BoxFuture<'a, Result<SlotState, Fault>> {
+    Box::pin(async move {
+        validate_name(name)?;
+        let control = Control::connect(options).await?;
+        create_with(&control, options, name, failover, wait).await
+    })
 }
 
 /// Returns the key of the advisory lock that the catch-up of a slot holds, as SQL.
@@ -441,14 +449,16 @@ async fn find_blocker(options: &ConnectOptions, pid: &str) -> Option<(String, St
 /// # Errors
 ///
 /// The slot does not exist, or a session reads it. The fault names this session.
-pub async fn drop(options: &ConnectOptions, name: &str) -> Result<(), Fault> {
-    let control = Control::connect(options).await?;
-    let state = read(&control, name).await?.ok_or_else(|| missing(name))?;
-    if let Some(pid) = state.active_pid {
-        return Err(active(&control, name, pid, Action::Halt).await);
-    }
-    let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(name));
-    control.rows(&format!("drop slot {name:?}"), &sql).await.map(|_| ())
+pub fn drop<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<(), Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(options).await?;
+        let state = read(&control, name).await?.ok_or_else(|| missing(name))?;
+        if let Some(pid) = state.active_pid {
+            return Err(active(&control, name, pid, Action::Halt).await);
+        }
+        let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(name));
+        control.rows(&format!("drop slot {name:?}"), &sql).await.map(|_| ())
+    })
 }
 
 /// Moves a slot's confirmed position forward. The server does not send earlier transactions any more.
@@ -456,9 +466,11 @@ pub async fn drop(options: &ConnectOptions, name: &str) -> Result<(), Fault> {
 /// # Errors
 ///
 /// The slot does not exist, a session reads it, or its position is already after `to`.
-pub async fn advance(options: &ConnectOptions, name: &str, to: Lsn) -> Result<Advanced, Fault> {
-    let control = Control::connect(options).await?;
-    advance_with(&control, name, to).await
+pub fn advance<'a>(options: &'a ConnectOptions, name: &'a str, to: Lsn) -> BoxFuture<'a, Result<Advanced, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(options).await?;
+        advance_with(&control, name, to).await
+    })
 }
 
 pub(crate) async fn advance_with(control: &Control, name: &str, to: Lsn) -> Result<Advanced, Fault> {

@@ -1,5 +1,6 @@
 //! The lock of a catch-up: only one relay at a time replaces a lost slot.
 
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
@@ -33,35 +34,37 @@ impl CatchUpLock {
     /// # Cancel safety
     ///
     /// A cancelled call releases the lock.
-    pub async fn take(options: &SourceOptions) -> Result<Self, Fault> {
-        let SourceOptions { connect, slot, .. } = options;
-        let control = Control::connect(connect).await?;
-        control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
-        let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
-        if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {
-            let what = format!("another relay runs a catch-up for slot {slot:?}");
-            return Err(Fault::new(SLOT_ACTIVE, what));
-        }
-        check_not_polled(&control, slot).await?;
-        let published = Published::read(&control, options).await?;
-        if let Some(fault) = published.fault(options) {
-            // The server would skip further rows after the catch-up.
-            return Err(Fault { action: Action::Retry, ..fault });
-        }
-        let mut wire = Wire::connect(connect, &control.endpoint).await?;
-        let system = commands::identify_system(&mut wire).await?;
-        let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
-        let server = Identity {
-            history: system.history,
-            wal_end: system.wal_end,
-            switch_points,
-            slot_confirmed: Lsn::ZERO,
-            handed_over: false,
-            publication: Some(published.fingerprint()),
-            skipped: false,
-        };
-        let filters = published.of(options).map(|(membership, _)| membership.filters.clone()).collect();
-        Ok(Self { control, server, filters })
+    pub fn take(options: &SourceOptions) -> BoxFuture<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let SourceOptions { connect, slot, .. } = options;
+            let control = Control::connect(connect).await?;
+            control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
+            let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
+            if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {
+                let what = format!("another relay runs a catch-up for slot {slot:?}");
+                return Err(Fault::new(SLOT_ACTIVE, what));
+            }
+            check_not_polled(&control, slot).await?;
+            let published = Published::read(&control, options).await?;
+            if let Some(fault) = published.fault(options) {
+                // The server would skip further rows after the catch-up.
+                return Err(Fault { action: Action::Retry, ..fault });
+            }
+            let mut wire = Wire::connect(connect, &control.endpoint).await?;
+            let system = commands::identify_system(&mut wire).await?;
+            let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+            let server = Identity {
+                history: system.history,
+                wal_end: system.wal_end,
+                switch_points,
+                slot_confirmed: Lsn::ZERO,
+                handed_over: false,
+                publication: Some(published.fingerprint()),
+                skipped: false,
+            };
+            let filters = published.of(options).map(|(membership, _)| membership.filters.clone()).collect();
+            Ok(Self { control, server, filters })
+        })
     }
 
     /// Whether the server is a standby. A standby does not know which transactions are open on the primary.

@@ -4,6 +4,7 @@
 
 mod coverage;
 mod database;
+mod detached;
 mod lease;
 mod replaced;
 mod rounds;

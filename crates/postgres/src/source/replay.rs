@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
@@ -149,16 +150,18 @@ impl Source for ReplaySource {
 /// # Cancel safety
 ///
 /// May be cancelled.
-pub async fn end_of_wal(connect: &ConnectOptions) -> Result<Lsn, Fault> {
-    let control = Control::connect(connect).await?;
-    // The end of the message's own transaction is after this position. It is flushed and sent at once.
-    let sql = if control.standby {
-        "SELECT pg_last_wal_replay_lsn() AS lsn"
-    } else {
-        "SELECT pg_logical_emit_message(true, 'waljet', '') AS lsn"
-    };
-    let row = control.row("find the end of the WAL", sql).await?;
-    text(&row, "lsn").parse().map_err(error::protocol)
+pub fn end_of_wal(connect: &ConnectOptions) -> BoxFuture<'_, Result<Lsn, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(connect).await?;
+        // The end of the message's own transaction is after this position. It is flushed and sent at once.
+        let sql = if control.standby {
+            "SELECT pg_last_wal_replay_lsn() AS lsn"
+        } else {
+            "SELECT pg_logical_emit_message(true, 'waljet', '') AS lsn"
+        };
+        let row = control.row("find the end of the WAL", sql).await?;
+        text(&row, "lsn").parse().map_err(error::protocol)
+    })
 }
 
 /// Returns the time of the server's clock.
@@ -170,11 +173,13 @@ pub async fn end_of_wal(connect: &ConnectOptions) -> Result<Lsn, Fault> {
 /// # Cancel safety
 ///
 /// May be cancelled.
-pub async fn server_time(connect: &ConnectOptions) -> Result<Timestamp, Fault> {
-    let control = Control::connect(connect).await?;
-    let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now";
-    let row = control.row("read the server's clock", sql).await?;
-    text(&row, "now").parse().map(Timestamp::from_unix_micros).map_err(error::protocol)
+pub fn server_time(connect: &ConnectOptions) -> BoxFuture<'_, Result<Timestamp, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(connect).await?;
+        let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now";
+        let row = control.row("read the server's clock", sql).await?;
+        text(&row, "now").parse().map(Timestamp::from_unix_micros).map_err(error::protocol)
+    })
 }
 
 /// Makes a temporary copy of a slot, and returns its position.

@@ -17,6 +17,7 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::{Lsn, Timestamp};
@@ -238,56 +239,58 @@ impl TableSource {
     /// # Errors
     ///
     /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end in time.
-    pub async fn create(options: TableOptions) -> Result<(Self, CatchUp), Fault> {
-        if let SlotLifetime::Kept(name, _) = &options.slot {
-            slot::validate_name(name)?;
-        }
-        let control = Control::connect(&options.connect).await?;
-        let parts = parts(&control, &options.tables).await?;
-        let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-        let system = commands::identify_system(&mut wire).await?;
-        let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
-        let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
-        let identity = Identity {
-            history: system.history,
-            wal_end: at,
-            switch_points,
-            slot_confirmed: stored_before(&options.tables, at),
-            handed_over: false,
-            publication: None,
-            skipped: false,
-        };
-        let role = options.connect.user().to_owned();
-        let started = start_reading(&control, &parts, &role, &snapshot).await;
-        let (visible, rows) = match started {
-            Ok(started) => started,
-            Err(fault) => {
-                // Drop the slot, because a slot that nobody reads keeps all WAL.
-                drop(wire);
-                if let SlotLifetime::Kept(name, _) = &options.slot {
-                    slot::drop(&options.connect, name).await.ok();
-                }
-                return Err(fault);
+    pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, CatchUp), Fault>> {
+        Box::pin(async move {
+            if let SlotLifetime::Kept(name, _) = &options.slot {
+                slot::validate_name(name)?;
             }
-        };
-        let about = CatchUp {
-            at: Confirmed { history: system.history, lsn: at },
-            visible: Visible { snapshot: visible, after: at },
-            rows,
-        };
-        let source = Self {
-            purpose: Purpose::CatchUp,
-            identity,
-            at,
-            _snapshot: Some(wire),
-            control,
-            role,
-            remaining: parts,
-            current: None,
-            state: State::Unconnected,
-            done: watch::Sender::new(false),
-        };
-        Ok((source, about))
+            let control = Control::connect(&options.connect).await?;
+            let parts = parts(&control, &options.tables).await?;
+            let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
+            let system = commands::identify_system(&mut wire).await?;
+            let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+            let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
+            let identity = Identity {
+                history: system.history,
+                wal_end: at,
+                switch_points,
+                slot_confirmed: stored_before(&options.tables, at),
+                handed_over: false,
+                publication: None,
+                skipped: false,
+            };
+            let role = options.connect.user().to_owned();
+            let started = start_reading(&control, &parts, &role, &snapshot).await;
+            let (visible, rows) = match started {
+                Ok(started) => started,
+                Err(fault) => {
+                    // Drop the slot, because a slot that nobody reads keeps all WAL.
+                    drop(wire);
+                    if let SlotLifetime::Kept(name, _) = &options.slot {
+                        slot::drop(&options.connect, name).await.ok();
+                    }
+                    return Err(fault);
+                }
+            };
+            let about = CatchUp {
+                at: Confirmed { history: system.history, lsn: at },
+                visible: Visible { snapshot: visible, after: at },
+                rows,
+            };
+            let source = Self {
+                purpose: Purpose::CatchUp,
+                identity,
+                at,
+                _snapshot: Some(wire),
+                control,
+                role,
+                remaining: parts,
+                current: None,
+                state: State::Unconnected,
+                done: watch::Sender::new(false),
+            };
+            Ok((source, about))
+        })
     }
 
     /// Starts to read rows for a replay, and returns their number. The source returns the rows that are committed now, as one transaction.
@@ -295,40 +298,42 @@ impl TableSource {
     /// # Errors
     ///
     /// A column is missing, a value does not fit its column, or the role may not read the table.
-    pub async fn replay(options: &ReplayRows) -> Result<(Self, u64), Fault> {
-        let control = Control::connect(&options.connect).await?;
-        let mut parts = VecDeque::new();
-        for table in &options.tables {
-            let from = options.source(table)?;
-            parts.push_back(Part::read(&control, &table.table, table.needed(), &from, &table.order).await?);
-        }
-        let (history, at) = identify_with_end(&options.connect, &control).await?;
-        let identity = Identity {
-            history,
-            wal_end: at,
-            switch_points: Vec::new(),
-            slot_confirmed: at,
-            handed_over: false,
-            publication: None,
-            skipped: false,
-        };
-        control.set(&[("statement_timeout", "0")]).await?;
-        control.begin("start to read", REPEATABLE_READ).await?;
-        let role = options.connect.user().to_owned();
-        let rows = count(&control, &parts, &role, REPLAY_TABLE).await?;
-        let source = Self {
-            purpose: Purpose::Replay,
-            identity,
-            at,
-            _snapshot: None,
-            control,
-            role,
-            remaining: parts,
-            current: None,
-            state: State::Unconnected,
-            done: watch::Sender::new(false),
-        };
-        Ok((source, rows))
+    pub fn replay(options: &ReplayRows) -> BoxFuture<'_, Result<(Self, u64), Fault>> {
+        Box::pin(async move {
+            let control = Control::connect(&options.connect).await?;
+            let mut parts = VecDeque::new();
+            for table in &options.tables {
+                let from = options.source(table)?;
+                parts.push_back(Part::read(&control, &table.table, table.needed(), &from, &table.order).await?);
+            }
+            let (history, at) = identify_with_end(&options.connect, &control).await?;
+            let identity = Identity {
+                history,
+                wal_end: at,
+                switch_points: Vec::new(),
+                slot_confirmed: at,
+                handed_over: false,
+                publication: None,
+                skipped: false,
+            };
+            control.set(&[("statement_timeout", "0")]).await?;
+            control.begin("start to read", REPEATABLE_READ).await?;
+            let role = options.connect.user().to_owned();
+            let rows = count(&control, &parts, &role, REPLAY_TABLE).await?;
+            let source = Self {
+                purpose: Purpose::Replay,
+                identity,
+                at,
+                _snapshot: None,
+                control,
+                role,
+                remaining: parts,
+                current: None,
+                state: State::Unconnected,
+                done: watch::Sender::new(false),
+            };
+            Ok((source, rows))
+        })
     }
 
     /// Returns the position of the end. The rows get a commit position directly before it.

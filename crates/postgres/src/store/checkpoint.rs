@@ -4,6 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Check, Fault};
@@ -38,18 +39,18 @@ pub struct CheckpointTable {
     /// Whether the table has the column `stream_event`. A table of format 1 lacks it until `waljet init` runs again.
     has_event: Arc<AtomicBool>,
     /// The row that this process read or wrote last. If it is missing later, the database was reset to an earlier state.
-    seen: Arc<Mutex<Option<Seen>>>,
+    seen: Arc<Mutex<Option<KnownRow>>>,
 }
 
 /// A row that this process has read or written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct KnownRow {
     confirmed: Confirmed,
     /// The time of the server's clock.
     at: Timestamp,
 }
 
-impl Seen {
+impl KnownRow {
     /// Returns the condition that a row is this one or a later one. On another timeline the condition is always true, because the history is checked
     /// elsewhere.
     fn is_current_or_later(self) -> String {
@@ -74,7 +75,7 @@ impl CheckpointTable {
         if control.standby {
             return Err(read_only());
         }
-        let is_current = self.seen().map_or_else(|| "true".to_owned(), Seen::is_current_or_later);
+        let is_current = self.seen().map_or_else(|| "true".to_owned(), KnownRow::is_current_or_later);
         let sql = format!(
             "SELECT {HAS_EVENT} AS has_event; \
              SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, to_jsonb(old) ->> 'stream_event' AS stream_event, \
@@ -96,28 +97,34 @@ impl CheckpointTable {
             let what = format!("{CHECKPOINT_TABLE} is at {}, but was at {seen} before", found.confirmed.lsn);
             return Err(database_went_back(&what));
         }
-        *self.lock() = Some(Seen { confirmed: found.confirmed, at: found.at });
+        *self.lock() = Some(KnownRow { confirmed: found.confirmed, at: found.at });
         Ok(Some(found))
     }
 
-    fn seen(&self) -> Option<Seen> {
+    fn seen(&self) -> Option<KnownRow> {
         *self.lock()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Seen>> {
+    fn lock(&self) -> MutexGuard<'_, Option<KnownRow>> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks that the checkpoint can be read and written.
-    pub async fn check(&self) -> Check {
-        match self.read_and_check().await {
-            Ok(Some(found)) => Check::good("checkpoint", format!("{CHECKPOINT_TABLE} is at {}", found.confirmed.lsn)),
-            Ok(None) => Check::good("checkpoint", format!("{CHECKPOINT_TABLE} has none for slot {:?} yet", self.slot)),
-            Err(fault) if fault.code == CHECKPOINT_MISSING => {
-                Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
+    pub fn check(&self) -> BoxFuture<'_, Check> {
+        Box::pin(async move {
+            match self.read_and_check().await {
+                Ok(Some(found)) => {
+                    Check::good("checkpoint", format!("{CHECKPOINT_TABLE} is at {}", found.confirmed.lsn))
+                }
+                Ok(None) => {
+                    Check::good("checkpoint", format!("{CHECKPOINT_TABLE} has none for slot {:?} yet", self.slot))
+                }
+                Err(fault) if fault.code == CHECKPOINT_MISSING => {
+                    Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
+                }
+                Err(fault) => Check::fault("checkpoint", fault),
             }
-            Err(fault) => Check::fault("checkpoint", fault),
-        }
+        })
     }
 
     async fn read_and_check(&self) -> Result<Option<Checkpoint>, Fault> {
@@ -239,7 +246,7 @@ impl Checkpoints for CheckpointTable {
         let written = control.rows("store the checkpoint", &statement).await.map_err(|fault| self.explain(fault))?;
         if let Some(row) = written.first() {
             let at = Timestamp::from_unix_micros(text(row, "at").parse().map_err(error::protocol)?);
-            *self.lock() = Some(Seen { confirmed: checkpoint.confirmed, at });
+            *self.lock() = Some(KnownRow { confirmed: checkpoint.confirmed, at });
             return Ok(());
         }
         // The row belongs to another relay. If it is later, it stays.
@@ -333,7 +340,7 @@ mod tests {
     #[test]
     fn what_was_written_has_to_be_there_when_it_is_written_again() {
         let table = table();
-        *table.lock() = Some(Seen { confirmed: example().confirmed, at: Timestamp::from_unix_micros(5) });
+        *table.lock() = Some(KnownRow { confirmed: example().confirmed, at: Timestamp::from_unix_micros(5) });
         let sql = table.statement(&example(), Replace::Earlier);
         assert!(sql.contains(">= 5 OR (old.timeline, old.confirmed_lsn) >= (2, '0/16B3748')"), "{sql}");
         assert!(sql.contains("<> '00000002')"), "{sql}");

@@ -7,9 +7,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{TryStreamExt, pin_mut};
-use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
@@ -20,6 +19,7 @@ use waljet_pipeline::{IdDigest, StreamMark};
 
 use crate::connect::control::{Control, flag};
 use crate::connect::options::ConnectOptions;
+use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::server_error::ServerError;
 use crate::error::ROW_SECURITY;
 use crate::sql::{quote_ident, quote_literal};
@@ -53,15 +53,7 @@ pub struct DeadLetterTable {
     slot: String,
     /// Identifies this relay.
     token: String,
-    session: Mutex<Option<Session>>,
-}
-
-/// A connection, and the encoding of its database.
-#[derive(Debug)]
-struct Session {
-    control: Control,
-    /// The encoding for converting texts to bytes. With `SQL_ASCII`, a text may contain any bytes.
-    encoding: &'static str,
+    connection: Reopening,
 }
 
 /// Why a step failed.
@@ -90,27 +82,29 @@ impl DeadLetterTable {
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: impl Into<String>) -> Self {
         let token = std::iter::repeat_with(fastrand::alphanumeric).take(TOKEN_LENGTH).collect();
-        Self { connect, slot: slot.into(), token, session: Mutex::new(None) }
+        Self { connect, slot: slot.into(), token, connection: Reopening::default() }
     }
 
     /// Checks that the tables can be used.
-    pub async fn check(&self) -> Check {
-        const NAME: &str = "dead letters";
-        let open = match self.count_open().await {
-            Ok(waiting) => Ok(waiting),
-            Err(fault) => Err(self.explain_unused(fault).await),
-        };
-        match open {
-            Ok(0) => Check::good(NAME, format!("no open dead letters in {DEAD_LETTER_TABLE}")),
-            Ok(waiting) => Check::good(
-                NAME,
-                format!("{waiting} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list"),
-            ),
-            Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
-                Check::warning(NAME, fault.summary(), fault.hint.unwrap_or_default())
+    pub fn check(&self) -> BoxFuture<'_, Check> {
+        Box::pin(async move {
+            const NAME: &str = "dead letters";
+            let open = match self.count_open().await {
+                Ok(waiting) => Ok(waiting),
+                Err(fault) => Err(self.explain_unused(fault).await),
+            };
+            match open {
+                Ok(0) => Check::good(NAME, format!("no open dead letters in {DEAD_LETTER_TABLE}")),
+                Ok(waiting) => Check::good(
+                    NAME,
+                    format!("{waiting} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list"),
+                ),
+                Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
+                    Check::warning(NAME, fault.summary(), fault.hint.unwrap_or_default())
+                }
+                Err(fault) => Check::fault(NAME, fault),
             }
-            Err(fault) => Check::fault(NAME, fault),
-        }
+        })
     }
 
     async fn count_open(&self) -> Result<u64, Fault> {
@@ -157,7 +151,7 @@ impl DeadLetterTable {
             .hint(format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT {GRANTS} TO {role};"))
     }
 
-    async fn connect(&self) -> Result<Session, Fault> {
+    async fn connect(&self) -> Result<Control, Fault> {
         let control = Control::connect(&self.connect).await?;
         if control.standby {
             return Err(read_only());
@@ -171,23 +165,18 @@ impl DeadLetterTable {
                 ("idle_in_transaction_session_timeout", "30s"),
             ])
             .await?;
-        let sql = "SELECT getdatabaseencoding() = 'SQL_ASCII' AS ascii";
-        let row = control.row("prepare the connection for dead letters", sql).await?;
-        Ok(Session { control, encoding: if flag(&row, "ascii") { "SQL_ASCII" } else { "UTF8" } })
+        Ok(control)
     }
 
-    /// Takes the existing connection, or makes a new one. [`finish`](Self::finish) returns it. After a cancelled call, a new one is made.
-    async fn session(&self) -> Result<Session, Fault> {
-        match self.session.lock().await.take().filter(|session| !session.control.is_closed()) {
-            Some(session) => Ok(session),
-            None => self.connect().await.map_err(|fault| self.explain(fault)),
-        }
+    /// Begins a request, which [`finish`](Self::finish) ends.
+    async fn session(&self) -> Result<Turn<'_>, Fault> {
+        self.connection.turn(self.connect()).await.map_err(|fault| self.explain(fault))
     }
 
-    /// Returns the connection, unless something failed.
-    async fn finish<T>(&self, session: Session, what: &str, result: Result<T, Failed>) -> Result<T, Fault> {
+    /// Keeps the connection, unless something failed.
+    async fn finish<T>(&self, session: Turn<'_>, what: &str, result: Result<T, Failed>) -> Result<T, Fault> {
         let result = result.map_err(|failed| match failed {
-            Failed::Client(cause) => self.explain(session.control.failed(what, cause)),
+            Failed::Client(cause) => self.explain(session.failed(what, cause)),
             Failed::TakenOver => {
                 Fault::new(DEAD_LETTERS_TAKEN, format!("{what}: another relay has taken over slot {:?}", self.slot))
             }
@@ -199,7 +188,7 @@ impl DeadLetterTable {
                 "pg_stat_activity shows what the server waits for: a lock, or a standby in synchronous_standby_names",
             ),
         })?;
-        *self.session.lock().await = Some(session);
+        session.keep();
         Ok(result)
     }
 
@@ -209,7 +198,7 @@ impl DeadLetterTable {
         let name = format!("{}/published", self.slot);
         let mut session = self.session().await?;
         let result = step(async {
-            let transaction = session.control.transaction().await?;
+            let transaction = session.transaction().await?;
             let row = match value {
                 Some(value) => transaction.query_opt(sql, &[&name, &value]).await?,
                 None => transaction.query_opt(sql, &[&name]).await?,
@@ -223,7 +212,7 @@ impl DeadLetterTable {
 
     /// Closes the connection until it is needed again, because most relays have no dead letters.
     async fn disconnect(&self) {
-        *self.session.lock().await = None;
+        self.connection.close().await;
     }
 
     /// If the role may not use the table but the table is empty, returns the fault for a missing table. Then no events can wait for a dead letter.
@@ -252,10 +241,10 @@ impl DeadLetterTable {
             Fault::new(DEAD_LETTERS_UNAVAILABLE, what).hint("start the standbys, or remove them from the setting")
         };
         // A polling relay has no slot, and its server may refuse the functions of the WAL.
-        if session.control.version >= 170_000 && !self.connect.pooled {
-            timeout(STEP_LIMIT, self.poll_standbys(&session.control)).await.map_err(|_| late())??;
+        if session.version >= 170_000 && !self.connect.pooled {
+            timeout(STEP_LIMIT, self.poll_standbys(&session)).await.map_err(|_| late())??;
         }
-        *self.session.lock().await = Some(session);
+        session.keep();
         Ok(())
     }
 
@@ -297,7 +286,7 @@ impl DeadLetters for DeadLetterTable {
             Ok(session) => session,
             Err(fault) => return Err(self.explain_unused(fault).await),
         };
-        let result = load(&mut session, (&self.slot, &self.token), since, ids).await;
+        let result = load(&mut session, &self.slot, &self.token, since, ids).await;
         let known = match self.finish(session, "read the dead letters", result).await {
             Ok(known) => known,
             Err(fault) => return Err(self.explain_unused(fault).await),
@@ -310,7 +299,7 @@ impl DeadLetters for DeadLetterTable {
 
     async fn put(&self, letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
         let mut session = self.session().await?;
-        let result = put(&mut session, (&self.slot, &self.token), letters).await;
+        let result = put(&mut session, &self.slot, &self.token, letters).await;
         let open = self.finish(session, "store dead letters", result).await?;
         self.wait_for_standbys().await?;
         Ok(open)
@@ -323,7 +312,7 @@ impl DeadLetters for DeadLetterTable {
             row::open(session.encoding)
         );
         let result = step(async {
-            let transaction = session.control.transaction().await?;
+            let transaction = session.transaction().await?;
             let open = transaction.query(&sql, &[&self.slot]).await?.iter().map(row::open_letter).collect();
             transaction.commit().await.map(|()| open)
         })
@@ -367,8 +356,9 @@ impl DeadLetters for DeadLetterTable {
 }
 
 async fn load(
-    session: &mut Session,
-    (slot, token): (&str, &str),
+    session: &mut Control,
+    slot: &str,
+    token: &str,
     since: &Position,
     ids: bool,
 ) -> Result<KnownDeadLetters, Failed> {
@@ -379,8 +369,8 @@ async fn load(
         quote_literal(slot),
         quote_literal(token)
     );
-    step(session.control.execute(&sql)).await?;
-    let transaction = step(session.control.transaction()).await?;
+    step(session.execute(&sql)).await?;
+    let transaction = step(session.transaction()).await?;
     let (system, lsn) = (since.history.system_id.to_string(), since.commit_lsn.to_string());
     let sql = format!(
         "SELECT {PLACE} FROM waljet.dead_letter \
@@ -407,12 +397,13 @@ async fn load(
 }
 
 async fn put(
-    session: &mut Session,
-    (slot, token): (&str, &str),
+    session: &mut Control,
+    slot: &str,
+    token: &str,
     letters: &[DeadLetter],
 ) -> Result<Vec<OpenDeadLetter>, Failed> {
     let insert = row::insert(session.encoding);
-    let transaction = step(session.control.transaction()).await?;
+    let transaction = step(session.transaction()).await?;
     let insert = step(transaction.prepare(&insert)).await?;
     let part = step(transaction.prepare(row::PART)).await?;
     // The statements are sent without waiting, and run in this order. So the numbers are in this order, too.
@@ -422,7 +413,7 @@ async fn put(
     // All small payloads need one round trip. Of a large payload, only one part is sent at a time.
     let payloads = letters.iter().zip(&rows).filter(|(_, row)| row.get("fresh")).filter_map(|(letter, row)| {
         let payload = letter.event.payload.as_ref()?;
-        Some(put_payload(&transaction, &part, (row.get("number"), 0), payload))
+        Some(put_payload(&transaction, &part, row.get("number"), 0, payload))
     });
     try_join_all(payloads).await?;
     let sql = "SELECT FROM waljet.dead_letter_relay WHERE slot = $1 AND token = $2 FOR SHARE";
@@ -432,10 +423,10 @@ async fn put(
     step(transaction.commit()).await.map(|()| open)
 }
 
-async fn take(session: &mut Session, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Failed> {
+async fn take(session: &mut Control, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Failed> {
     let numbers: Vec<i64> = numbers.iter().map(|number| row::signed(*number)).collect();
     let columns = row::all(session.encoding);
-    let transaction = step(session.control.transaction()).await?;
+    let transaction = step(session.transaction()).await?;
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE number = ANY ($1) ORDER BY number");
     let rows = step(transaction.query(&sql, &[&numbers])).await?;
     let sql =
@@ -455,8 +446,8 @@ async fn take(session: &mut Session, numbers: &[u64], sequence: u64) -> Result<V
     Ok(letters)
 }
 
-async fn settle(session: &mut Session, outcomes: &[(u64, Outcome)]) -> Result<(), Failed> {
-    let transaction = step(session.control.transaction()).await?;
+async fn settle(session: &mut Control, outcomes: &[(u64, Outcome)]) -> Result<(), Failed> {
+    let transaction = step(session.transaction()).await?;
     let stored = step(transaction.prepare(row::STORED)).await?;
     let discarded = step(transaction.prepare(row::DISCARDED)).await?;
     let refused = step(transaction.prepare(row::REFUSED)).await?;
@@ -476,8 +467,8 @@ async fn settle(session: &mut Session, outcomes: &[(u64, Outcome)]) -> Result<()
     step(transaction.commit()).await
 }
 
-async fn forget(session: &mut Session, slot: &str, keep: Duration, keep_payload: Duration) -> Result<(), Failed> {
-    let transaction = step(session.control.transaction()).await?;
+async fn forget(session: &mut Control, slot: &str, keep: Duration, keep_payload: Duration) -> Result<(), Failed> {
+    let transaction = step(session.transaction()).await?;
     let old = "slot = $1 AND NOT open AND last_at < now() - $2::float8 * interval '1 second'";
     let sql = format!("DELETE FROM waljet.dead_letter WHERE {old}");
     step(transaction.execute(&sql, &[&slot, &keep.as_secs_f64()])).await?;
@@ -497,7 +488,8 @@ fn id(row: &Row) -> Option<IdDigest> {
 async fn put_payload(
     transaction: &Transaction<'_>,
     insert: &Statement,
-    (number, version): (i64, i32),
+    number: i64,
+    version: i32,
     payload: &Bytes,
 ) -> Result<(), Failed> {
     for (part, data) in (0_i32..).zip(payload.chunks(PART)) {

@@ -1,5 +1,6 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
 
+use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, Finding, shell_word};
 
 use super::{server, slot as room};
@@ -46,21 +47,23 @@ pub struct ExistingRows {
 /// # Errors
 ///
 /// Everything that has to be changed first.
-pub async fn check_init(
-    options: &ProvisionOptions,
-    grantees: &[Grantee<'_>],
-    flags: &str,
-) -> Result<Vec<ExistingRows>, Vec<Fault>> {
-    let mut faults = Vec::new();
-    match look(options, grantees, flags, &mut faults).await {
-        Ok(rows) if faults.is_empty() => return Ok(rows),
-        Ok(_) => {}
-        Err(fault) => faults.push(fault),
-    }
-    Err(faults)
+pub fn check_init<'a>(
+    options: &'a ProvisionOptions,
+    grantees: &'a [Grantee<'a>],
+    flags: &'a str,
+) -> BoxFuture<'a, Result<Vec<ExistingRows>, Vec<Fault>>> {
+    Box::pin(async move {
+        let mut faults = Vec::new();
+        match collect_faults(options, grantees, flags, &mut faults).await {
+            Ok(rows) if faults.is_empty() => return Ok(rows),
+            Ok(_) => {}
+            Err(fault) => faults.push(fault),
+        }
+        Err(faults)
+    })
 }
 
-async fn look(
+async fn collect_faults(
     options: &ProvisionOptions,
     grantees: &[Grantee<'_>],
     flags: &str,
@@ -74,7 +77,7 @@ async fn look(
     }
     let (source, polls) = (options.source(), options.polled.is_some());
     // Whether a checkpoint is new shows when it is stored.
-    let is_new = polls || !look_at_slot(&control, &source, faults).await?;
+    let is_new = polls || !check_slot(&control, &source, faults).await?;
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
     }
@@ -102,7 +105,8 @@ async fn look(
     }
 
     let mut rows = Vec::new();
-    if is_new && options.create_slot {
+    // What is unfit may be a view, whose owner decides what a query runs.
+    if is_new && options.create_slot && faults.is_empty() {
         for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
             match count(&control, &table.name).await {
                 Ok(0) => {}
@@ -114,7 +118,7 @@ async fn look(
 }
 
 /// Adds why the slot cannot be created or used. Returns whether it exists.
-async fn look_at_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<Fault>) -> Result<bool, Fault> {
+async fn check_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<Fault>) -> Result<bool, Fault> {
     let mut checks = Vec::new();
     let settings = server::check(control, source, &mut checks).await?;
     let found = slot::read(control, &source.slot).await?;

@@ -1,44 +1,71 @@
-//! The sequences in the defaults of a table's columns, such as that of a `serial` column. An insert needs `USAGE` on them. An identity
-//! column needs no privilege.
+//! The sequences of a table's columns, which only the database knows.
 
 use waljet_fault::Fault;
+use waljet_schema::dollar_quoted;
 
 use crate::connect::control::{Control, text};
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// Returns the sequences of a table; none if the table does not exist.
-pub(super) async fn read(control: &Control, table: &TableName) -> Result<Vec<TableName>, Fault> {
-    let rows = control.rows(&format!("look for the sequences of {table}"), &query(&table.oid())).await?;
-    Ok(rows.iter().map(|row| TableName::new(text(row, "nspname"), text(row, "relname"))).collect())
+/// Some sequences of a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Sequences {
+    /// Those in the defaults of its columns, such as that of a `serial` column. An insert needs `USAGE` on them. An
+    /// identity column needs no privilege.
+    InDefaults(TableName),
+    /// That of one column, also of an identity column.
+    OfColumn(TableName, String),
 }
 
-/// Returns a statement that finds the sequences itself, because `waljet init --print` does not connect to the database.
-pub(super) fn grant_statement(table: &TableName, role: &str) -> String {
-    let body = format!(
-        "DECLARE used record; BEGIN -- the sequences in the defaults of columns
+impl Sequences {
+    pub(super) fn table(&self) -> &TableName {
+        let (Self::InDefaults(table) | Self::OfColumn(table, _)) = self;
+        table
+    }
+
+    /// Returns those on which privileges are to be granted; none if the table does not exist. A relay works without
+    /// reading the sequence of its column, so that one is left out if the connected role may not grant that.
+    pub(super) async fn to_grant(&self, control: &Control) -> Result<Vec<TableName>, Fault> {
+        // The offset keeps the condition away from relations that are no sequences.
+        let mut sql = format!("SELECT * FROM ({} OFFSET 0) used", self.query());
+        if matches!(self, Self::OfColumn(..)) {
+            sql.push_str(" WHERE has_sequence_privilege(oid, 'SELECT WITH GRANT OPTION')");
+        }
+        let rows = control.rows(&format!("look for the sequences of {}", self.table()), &sql).await?;
+        Ok(rows.iter().map(|row| TableName::new(text(row, "nspname"), text(row, "relname"))).collect())
+    }
+
+    /// Returns a statement that finds the sequences itself, because `waljet init --print` does not connect.
+    pub(super) fn grant_statement(&self, privileges: &str, role: &str) -> String {
+        let body = format!(
+            "DECLARE used record; BEGIN -- the sequences of columns
     FOR used IN {}
     LOOP
-        EXECUTE format('GRANT USAGE ON SEQUENCE %I.%I TO %I', used.nspname, used.relname, {});
+        EXECUTE format('GRANT {privileges} ON SEQUENCE %I.%I TO %I', used.nspname, used.relname, {});
     END LOOP;
 END",
-        query(&format!("{}::regclass", quote_literal(&table.quoted()))),
-        quote_literal(role)
-    );
-    // A name must not end the body.
-    let mut quote = "$$".to_owned();
-    while body.contains(&quote) {
-        quote.insert(1, '_');
+            self.query(),
+            quote_literal(role)
+        );
+        format!("DO {};", dollar_quoted(&body))
     }
-    format!("DO {quote} {body} {quote};")
-}
 
-/// Returns the query for schema and name of each sequence. `oid` is SQL.
-fn query(oid: &str) -> String {
-    format!(
-        "SELECT DISTINCT n.nspname, s.relname FROM pg_attrdef a
-        JOIN pg_depend d ON d.classid = 'pg_attrdef'::regclass AND d.objid = a.oid AND d.refclassid = 'pg_class'::regclass
-        JOIN pg_class s ON s.oid = d.refobjid AND s.relkind = 'S' JOIN pg_namespace n ON n.oid = s.relnamespace
-        WHERE a.adrelid = {oid} ORDER BY 1, 2"
-    )
+    /// Returns the query for `nspname`, `relname` and `oid` of each.
+    pub(crate) fn query(&self) -> String {
+        let wanted = match self {
+            Self::InDefaults(_) => "attidentity = ''".to_owned(),
+            Self::OfColumn(_, column) => format!("attname = {}", quote_literal(column)),
+        };
+        format!(
+            "SELECT DISTINCT n.nspname, s.relname, s.oid FROM pg_attribute, LATERAL (
+            SELECT refobjid FROM pg_attrdef a JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = a.oid
+            WHERE adrelid = attrelid AND adnum = attnum AND refclassid = 'pg_class'::regclass
+            UNION SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = attrelid
+                AND refobjsubid = attnum AND classid = 'pg_class'::regclass AND deptype = 'i') drawn (oid)
+        JOIN pg_class s ON s.oid = drawn.oid AND s.relkind = 'S' JOIN pg_namespace n ON n.oid = s.relnamespace
+        WHERE attrelid = {}
+        AND {wanted} ORDER BY 1, 2",
+            self.table().oid()
+        )
+    }
 }

@@ -1,5 +1,6 @@
 //! The conditions under which polling a table loses and reorders nothing.
 
+use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 
@@ -14,23 +15,25 @@ use crate::sql::{quote_ident, quote_literal};
 pub(crate) const TRIGGER: &str = "waljet_xid";
 
 /// Checks all tables that exist, for a relay with this role; the default is the connected one.
-pub(crate) async fn check_all(
-    control: &Control,
-    tables: &[PolledTable],
-    role: Option<&str>,
-) -> Result<Vec<Check>, Fault> {
-    let mut checks = Vec::new();
-    for table in tables {
-        let Some(found) = Conditions::read(control, table, role).await? else { continue };
-        checks.extend(found.checks());
-        if let Some(sequence) = found.sequence() {
-            let may_read = found.has_index() && found.reading().is_none();
-            let column = SequenceColumn::read(control, table, sequence).await?;
-            checks.extend(Box::pin(column.objection(control, may_read)).await?);
+pub(crate) fn check_all<'a>(
+    control: &'a Control,
+    tables: &'a [PolledTable],
+    role: Option<&'a str>,
+) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
+    Box::pin(async move {
+        let mut checks = Vec::new();
+        for table in tables {
+            let Some(found) = Conditions::read(control, table, role).await? else { continue };
+            checks.extend(found.checks());
+            if let Some(sequence) = found.sequence() {
+                let may_read = found.has_index() && found.reading().is_none();
+                let column = SequenceColumn::read(control, table, sequence).await?;
+                checks.extend(Box::pin(column.objection(control, may_read)).await?);
+            }
+            checks.extend(found.moves());
         }
-        checks.extend(found.moves());
-    }
-    Ok(checks)
+        Ok(checks)
+    })
 }
 
 /// What the catalogue says about a table.

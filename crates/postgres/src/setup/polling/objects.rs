@@ -7,7 +7,7 @@ use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
 use super::conditions::{Conditions, TRIGGER};
-use super::sequence::SequenceColumn;
+use super::sequence::{FUNCTIONS, SequenceColumn, guard_sql};
 use crate::connect::control::{Control, flag};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::server_error::ServerError;
@@ -37,9 +37,10 @@ pub(crate) async fn is_migrated(control: &Control) -> Result<bool, Fault> {
     Ok(flag(&control.row(&format!("look for table {ROUND_TABLE}"), &sql).await?, "present"))
 }
 
-/// Returns the statements for the index and the trigger of a table.
+/// Returns the statements for the index, the triggers and the sequence of a table.
 pub(crate) fn table_sql(table: &PolledTable) -> String {
-    format!("CREATE INDEX IF NOT EXISTS {};\n{}", index(table), trigger(&table.name.quoted(), &table.xid))
+    let (index, of_xid) = (index(table), trigger(&table.name.quoted(), &table.xid));
+    format!("CREATE INDEX IF NOT EXISTS {index};\n{of_xid}\n\n{FUNCTIONS}\n{}", guard_sql(table))
 }
 
 fn index_name(table: &TableName) -> TableName {

@@ -5,10 +5,12 @@
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
+use waljet_schema::dollar_quoted;
 
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::{Control, flag, text};
 use crate::error::POLL_SEQUENCE;
 use crate::options::PolledTable;
+use crate::setup::grant::sequences::Sequences;
 use crate::setup::install::create_for_relay;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -16,13 +18,72 @@ use crate::sql::{quote_ident, quote_literal};
 const TRIGGER: &str = "waljet_sequence";
 
 /// Creates the functions of the trigger.
-const FUNCTIONS: &str = include_str!("sequence.sql");
+pub(super) const FUNCTIONS: &str = include_str!("sequence.sql");
 
 /// How many rows at each end of the index are compared with the sequence.
 const SAMPLE: u32 = 200;
 
 /// The name of the checks.
 const NAME: &str = "sequence";
+
+/// Returns the query for all tables of a tree, as `tree (oid)`.
+fn with_tree(table: &PolledTable) -> String {
+    format!(
+        "WITH RECURSIVE tree AS (SELECT {} AS oid\n        \
+         UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)",
+        table.name.oid()
+    )
+}
+
+/// Returns the condition that a row of `pg_attribute` is a key, whose values the producer relies on.
+fn is_key(table: &PolledTable) -> String {
+    format!(
+        "(attname = {}
+        OR attnum IN (SELECT unnest(conkey) FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p')
+        OR attnum IN (SELECT unnest(partattrs::int2[]) FROM pg_partitioned_table WHERE partrelid = attrelid))",
+        quote_literal(&table.columns.id)
+    )
+}
+
+/// Returns a statement that turns off the cache of the sequence, and creates the trigger if the column needs it. It
+/// finds that out by itself, because `waljet init --print` does not connect.
+///
+/// The trigger does not fire for rows that logical replication copies: they keep their order.
+pub(super) fn guard_sql(table: &PolledTable) -> String {
+    let body = format!(
+        "DECLARE source regclass; col record; producer text; part regclass;
+BEGIN
+    SELECT oid INTO source FROM ({sequences}) used;
+    IF (SELECT seqcache > 1 FROM pg_sequence WHERE seqrelid = source) THEN
+        EXECUTE format('ALTER SEQUENCE %s CACHE 1', source);
+    END IF;
+    SELECT * INTO col FROM pg_attribute WHERE attrelid = {oid}
+        AND attname = {column} AND attidentity <> 'a' AND NOT {is_key};
+    IF NOT FOUND OR source IS NULL THEN
+        RETURN;
+    END IF;
+    FOR producer IN SELECT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') FROM pg_class, aclexplode(relacl)
+        WHERE oid = col.attrelid AND privilege_type = 'INSERT' AND col.attidentity = 'd'
+    LOOP
+        EXECUTE format('GRANT USAGE ON SEQUENCE %s TO %s', source, producer);
+    END LOOP;
+    -- Partitions get the trigger from their table. Tables that inherit from it do not.
+    FOR part IN {tree}
+        SELECT oid FROM tree JOIN pg_class USING (oid) WHERE oid = col.attrelid OR NOT relispartition
+    LOOP
+        EXECUTE format('CREATE OR REPLACE TRIGGER {TRIGGER} BEFORE INSERT ON %s FOR EACH ROW '
+            'WHEN (waljet.draw_again(NEW.%2$I, %3$L::regclass)) EXECUTE FUNCTION waljet.correct_sequence(%2$L)',
+            part, col.attname, source);
+    END LOOP;
+END",
+        sequences = Sequences::OfColumn(table.name.clone(), table.sequence.clone()).query(),
+        oid = table.name.oid(),
+        column = quote_literal(&table.sequence),
+        is_key = is_key(table),
+        tree = with_tree(table),
+    );
+    format!("DO {};", dollar_quoted(&body))
+}
 
 /// A sequence column with its sequence.
 pub(super) struct SequenceColumn<'a> {
@@ -36,59 +97,39 @@ impl<'a> SequenceColumn<'a> {
     pub(super) async fn read(control: &Control, table: &'a PolledTable, sequence: &'a str) -> Result<Self, Fault> {
         let column = quote_literal(&table.sequence);
         let sql = format!(
-            "WITH RECURSIVE tree AS (SELECT {oid} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
-             SELECT attidentity = 'a' AS always, attidentity = 'd' AS by_default, seqincrement AS step, \
-               attname = {id} OR EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) \
-                 OR EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = attrelid AND attnum = ANY (partattrs::int2[])) AS is_key, \
+            "{tree} SELECT attidentity = 'a' AS always, seqincrement AS step, {is_key} AS is_key, \
                has_sequence_privilege(s.oid, 'SELECT') AND has_schema_privilege(s.relnamespace, 'USAGE') \
-                 AND has_table_privilege(attrelid, 'SELECT') AS readable, \
-               (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM tree JOIN pg_class part USING (oid) \
-                WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = part.oid AND tgname = '{TRIGGER}' AND tgenabled IN ('O', 'A') \
-                  AND tgargs = convert_to({column}, getdatabaseencoding()) || decode('00', 'hex')) \
-                ORDER BY relispartition LIMIT 1) AS unguarded, \
-               (SELECT string_agg(DISTINCT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'), ', ') \
-                FROM pg_class, aclexplode(relacl) WHERE oid = attrelid AND privilege_type = 'INSERT') AS producers, \
+                 AND has_table_privilege(attrelid, 'SELECT') AS readable, quote_ident(current_user) AS role, \
+               EXISTS (SELECT FROM tree WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = tree.oid \
+                 AND tgname = '{TRIGGER}' AND tgenabled IN ('O', 'A') \
+                 AND tgargs = convert_to({column}, getdatabaseencoding()) || decode('00', 'hex'))) AS unguarded, \
                (SELECT count(*) = 2 FROM pg_proc WHERE pronamespace = to_regnamespace('waljet') \
                 AND proname IN ('draw_again', 'correct_sequence')) AS has_functions \
-             FROM pg_attribute, pg_sequence JOIN pg_class s ON s.oid = seqrelid \
-             WHERE attrelid = {oid} AND attname = {column} AND format('%s.%I', s.relnamespace::regnamespace, s.relname) = {name}",
+             FROM pg_attribute, pg_sequence JOIN pg_class s ON s.oid = seqrelid WHERE attrelid = {oid} \
+             AND attname = {column} AND format('%s.%I', s.relnamespace::regnamespace, s.relname) = {name}",
+            tree = with_tree(table),
+            is_key = is_key(table),
             oid = table.name.oid(),
-            id = quote_literal(&table.columns.id),
             name = quote_literal(sequence),
         );
         let row = control.row(&format!("check the sequence column of {}", table.name), &sql).await?;
         Ok(Self { table, sequence, row })
     }
 
-    /// Returns a table or partition that needs the trigger and lacks it, as SQL.
-    fn without_trigger(&self) -> Option<String> {
-        optional(&self.row, "unguarded").filter(|_| !flag(&self.row, "always") && !flag(&self.row, "is_key"))
+    /// Returns whether the table or a partition needs the trigger and lacks it.
+    fn lacks_trigger(&self) -> bool {
+        flag(&self.row, "unguarded") && !flag(&self.row, "always") && !flag(&self.row, "is_key")
     }
 
     /// Creates the trigger where it is needed. Returns whether anything was changed.
-    pub(super) async fn guard(mut self, control: &Control, context: &str) -> Result<bool, Fault> {
-        let mut done = Vec::new();
-        while let Some(part) = self.without_trigger().filter(|part| !done.contains(part)) {
-            if !flag(&self.row, "has_functions") {
-                create_for_relay(control, "the functions that correct a sequence column", FUNCTIONS).await?;
-            }
-            let mut sql = String::new();
-            if let Some(producers) = optional(&self.row, "producers").filter(|_| flag(&self.row, "by_default")) {
-                sql.push_str(&format!("GRANT USAGE ON SEQUENCE {} TO {producers};", self.sequence));
-            }
-            // It does not fire for rows that logical replication copies: they keep their order.
-            sql.push_str(&format!(
-                "CREATE OR REPLACE TRIGGER {TRIGGER} BEFORE INSERT ON {part} FOR EACH ROW \
-                 WHEN (waljet.draw_again(NEW.{}, {}::regclass)) EXECUTE FUNCTION waljet.correct_sequence({})",
-                quote_ident(&self.table.sequence),
-                quote_literal(self.sequence),
-                quote_literal(&self.table.sequence)
-            ));
-            control.rows(context, &sql).await?;
-            done.push(part);
-            self = Self::read(control, self.table, self.sequence).await?;
+    pub(super) async fn guard(&self, control: &Control, context: &str) -> Result<bool, Fault> {
+        if !self.lacks_trigger() {
+            return Ok(false);
         }
-        Ok(!done.is_empty())
+        if !flag(&self.row, "has_functions") {
+            create_for_relay(control, "the functions that correct a sequence column", FUNCTIONS).await?;
+        }
+        control.rows(context, &guard_sql(self.table)).await.map(|_| true)
     }
 
     /// Returns what speaks against the order of the values. Rows are only read if `may_read` is set.
@@ -117,9 +158,14 @@ impl<'a> SequenceColumn<'a> {
         );
         Ok(if is_open_key {
             Some(Check::warning(NAME, what, add_column))
+        } else if self.lacks_trigger() {
+            Some(Check::warning(NAME, what, "waljet init creates a trigger that corrects them"))
         } else {
-            self.without_trigger()
-                .map(|_| Check::warning(NAME, what, "waljet init creates a trigger that corrects them"))
+            let role = text(&self.row, "role");
+            let what =
+                format!("role {role} may not read sequence {sequence}, and would not notice that it begins again");
+            let grant = format!("GRANT SELECT ON SEQUENCE {sequence} TO {role};");
+            (may_read && !flag(&self.row, "readable")).then(|| Check::warning(NAME, what, grant))
         })
     }
 

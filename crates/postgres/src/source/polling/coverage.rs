@@ -1,5 +1,6 @@
 //! Which tables the snapshot of the checkpoint covers. A round moves it past the rows of all tables, also of those that it did not read.
 
+use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::error::POLL_START;
@@ -23,24 +24,26 @@ impl PolledDatabase {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn is_covered_by(&self, checkpoint: &Checkpoint) -> Result<bool, Fault> {
-        let Some(visible) = &checkpoint.visible else { return Ok(false) };
-        if checkpoint.publication.as_deref() == Some(POLLED) {
-            return Ok(self.uncovered_with_rows(POLLED_TABLES).await?.is_none());
-        }
-        let published = tables_of(checkpoint.publication.as_deref().unwrap_or_default());
-        let published: Vec<String> = published.iter().map(ToString::to_string).collect();
-        if self.uncovered_with_rows(&format!("'{{{}}}'", published.join(","))).await?.is_some() {
-            return Ok(false);
-        }
-        // If the column was added after the snapshot of a slot, rows that were published long ago look new.
-        let since = Snapshot::new(&visible.snapshot).written_since();
-        let added = |table: &PolledTable| {
-            let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
-            format!("SELECT FROM pg_attribute WHERE attrelid = {oid} AND attname = {xid} AND {since};")
-        };
-        let sql: String = self.options.polled_tables().iter().map(added).collect();
-        Ok(self.table_rows("look for new columns", &sql).await?.is_empty())
+    pub fn is_covered_by<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, Result<bool, Fault>> {
+        Box::pin(async move {
+            let Some(visible) = &checkpoint.visible else { return Ok(false) };
+            if checkpoint.publication.as_deref() == Some(POLLED) {
+                return Ok(self.uncovered_with_rows(POLLED_TABLES).await?.is_none());
+            }
+            let published = tables_of(checkpoint.publication.as_deref().unwrap_or_default());
+            let published: Vec<String> = published.iter().map(ToString::to_string).collect();
+            if self.uncovered_with_rows(&format!("'{{{}}}'", published.join(","))).await?.is_some() {
+                return Ok(false);
+            }
+            // If the column was added after the snapshot of a slot, rows that were published long ago look new.
+            let since = Snapshot::new(&visible.snapshot).written_since();
+            let added = |table: &PolledTable| {
+                let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
+                format!("SELECT FROM pg_attribute WHERE attrelid = {oid} AND attname = {xid} AND {since};")
+            };
+            let sql: String = self.options.polled_tables().iter().map(added).collect();
+            Ok(self.table_rows("look for new columns", &sql).await?.is_empty())
+        })
     }
 
     /// Stores this relay's tables in the claimed checkpoint, or a gap if rounds may have passed rows of one of them.

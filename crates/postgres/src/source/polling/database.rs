@@ -11,6 +11,7 @@ use waljet_pipeline::TableLayout;
 
 use super::tree::Tree;
 use crate::connect::control::Control;
+use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::polling::{conditions, on_standby};
@@ -39,18 +40,19 @@ pub struct PolledDatabase {
     /// Identifies this relay, as SQL.
     pub(super) token: String,
     /// The lease has its own connection, so that a long read does not delay its renewal.
-    of_lease: tokio::sync::Mutex<Option<Control>>,
+    of_lease: Reopening,
+    pub(super) of_tables: Reopening,
     state: Mutex<State>,
     shown: watch::Sender<SourceState>,
 }
 
 #[derive(Debug)]
 pub(super) struct State {
-    /// The connection for the tables, while it is not in use.
-    pub(super) control: Option<Control>,
     pub(super) tables: Vec<Arc<OpenTable>>,
     /// The tables that are polled besides the configured ones.
     pub(super) replaced: Vec<ReplacedTable>,
+    /// The trees that were last compared with the partitions in the checkpoint.
+    pub(super) compared: Vec<Tree>,
     limit: Duration,
     /// When the conditions of the tables were last checked; `None` if they were never met.
     checked_at: Option<Instant>,
@@ -78,8 +80,8 @@ pub(super) struct ReplacedTable {
 }
 
 /// The connection for the tables during one request. After a failed or cancelled request, a new one is made.
-pub(super) struct Request {
-    pub(super) control: Control,
+pub(super) struct Request<'a> {
+    pub(super) control: Turn<'a>,
     /// How long to wait for the answer.
     pub(super) limit: Duration,
     began: Instant,
@@ -94,11 +96,12 @@ impl PolledDatabase {
             name: quote_literal(&options.slot),
             token: quote_literal(&token),
             options,
-            of_lease: tokio::sync::Mutex::default(),
+            of_lease: Reopening::default(),
+            of_tables: Reopening::default(),
             state: Mutex::new(State {
-                control: None,
                 tables: Vec::new(),
                 replaced: Vec::new(),
+                compared: Vec::new(),
                 limit: FIRST_LIMIT,
                 checked_at: None,
             }),
@@ -117,7 +120,7 @@ impl PolledDatabase {
     }
 
     async fn connect(&self) -> Result<Control, Fault> {
-        let control = Box::pin(Control::connect(&self.options.connect)).await?;
+        let control = Control::connect(&self.options.connect).await?;
         if control.standby {
             return Err(on_standby());
         }
@@ -128,51 +131,39 @@ impl PolledDatabase {
 
     /// Returns whether the connection of the lease may call the functions of the WAL.
     pub(super) async fn wal_functions(&self) -> Result<WalFunctions, Fault> {
-        let mut kept = self.of_lease.lock().await;
-        let control = match kept.take().filter(|control| !control.is_closed()) {
-            Some(control) => control,
-            None => self.connect().await?,
-        };
-        Ok(kept.insert(control).wal)
+        let control = self.of_lease.turn(self.connect()).await?;
+        let wal = control.wal;
+        control.keep();
+        Ok(wal)
     }
 
     /// Runs statements on the connection of the lease, as one transaction.
     pub(super) async fn lease_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let mut kept = self.of_lease.lock().await;
-        let control = match kept.take().filter(|control| !control.is_closed()) {
-            Some(control) => control,
-            None => self.connect().await?,
-        };
+        let control = self.of_lease.turn(self.connect()).await?;
         let rows = control.rows(context, sql).await?;
-        *kept = Some(control);
+        control.keep();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_secs());
         self.shown.send_modify(|shown| (shown.refreshed, shown.refreshed_unix_seconds) = (Some(Instant::now()), now));
         Ok(rows)
     }
 
     /// Begins a request on the connection for the tables.
-    pub(super) async fn request(&self) -> Result<Request, Fault> {
-        let (kept, limit) = {
-            let mut state = self.state();
-            (state.control.take(), state.limit)
+    pub(super) async fn request(&self) -> Result<Request<'_>, Fault> {
+        let limit = self.state().limit;
+        let open = async {
+            let control = self.connect().await?;
+            control.set(&[("statement_timeout", &limit.as_millis().to_string())]).await.map(|()| control)
         };
-        let control = match kept {
-            Some(control) => control,
-            None => {
-                let control = self.connect().await?;
-                control.set(&[("statement_timeout", &limit.as_millis().to_string())]).await?;
-                control
-            }
-        };
+        let control = self.of_tables.turn(open).await?;
         // The server's own error should arrive first.
         Ok(Request { control, limit: limit + Duration::from_secs(2), began: Instant::now() })
     }
 
     /// Ends a request.
-    pub(super) fn finish<T>(&self, request: Request, result: Result<T, Fault>) -> Result<T, Fault> {
+    pub(super) fn finish<T>(&self, request: Request<'_>, result: Result<T, Fault>) -> Result<T, Fault> {
         let mut state = self.state();
         if result.is_ok() {
-            state.control = Some(request.control);
+            request.control.keep();
         } else if request.began.elapsed() >= state.limit {
             state.limit = (state.limit * 2).min(LAST_LIMIT);
         }
@@ -195,7 +186,7 @@ impl PolledDatabase {
             return Ok(());
         }
         let request = self.request().await?;
-        let checks = Box::pin(conditions::check_all(&request.control, self.options.polled_tables(), None)).await;
+        let checks = conditions::check_all(&request.control, self.options.polled_tables(), None).await;
         let fault = self.finish(request, checks)?.into_iter().find_map(|check| match check.finding {
             Finding::Fault(fault) => Some(fault),
             Finding::Good(_) | Finding::Warning { .. } => None,

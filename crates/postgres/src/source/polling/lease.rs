@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
@@ -75,9 +76,11 @@ impl PolledDatabase {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn is_owned(&self) -> Result<bool, Fault> {
-        let sql = format!("SELECT FROM waljet.checkpoint WHERE slot = {} AND {}", self.name, is_owned());
-        Ok(!self.own_rows("look for a running relay", &sql).await?.is_empty())
+    pub fn is_owned(&self) -> BoxFuture<'_, Result<bool, Fault>> {
+        Box::pin(async move {
+            let sql = format!("SELECT FROM waljet.checkpoint WHERE slot = {} AND {}", self.name, is_owned());
+            Ok(!self.own_rows("look for a running relay", &sql).await?.is_empty())
+        })
     }
 
     /// Stores a checkpoint that says that nothing is published yet, unless there is one. A backfill needs it for its lease.
@@ -85,13 +88,15 @@ impl PolledDatabase {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn prepare_backfill(&self) -> Result<(), Fault> {
-        let sql = format!(
-            "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, publication, gap) \
-             VALUES ({}, {SYSTEM_ID}, {TIMELINE}, '0/0', '{POLLED}', 'a backfill was not finished [{CATCH_UP}]') ON CONFLICT DO NOTHING",
-            self.name
-        );
-        self.own_rows("store the checkpoint", &sql).await.map(drop)
+    pub fn prepare_backfill(&self) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async move {
+            let sql = format!(
+                "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, publication, gap) \
+                 VALUES ({}, {SYSTEM_ID}, {TIMELINE}, '0/0', '{POLLED}', 'a backfill was not finished [{CATCH_UP}]') ON CONFLICT DO NOTHING",
+                self.name
+            );
+            self.own_rows("store the checkpoint", &sql).await.map(drop)
+        })
     }
 
     /// Returns the condition for the checkpoint's row while this relay owns it.

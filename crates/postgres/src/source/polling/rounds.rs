@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use waljet_event::History;
 use waljet_fault::Fault;
@@ -23,14 +24,16 @@ impl PolledDatabase {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn has_rows_between(&self, after: &str, up_to: &str) -> Result<bool, Fault> {
-        self.read_layouts().await?;
-        let any = |table: &Arc<OpenTable>| {
-            let new = table.ended_between(&snapshot(after), &snapshot(up_to));
-            format!("SELECT FROM {} WHERE {new} LIMIT 1;", table.table.name.quoted())
-        };
-        let sql: String = self.state().tables.iter().map(any).collect();
-        Ok(!self.table_rows("look for rows that are not confirmed", &sql).await?.is_empty())
+    pub fn has_rows_between<'a>(&'a self, after: &'a str, up_to: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
+        Box::pin(async move {
+            self.read_layouts().await?;
+            let any = |table: &Arc<OpenTable>| {
+                let new = table.ended_between(&snapshot(after), &snapshot(up_to));
+                format!("SELECT FROM {} WHERE {new} LIMIT 1;", table.table.name.quoted())
+            };
+            let sql: String = self.state().tables.iter().map(any).collect();
+            Ok(!self.table_rows("look for rows that are not confirmed", &sql).await?.is_empty())
+        })
     }
 
     fn table(&self, oid: Oid) -> Option<Arc<OpenTable>> {
@@ -55,7 +58,7 @@ impl PolledDatabase {
         Ok(())
     }
 
-    fn trees(&self) -> Vec<Tree> {
+    pub(super) fn trees(&self) -> Vec<Tree> {
         self.state().tables.iter().map(|table| table.tree.clone()).collect()
     }
 
@@ -105,7 +108,8 @@ impl PolledDatabase {
 impl Tables for PolledDatabase {
     async fn open(&self) -> Result<(), Fault> {
         // The old connection may lead to a server that was replaced.
-        self.state().control = None;
+        self.of_tables.close().await;
+        self.state().compared.clear();
         self.read_layouts().await?;
         self.check_conditions().await
     }
@@ -121,6 +125,7 @@ impl Tables for PolledDatabase {
         self.check_conditions().await?;
         Box::pin(self.leave_replaced()).await?;
         loop {
+            self.check_detached(after).await?;
             let request = self.request().await?;
             let sql = self.record_sql(history, after, when, request.control.wal);
             let rows = request.control.rows_within("look for new rows", &sql, request.limit).await;

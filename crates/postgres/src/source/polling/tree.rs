@@ -16,6 +16,8 @@ use crate::sql::quote_literal;
 pub(super) struct Tree {
     /// Their OIDs, as the text of an array.
     members: String,
+    /// The OIDs of those that are below the table and are not being detached, as the text of an array.
+    pub(super) partitions: String,
     /// A text that changes when a table is attached or detached.
     links: String,
 }
@@ -26,11 +28,13 @@ impl Tree {
         let context = format!("read the partitions of {name}");
         let sql = format!(
             "WITH RECURSIVE tree AS (SELECT '{oid}'::oid AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
-             SELECT ARRAY(SELECT oid FROM tree ORDER BY 1) AS members, {} AS links",
+             SELECT ARRAY(SELECT oid FROM tree ORDER BY 1) AS members, {} AS links, \
+             ARRAY(SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid WHERE NOT inhdetachpending ORDER BY 1) AS partitions",
             links("ARRAY(TABLE tree)")
         );
         let row = control.row(&context, &sql).await?;
-        let tree = Self { members: text(&row, "members").to_owned(), links: text(&row, "links").to_owned() };
+        let [members, partitions, links] = ["members", "partitions", "links"].map(|name| text(&row, name).to_owned());
+        let tree = Self { members, partitions, links };
         if tree.links != "{}" {
             // A commit is visible a moment before other sessions are told to renew their caches. Its locks last until then.
             control.rows(&context, &format!("SELECT; LOCK {} IN ACCESS SHARE MODE", name.quoted())).await?;

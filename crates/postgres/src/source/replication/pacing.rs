@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use waljet_event::Timestamp;
 
 use self::length::PauseLength;
-use self::queue::{Found, ServerQueue};
+use self::queue::{QueueState, ServerQueue};
 use super::receive_buffer::ReceiveBuffer;
 
 /// Data is fast from this many bytes per second: about 15,000 transactions with one small row.
@@ -150,7 +150,7 @@ impl ReadPacing {
         let left = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
         let found = written.map(|written| self.queue.arrived(written, now, left));
         match (found, self.small_buffer) {
-            (Some(Found::Waiting) | None, Some(size)) => {
+            (Some(QueueState::Waiting) | None, Some(size)) => {
                 let (since, bytes) = self.starved.get_or_insert((now, 0));
                 *bytes += read.bytes;
                 if *since + STARVED_LIMIT <= now && *bytes > COLLECTED * size {
@@ -159,7 +159,7 @@ impl ReadPacing {
             }
             _ => self.starved = None,
         }
-        self.pauses = self.collects && found == Some(Found::Short);
+        self.pauses = self.collects && found == Some(QueueState::Short);
         self.set_wake_threshold(if self.fast && !self.collects { BLOCK } else { 1 }, stream);
         self.waits_until = if self.pauses {
             Some(now + self.length.begin(self.wait, self.queue.server_time(now)))

@@ -211,7 +211,7 @@ impl Watcher {
     pub(crate) async fn run(mut self) {
         let Some(endpoint) = self.control.as_ref().map(|control| control.endpoint.clone()) else { return };
         loop {
-            let next = match self.look().await {
+            let next = match self.read_state().await {
                 Ok(next) => next,
                 Err(fault) => {
                     if self.logged.should_log(fault.code) {
@@ -243,7 +243,7 @@ impl Watcher {
     }
 
     /// Reads the state once and returns the time of the next reading.
-    async fn look(&mut self) -> Result<time::Instant, Fault> {
+    async fn read_state(&mut self) -> Result<time::Instant, Fault> {
         let Some(control) = &self.control else {
             return Err(crate::error::lost("watch the server", io::ErrorKind::NotConnected.into()));
         };

@@ -7,7 +7,8 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Decision, Edit, HistoryEntry, Scope};
 
-use super::{DeadLetterTable, Failed, Session, payloads, put_payload, row};
+use super::{DeadLetterTable, Failed, payloads, put_payload, row};
+use crate::connect::control::Control;
 
 impl DeadLetterTable {
     /// Reads dead letters of the slot without their payloads, in the order of their numbers.
@@ -28,7 +29,7 @@ impl DeadLetterTable {
             };
             let columns = row::all(session.encoding);
             let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE slot = $1{filter} ORDER BY number");
-            let transaction = session.control.transaction().await?;
+            let transaction = session.transaction().await?;
             // The reader of the list may be slow.
             transaction.batch_execute("SET LOCAL idle_in_transaction_session_timeout = 0").await?;
             let mut rows = Box::pin(transaction.query_raw(&sql, [&self.slot]).await?);
@@ -50,7 +51,7 @@ impl DeadLetterTable {
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         let mut session = self.session().await?;
         let read = async {
-            let transaction = session.control.transaction().await?;
+            let transaction = session.transaction().await?;
             let number = row::signed(number);
             let payload = payloads(&transaction, &[number]).await?.remove(&number);
             transaction.commit().await?;
@@ -77,7 +78,7 @@ impl DeadLetterTable {
                    WHERE number = $1 AND state = ANY ($4)";
         let parameters = (row::signed(number), to.name(), entry.to_json());
         let update = async {
-            let transaction = session.control.transaction().await?;
+            let transaction = session.transaction().await?;
             let changed = transaction.execute(sql, &[&parameters.0, &parameters.1, &parameters.2, &from]).await?;
             transaction.commit().await?;
             Ok(changed > 0)
@@ -98,10 +99,10 @@ impl DeadLetterTable {
     }
 }
 
-async fn change(session: &mut Session, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Failed> {
+async fn change(session: &mut Control, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Failed> {
     let (columns, encoding) = (row::all(session.encoding), session.encoding);
     let number = row::signed(number);
-    let transaction = session.control.transaction().await?;
+    let transaction = session.transaction().await?;
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE number = $1 AND state = 'dead' FOR UPDATE");
     let Some(found) = transaction.query_opt(&sql, &[&number]).await? else {
         transaction.rollback().await?;
@@ -131,7 +132,7 @@ async fn change(session: &mut Session, number: u64, edit: &Edit, entry: HistoryE
         transaction.execute(sql, &[&number, &size, &version]).await?;
         if let Some(payload) = payload {
             let part = transaction.prepare(row::PART).await?;
-            put_payload(&transaction, &part, (number, version), payload).await?;
+            put_payload(&transaction, &part, number, version, payload).await?;
         }
     }
     drop(found);

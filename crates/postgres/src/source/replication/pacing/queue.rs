@@ -18,7 +18,7 @@ const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// What a message says about the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum QueueState {
     /// It has waited, so later ones probably wait, too.
     Waiting,
     /// It has waited no longer than was allowed.
@@ -43,20 +43,20 @@ impl ServerQueue {
     }
 
     /// Records the arrival of a message that was written at this time of the server.
-    pub(super) fn arrived(&mut self, written: Timestamp, now: Instant, allowed: Duration) -> Found {
+    pub(super) fn arrived(&mut self, written: Timestamp, now: Instant, allowed: Duration) -> QueueState {
         let took = self.seconds(now) - written.0 as f64 / 1e6;
         self.shortest = self.shortest.min(took);
         let waited = took - self.shortest - self.tolerance.as_secs_f64();
         if waited > allowed.as_secs_f64() {
-            return Found::Waiting;
+            return QueueState::Waiting;
         }
         if waited <= 0.0 && now >= self.measured + MEASURE_EVERY {
             self.measured = now;
         }
         if (4 * self.tolerance..MEASURE_EVERY).contains(&(now - self.measured)) {
-            Found::Short
+            QueueState::Short
         } else {
-            Found::Measuring
+            QueueState::Measuring
         }
     }
 

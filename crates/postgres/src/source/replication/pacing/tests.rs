@@ -66,7 +66,7 @@ const LOAD: Load = Load {
 };
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Measurement {
     /// The share of messages that were sent in a packet of their own.
     alone: f64,
     /// The longest time that a message of the second half took beyond its way.
@@ -77,9 +77,9 @@ struct Seen {
     small_buffer: bool,
 }
 
-fn simulate(load: Load) -> Seen {
+fn simulate(load: Load) -> Measurement {
     let socket = Socket { round_trip: load.first_round_trip.or(Some(STEP * 2 * load.one_way)), ..Socket::default() };
-    let (begin, mut seen) = (Instant::now(), Seen::default());
+    let (begin, mut seen) = (Instant::now(), Measurement::default());
     let mut pacing = ReadPacing::new(begin, &socket);
     // Messages are known by the step in which they were written. `freed` has the steps in which the server learns that one was read.
     let (mut queue, mut sent, mut freed) = (VecDeque::new(), VecDeque::<(u32, u32)>::new(), VecDeque::new());
@@ -111,7 +111,7 @@ fn simulate(load: Load) -> Seen {
         freed.extend(sent.drain(..messages).map(|_| step + load.one_way));
         seen.reads += 1;
     }
-    Seen { small_buffer: socket.size.get().is_some(), ..seen }
+    Measurement { small_buffer: socket.size.get().is_some(), ..seen }
 }
 
 #[test]

@@ -37,15 +37,15 @@ pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newe
     let (mut column, mut attribute) = (0, 0);
     for end in ends {
         let (to_column, to_attribute) = end.unwrap_or((columns.len(), sent.len()));
-        let between = (column..to_column, &sent[attribute..to_attribute]);
-        pair(columns, between, if end.is_some() { None } else { Some(is_newer) });
+        let last = if end.is_some() { None } else { Some(is_newer) };
+        pair(columns, column..to_column, &sent[attribute..to_attribute], last);
         (column, attribute) = (to_column + 1, to_attribute + 1);
     }
 }
 
 /// Sets the current names of the columns between two unchanged names, if they are certain. `last` is set if no unchanged name follows; its value says
 /// whether the rows are newer than the catalogue.
-fn pair(columns: &mut [ColumnLayout], (unknown, all): (Range<usize>, &[&Attribute]), last: Option<bool>) {
+fn pair(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], last: Option<bool>) {
     let unknown: Vec<usize> = unknown.collect();
     // A column with a known name was added later.
     let left: Vec<&Attribute> = all.iter().copied().filter(|one| !is_named(columns, one)).collect();

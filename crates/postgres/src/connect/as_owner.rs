@@ -1,0 +1,55 @@
+//! Uses tables of schema `waljet` without lending their owner the privileges of the caller.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::Fault;
+use waljet_schema::{confined, dollar_quoted};
+
+use crate::connect::control::{Control, text};
+use crate::connect::server_error::ServerError;
+
+/// The SQLSTATE of the error that carries a result.
+const RESULT: &str = "WJ001";
+
+impl Control {
+    /// Runs one statement that uses these tables of schema `waljet`, and returns the first column of its first row.
+    ///
+    /// If they belong to a role that has fewer privileges than the caller, it runs [as that role](confined), and may
+    /// run twice: only an error can leave that place with a value, and an error undoes the changes.
+    pub(crate) fn value_as_owner<'a>(
+        &'a self,
+        context: &'a str,
+        tables: &'a [&'a str],
+        statement: &'a str,
+    ) -> BoxFuture<'a, Result<Option<String>, Fault>> {
+        Box::pin(async move {
+            let Some(owner) = self.lesser_owner(context, tables).await? else {
+                let rows = self.rows(context, statement).await?;
+                return Ok(rows.first().and_then(|row| row.try_get(0).ok().flatten()).map(str::to_owned));
+            };
+            // No trigger may wait for the commit, where it would run as the caller.
+            let run = format!("SET CONSTRAINTS ALL IMMEDIATE; EXECUTE {}", dollar_quoted(statement));
+            let first = format!(
+                "DECLARE result text; BEGIN {run} INTO result; \
+                 IF result IS NOT NULL THEN RAISE SQLSTATE '{RESULT}' USING MESSAGE = result; END IF; END;"
+            );
+            let Err(fault) = self.rows(context, &confined(&owner, &first)).await else { return Ok(None) };
+            let result = ServerError::of(&fault).filter(|error| error.sqlstate == RESULT);
+            let Some(result) = result.map(|error| error.message.clone()) else { return Err(fault) };
+            self.rows(context, &confined(&owner, &format!("{run};"))).await?;
+            Ok(Some(result))
+        })
+    }
+
+    /// Returns an owner of the tables, as SQL, that is no superuser and whose privileges the caller has besides its own.
+    async fn lesser_owner(&self, context: &str, tables: &[&str]) -> Result<Option<String>, Fault> {
+        let sql = format!(
+            "SELECT quote_ident(rolname) AS owner FROM pg_class JOIN pg_roles r ON r.oid = relowner \
+             WHERE relnamespace = to_regnamespace('waljet') AND relname = ANY ('{{{}}}') \
+             AND NOT rolsuper AND rolname <> current_user AND pg_has_role(r.oid, 'USAGE') \
+             AND pg_has_role(r.oid, '{}') ORDER BY relname",
+            tables.join(","),
+            if self.version < 160_000 { "MEMBER" } else { "SET" }
+        );
+        Ok(self.rows(context, &sql).await?.first().map(|row| text(row, "owner").to_owned()))
+    }
+}
