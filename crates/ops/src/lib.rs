@@ -19,6 +19,7 @@ pub mod process;
 pub mod replay;
 pub mod retention;
 pub mod route;
+pub mod schema;
 pub mod seek;
 pub mod slot;
 pub mod status;

@@ -69,6 +69,11 @@ impl Part {
         self.first + self.migrations.len() - 1
     }
 
+    /// Returns each migration with the version that it leads to.
+    pub fn migrations(&self) -> impl Iterator<Item = (usize, &'static str)> {
+        (self.first..).zip(self.migrations.iter().copied())
+    }
+
     /// Returns the migrations after a version.
     #[must_use]
     pub fn since(&self, version: usize) -> String {

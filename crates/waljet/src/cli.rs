@@ -6,6 +6,7 @@ mod consumers;
 mod dead_letters;
 mod demo;
 mod docs;
+pub(crate) mod help;
 mod init;
 #[cfg(test)]
 #[allow(clippy::panic, reason = "a test may fail by panicking")]
@@ -14,6 +15,7 @@ mod replay;
 mod retention;
 mod route;
 mod run;
+mod schema;
 mod seek;
 mod slot;
 mod status;
@@ -39,9 +41,9 @@ use waljet_ops::Effect;
 use crate::render::data;
 use crate::{signal, telemetry};
 
-/// Publishes the events in a PostgreSQL outbox table to a NATS JetStream stream.
+/// Takes events from a PostgreSQL outbox table to a NATS JetStream stream, to your workers, and to webhooks.
 ///
-/// Each committed event is stored in the stream once and in order, even if waljet, NATS or PostgreSQL crashes.
+/// Each committed event is stored once and in order, even if waljet, NATS or PostgreSQL crashes.
 #[derive(Debug, Parser)]
 #[command(name = "waljet", bin_name = "waljet", version, propagate_version = false, after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
@@ -126,6 +128,8 @@ pub(crate) enum Command {
     Run(run::Run),
     /// Check both servers, then create what is missing: tables, publication, slot and stream
     Init(init::Init),
+    /// Print the SQL that a service needs, for its migration tool; needs no configuration
+    Schema(schema::Schema),
     /// Check the configuration against both servers, and print how to fix each fault; exit code 3 if there is one
     Check(check::Check),
     /// Show whether events flow, and if not, why: lag, events in flight, slot and stream
@@ -160,7 +164,7 @@ pub(crate) enum Command {
     /// Show, check or explain the configuration
     #[command(subcommand)]
     Config(config::Command),
-    /// Run the main job on temporary servers: kill each process once, then compare committed with stored events
+    /// Run a crash test on temporary servers: kill each process once, then compare committed with stored events
     Demo(demo::Demo),
     /// Print the version
     Version,
@@ -174,6 +178,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
     match &cli.command {
         Command::Run(args) => run::relay(&cli.global, args),
         Command::Init(args) => init::run(&cli.global, args),
+        Command::Schema(args) => schema::run(args),
         Command::Check(args) => check::run(&cli.global, args),
         Command::Status(args) => status::run(&cli.global, args),
         Command::Tail(args) => tail::run(&cli.global, args),

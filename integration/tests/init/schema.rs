@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, fails, newest, oldest, run_cli, sql_on};
-use waljet_testbed::{Rig, wait_for};
+use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{as_role, is_true};
 
@@ -11,6 +11,12 @@ const FORMAT_2: &str = concat!(
     include_str!("../../../migrations/0007_consumer.up.sql"),
     include_str!("../../../migrations/0008_deliver.up.sql"),
     include_str!("../../../migrations/0010_consumer_tables.up.sql"),
+);
+
+/// What `waljet init --consumer --print` and `--deliver --print` of release 0.1.0 gave.
+const PRINTED_BY_0_1: &str = concat!(
+    include_str!("../../../migrations/0007_consumer.up.sql"),
+    include_str!("../../../migrations/0008_deliver.up.sql"),
 );
 
 async fn run(rig: &Rig, command: &str) -> Result<String> {
@@ -185,5 +191,34 @@ async fn nothing_that_the_owner_of_the_schema_has_planted_runs_as_the_superuser(
         fails(&rig, &["init"], 1, "postgres-privilege").await?.says(&["first checkpoint"]);
         holds(&rig, "shop", only_the_owner).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_printed_schema_is_a_migration_for_any_database_and_upgrades_the_first_release() -> Result<()> {
+    let rig = oldest().await?;
+    sql_on(&rig, "CREATE ROLE shop").await?;
+    let (whole, since) = (run(&rig, "schema").await?, run(&rig, "schema --since 0.1.0").await?);
+    let mut objects = Vec::new();
+    for (name, scripts) in [("new", [&*whole, &whole]), ("upgraded", [PRINTED_BY_0_1, &since])] {
+        sql_on(&rig, &format!("CREATE DATABASE {name} OWNER shop")).await?;
+        let url = rig.postgres.url();
+        let client = connect(&format!("{}/{name}", url.rsplit_once('/').map_or(&*url, |(server, _)| server))).await?;
+        for script in scripts {
+            // As a migration tool does: it records the migration in the same transaction, in a table of its own.
+            let record = "CREATE TABLE IF NOT EXISTS migration (); INSERT INTO migration DEFAULT VALUES";
+            client.batch_execute(&format!("SET ROLE shop; BEGIN; {script}\n{record}; COMMIT")).await?;
+        }
+        let sql = "SELECT array(SELECT relname::text FROM pg_class WHERE relnamespace = 'waljet'::regnamespace
+            UNION ALL SELECT proname || prosrc FROM pg_proc WHERE pronamespace = 'waljet'::regnamespace ORDER BY 1)";
+        objects.push(client.query_one(sql, &[]).await?.try_get::<_, Vec<String>>(0)?);
+    }
+    ensure!(objects[0] == objects[1] && objects[0].contains(&"consumer_event".to_owned()));
+
+    // `init` adds the rest.
+    sql_on(&rig, &whole).await?;
+    let steps = run(&rig, "init").await?;
+    ensure!(steps.contains("exists   table public.outbox") && steps.contains("created  slot"), "{steps}");
+    ensure!(!steps.contains("replaced") && run(&rig, "check").await?.contains("no faults"), "{steps}");
     Ok(())
 }

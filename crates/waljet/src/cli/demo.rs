@@ -12,7 +12,7 @@ use waljet_job::{Exit, Failure};
 /// The demo's program, in the folder of this one.
 const PROGRAM: &str = "waljet-demo";
 
-/// Show the main job on temporary servers.
+/// Run a crash test on temporary servers.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
     /// Print one JSON object with the numbers instead of a table
@@ -27,6 +27,11 @@ pub(crate) struct Demo {
     /// The number of rows in the large transaction
     #[arg(long, value_name = "ROWS", default_value_t = 50_000, value_parser = clap::value_parser!(u32).range(1..))]
     large: u32,
+}
+
+/// Returns whether the demo's program is there. Only `./demo` builds it.
+pub(super) fn is_installed() -> bool {
+    std::env::current_exe().is_ok_and(|waljet| waljet.with_file_name(PROGRAM).exists())
 }
 
 /// Runs the command.

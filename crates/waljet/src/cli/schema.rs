@@ -1,0 +1,39 @@
+//! `waljet schema`: prints SQL for a migration tool.
+
+use clap::{Args, ValueEnum};
+use waljet_job::{Exit, Failure};
+use waljet_ops::schema::{Purpose, script};
+
+use crate::render::verbatim;
+
+/// Print SQL for a migration tool.
+#[derive(Debug, Args)]
+pub(crate) struct Schema {
+    /// What the service needs [default: all]
+    #[arg(value_name = "PART")]
+    parts: Vec<Part>,
+    /// Only what has changed since this release, such as 0.1.0
+    #[arg(long, value_name = "VERSION")]
+    since: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Part {
+    /// The table public.outbox, to publish events
+    Outbox,
+    /// The tables and functions of workers and other consumers
+    Consumer,
+    /// The table waljet.target, and the tables of the deliverer
+    Webhooks,
+}
+
+/// Runs the command.
+pub(crate) fn run(args: &Schema) -> Result<Exit, Failure> {
+    let parts = if args.parts.is_empty() { Part::value_variants() } else { &args.parts };
+    let purposes = parts.iter().map(|part| match part {
+        Part::Outbox => Purpose::Outbox,
+        Part::Consumer => Purpose::Consumer,
+        Part::Webhooks => Purpose::Webhooks,
+    });
+    verbatim(&script(&purposes.collect::<Vec<_>>(), args.since.as_deref())?).map(|()| Exit::Done)
+}
