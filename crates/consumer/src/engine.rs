@@ -108,7 +108,7 @@ impl Service {
 
     /// Asks the stream until it answers.
     async fn look(&self, position: Position) -> Result<Seen, Fault> {
-        until_answered(&self.broker.stream, || self.broker.look(position)).await
+        until_answered(&self.broker.stream, || self.broker.inspect(position)).await
     }
 
     async fn own(&mut self, since: Instant, mut taken: Taken) -> Result<End, Fault> {

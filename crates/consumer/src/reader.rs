@@ -36,7 +36,7 @@ impl Stream {
     /// There is none, or it cannot be read by position.
     pub async fn open(requests: Requests, name: &str, subjects: &str) -> Result<Self, Fault> {
         let broker = Broker::find(requests, Some(name.to_owned()), vec![subjects.to_owned()]).await?;
-        let created = broker.look(Position::default()).await.map_err(not_seen)?.created;
+        let created = broker.inspect(Position::default()).await.map_err(not_seen)?.created;
         Ok(Self { broker, created })
     }
 
@@ -46,7 +46,7 @@ impl Stream {
     ///
     /// Any fault of a request.
     pub async fn gap(&self, created: i64, position: Position) -> Result<Option<Gap>, Fault> {
-        Ok(can_begin(created, position, &self.broker.look(position).await.map_err(not_seen)?).err())
+        Ok(can_begin(created, position, &self.broker.inspect(position).await.map_err(not_seen)?).err())
     }
 
     /// Returns the position after which the stream has the messages that were stored after a time.
@@ -56,7 +56,7 @@ impl Stream {
     /// Any fault of a request.
     pub async fn position_at(&self, stored_at: i64) -> Result<Position, Fault> {
         let found = self.broker.position_at(Position { sequence: 0, stored_at }).await.map_err(not_seen)?;
-        let first = self.broker.look(Position::default()).await.map_err(not_seen)?.first;
+        let first = self.broker.inspect(Position::default()).await.map_err(not_seen)?.first;
         Ok(if found.sequence < first { Position { sequence: first - 1, stored_at } } else { found })
     }
 
@@ -186,7 +186,7 @@ impl Pages {
     async fn look(&mut self) -> Result<(), Gap> {
         let (broker, mut obstacle) = (&self.stream.broker, None);
         let seen = loop {
-            match Box::pin(broker.look_ahead(self.last, self.reading.checked(), self.reading.read())).await {
+            match Box::pin(broker.inspect_ahead(self.last, self.reading.checked(), self.reading.read())).await {
                 Ok(seen) => break seen,
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
                 Err(refused) => drop(obstacle.replace(broker.report(not_seen(refused).summary()))),

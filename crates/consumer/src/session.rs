@@ -155,7 +155,7 @@ impl Session {
     /// Moves the position on once more, so that the next start has less to read.
     async fn finish(mut self, service: &Service) -> End {
         let (read, position) = (self.reading.read(), self.flow.done_to());
-        let look = Box::pin(service.broker.look_ahead(position, self.reading.checked(), read));
+        let look = Box::pin(service.broker.inspect_ahead(position, self.reading.checked(), read));
         let Ok(seen) = timeout(TICK, look).await else { return End::Stopped };
         if let Err(end) = self.looked(service, read, position, seen) {
             return end;
@@ -242,7 +242,7 @@ impl Session {
             self.looked = (Instant::now(), read, position);
             let checked = self.reading.checked();
             self.look =
-                Some(Box::pin(async move { (read, position, broker.look_ahead(position, checked, read).await) }));
+                Some(Box::pin(async move { (read, position, broker.inspect_ahead(position, checked, read).await) }));
         }
     }
 

@@ -29,7 +29,7 @@ pub use publish::limits::largest_message;
 pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{BulkReader, Expiry, StreamMessage};
-pub use read::follow::{Arrived, Begin, Follower};
+pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
 pub use read::seek::{
     Consumer, Found, SeekTarget, StoredEvent, commits, consumer, find, ids_since, place_consumer, seek,

@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 use waljet_event::headers;
 use waljet_fault::Action;
-use waljet_jetstream::{Arrived, Begin, Follower};
+use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower};
 use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_relay::RelayOptions;
 
@@ -70,9 +70,9 @@ pub fn tail<'a>(
     Box::pin(async move {
         let (templates, stream) = (Templates::new(relay), relay.stream.stream.as_str());
         let client = waljet_jetstream::connect(&relay.nats).await?;
-        let place = (stream, relay.stream.subject_space.as_str());
+        let (space, filter) = (&relay.stream.subject_space, request.subject.as_deref());
         let mut follower =
-            Follower::open(&client, &relay.nats, place, request.subject.as_deref(), request.begin).await?;
+            Follower::open(&client, &relay.nats, FollowOptions { stream, space, filter, begin: request.begin }).await?;
         if follower.was_empty {
             reporter.remark(&format!(
                 "stream {stream:?} is empty: waiting for the first event; it arrives when waljet run is running and a \

@@ -31,7 +31,7 @@ impl<'a> Broker<'a> {
 impl BrokerView for Broker<'_> {
     async fn stream(&self) -> Result<StreamMark, Fault> {
         let RelayOptions { nats, stream, .. } = self.config;
-        let now = waljet_jetstream::mark(self.client().await?, nats, (&stream.stream, &stream.subject_space)).await?;
+        let now = waljet_jetstream::mark(self.client().await?, nats, stream).await?;
         Ok(match self.claim {
             Some(claim) => claim.own_part(now),
             None => now,

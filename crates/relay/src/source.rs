@@ -135,6 +135,6 @@ impl StreamState for Stream {
     async fn mark(&self) -> Result<StreamMark, Fault> {
         let Self(nats, stream) = self;
         let client = Box::pin(waljet_jetstream::connect(nats)).await?;
-        waljet_jetstream::mark(&client, nats, (&stream.stream, &stream.subject_space)).await
+        waljet_jetstream::mark(&client, nats, stream).await
     }
 }

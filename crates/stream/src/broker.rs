@@ -198,7 +198,7 @@ impl Broker {
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn look(&self, position: StreamPosition) -> Result<Seen, Refused> {
+    pub async fn inspect(&self, position: StreamPosition) -> Result<Seen, Refused> {
         self.describe(&self.info().await?, position).await
     }
 
@@ -215,13 +215,13 @@ impl Broker {
         Ok(Seen { created: micros(&info.created), first, last, stored_at, ..Seen::default() })
     }
 
-    /// Like [`look`](Self::look), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message follows
+    /// Like [`inspect`](Self::inspect), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message follows
     /// after `read`, and which ones were removed after `checked`.
     ///
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn look_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
+    pub async fn inspect_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
         let mut info = self.info().await?;
         let mut unread = None;
         if read < info.state.last_seq {

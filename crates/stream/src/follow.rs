@@ -103,7 +103,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
 
     /// Ends with a gap if the stream is not the one that was read.
     async fn check(&self) -> Result<ControlFlow<()>, Refused> {
-        let gap = match self.broker.look(self.last).await {
+        let gap = match self.broker.inspect(self.last).await {
             Ok(seen) => same_stream(self.created, self.last, &seen).err(),
             Err(Refused::NotFound) => Some(Gap::Recreated),
             Err(refused) => return Err(refused),

@@ -18,7 +18,7 @@ use waljet_stream::{Part, Requests, Selection};
 
 use crate::connect::answer::{ApiError, parse};
 use crate::connect::client::{Connection, ConnectionEvents, Reconnect};
-use crate::connect::stored::{Message, Stored, body, is_marker, message, stored};
+use crate::connect::stored::{Message, StoredHeaders, body, is_marker, message, stored};
 use crate::options::NatsOptions;
 use crate::{error, subject};
 
@@ -246,11 +246,11 @@ impl Api {
 
     /// Reads one message from the stream's leader. A marker that the server wrote for a removed message belongs to no publisher; it is
     /// returned as an unreadable message.
-    pub(crate) async fn message(&self, stream: &str, sequence: u64) -> Result<Option<Stored>, ApiError> {
+    pub(crate) async fn message(&self, stream: &str, sequence: u64) -> Result<Option<StoredHeaders>, ApiError> {
         let Some(found) = self.head(stream, sequence).await? else { return Ok(None) };
         let block = found.headers();
-        let stored = Stored::read(found.seq, &block);
-        Ok(Some(Stored { unreadable: stored.unreadable || is_marker(&block), ..stored }))
+        let stored = StoredHeaders::read(found.seq, &block);
+        Ok(Some(StoredHeaders { unreadable: stored.unreadable || is_marker(&block), ..stored }))
     }
 
     /// Reads one message from the stream's leader, if its subject matches one of these filters.
@@ -259,18 +259,18 @@ impl Api {
         stream: &str,
         filters: &[String],
         sequence: u64,
-    ) -> Result<Option<Stored>, ApiError> {
+    ) -> Result<Option<StoredHeaders>, ApiError> {
         let request = format!("STREAM.MSG.GET.{stream}");
         let answer = self.request_raw(&request, json!({ "seq": sequence }).to_string().into()).await?;
         let below = |found: &Message| filters.iter().any(|filter| subject::covers(filter, &found.subject));
-        Ok(message(&answer)?.filter(below).map(|found| Stored::read(found.seq, &found.headers())))
+        Ok(message(&answer)?.filter(below).map(|found| StoredHeaders::read(found.seq, &found.headers())))
     }
 
     /// Reads the last message that matches `filter`, from the stream's leader.
     ///
     /// This is not a direct get, because any replica may answer that, even if it lacks the latest messages. The answer
     /// has the whole message: see [`may_end_leaf_connection`](Self::may_end_leaf_connection).
-    pub(crate) async fn last_message(&self, stream: &str, filter: &str) -> Result<Option<Stored>, ApiError> {
+    pub(crate) async fn last_message(&self, stream: &str, filter: &str) -> Result<Option<StoredHeaders>, ApiError> {
         let query = json!({ "last_by_subj": filter }).to_string();
         stored(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.into()).await?)
     }
@@ -320,9 +320,9 @@ impl Api {
         stream: &str,
         filter: &str,
         sequence: u64,
-    ) -> Result<Option<Stored>, ApiError> {
+    ) -> Result<Option<StoredHeaders>, ApiError> {
         let found = self.next_head(stream, filter, sequence).await?;
-        Ok(found.map(|found| Stored::read(found.seq, &found.headers())))
+        Ok(found.map(|found| StoredHeaders::read(found.seq, &found.headers())))
     }
 
     /// Reads the sequences between the stream's first and last one that were removed.

@@ -17,7 +17,7 @@ const NO_MESSAGE: [u64; 2] = [10037, 10043];
 
 /// The information about a stored message that a publisher needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct StoredHeaders {
     /// Its sequence.
     pub(crate) sequence: u64,
     /// The position in its header, if it is one of ours.
@@ -34,7 +34,7 @@ pub(crate) struct Stored {
     pub(crate) late: Option<Position>,
 }
 
-impl Stored {
+impl StoredHeaders {
     /// Parses a header block.
     pub(crate) fn read(sequence: u64, block: &[u8]) -> Self {
         Self::new(sequence, |name| header(block, name))
@@ -58,8 +58,8 @@ impl Stored {
 }
 
 /// Parses an answer to `STREAM.MSG.GET` into the information that a publisher needs.
-pub(crate) fn stored(answer: &[u8]) -> Result<Option<Stored>, ApiError> {
-    Ok(message(answer)?.map(|found| Stored::read(found.seq, &found.headers())))
+pub(crate) fn stored(answer: &[u8]) -> Result<Option<StoredHeaders>, ApiError> {
+    Ok(message(answer)?.map(|found| StoredHeaders::read(found.seq, &found.headers())))
 }
 
 /// Returns whether these are the headers of a marker, which the server writes for a removed message (`subject_delete_marker_ttl`, and
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn an_encoded_id_is_the_id_of_its_event() {
-        let id = |sent: &'static str| Stored::new(7, |name| (name == headers::MSG_ID).then_some(sent)).id;
+        let id = |sent: &'static str| StoredHeaders::new(7, |name| (name == headers::MSG_ID).then_some(sent)).id;
         // Earlier versions sent UTF-8.
         for sent in ["=?UTF-8?Q?Zo=C3=AB?=", "Zo\u{eb}"] {
             assert_eq!(id(sent), Some(IdDigest::of("Zo\u{eb}")));
@@ -157,20 +157,20 @@ mod tests {
     #[test]
     fn a_copy_has_neither_id_nor_position_of_an_event() {
         let of = |headers: &[(&str, &'static str)]| {
-            Stored::new(7, |name| headers.iter().find(|(found, _)| *found == name).map(|(_, value)| *value))
+            StoredHeaders::new(7, |name| headers.iter().find(|(found, _)| *found == name).map(|(_, value)| *value))
         };
         let id = Some(IdDigest::of("a"));
         let event = [(headers::MSG_ID, "a"), (headers::POSITION, "1:1:0/5:2")];
         assert_eq!((of(&event).id, of(&event).copy, of(&event).position.is_some()), (id, None, true));
         let copy = [event[0], event[1], (headers::REPLAY, "r")];
-        assert_eq!(of(&copy), Stored { sequence: 7, copy: id, ..Stored::default() });
+        assert_eq!(of(&copy), StoredHeaders { sequence: 7, copy: id, ..StoredHeaders::default() });
         assert!(of(&[(headers::POSITION, "odd")]).unreadable);
     }
 
     #[test]
     fn the_position_of_a_dead_letter_does_not_show_its_place_in_the_stream() {
         let of = [(headers::MSG_ID, "a"), (headers::POSITION, "1:1:0/5:2"), (headers::DEAD_LETTER, "retry")];
-        let found = Stored::new(7, |name| of.iter().find(|(found, _)| *found == name).map(|(_, value)| *value));
+        let found = StoredHeaders::new(7, |name| of.iter().find(|(found, _)| *found == name).map(|(_, value)| *value));
         assert_eq!((found.position, found.id), (None, Some(IdDigest::of("a"))));
         assert!(found.late.is_some() && found.unreadable);
     }

@@ -108,8 +108,8 @@ impl Memory {
     }
 
     /// Counts stored transactions: complete ones, and those in parts.
-    pub(crate) fn count(&mut self, stored: Stored) -> (u64, u64) {
-        let Stored { last, whole } = stored;
+    pub(crate) fn count(&mut self, stored: StoredUnit) -> (u64, u64) {
+        let StoredUnit { last, whole } = stored;
         if whole {
             return (1, 0);
         }
@@ -121,7 +121,7 @@ impl Memory {
 
 /// A stored unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct StoredUnit {
     last: Position,
     whole: bool,
 }
@@ -165,7 +165,7 @@ pub(crate) struct Units {
     refused: Option<Position>,
     /// The maximum size of a batch that the server reported when it refused one.
     too_large: Option<usize>,
-    stored: Option<Stored>,
+    stored: Option<StoredUnit>,
 }
 
 /// Messages that are stored together.
@@ -187,7 +187,7 @@ struct Sent {
     len: u64,
     /// The position of its first message.
     position: Position,
-    stored: Stored,
+    stored: StoredUnit,
     /// Whether it is one message of a unit that is sent message by message.
     singly: bool,
     at: Instant,
@@ -263,7 +263,7 @@ impl Units {
     fn send(&mut self, messages: &[&OutboundMessage], whole: bool, now: Instant, send: &mut impl FnMut(Outgoing<'_>)) {
         let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return };
         let (len, position) = (messages.len(), first.position);
-        let stored = Stored { last: last.position, whole };
+        let stored = StoredUnit { last: last.position, whole };
         self.under_way.push_back(Sent { first: self.next, len: len as u64, position, stored, singly: false, at: now });
         self.begun += 1;
         let id = format!("{}-{}", self.rules.id, self.begun);
@@ -346,7 +346,7 @@ impl Units {
     }
 
     /// Returns the last stored unit, once.
-    pub(crate) fn take_stored(&mut self) -> Option<Stored> {
+    pub(crate) fn take_stored(&mut self) -> Option<StoredUnit> {
         self.stored.take()
     }
 }

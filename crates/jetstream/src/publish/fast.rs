@@ -32,7 +32,7 @@ use waljet_pipeline::{Ack, IdDigest};
 
 use crate::connect::api::StreamInfo;
 use crate::connect::link::Outgoing;
-use crate::connect::stored::Stored;
+use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{BATCHES_SINCE, version};
 use crate::error;
 use crate::publish::ack::Answer;
@@ -348,7 +348,7 @@ impl Batches {
     }
 
     /// Handles the message that the stream contains at the sequence of the batch's end.
-    pub(crate) fn prove(&mut self, found: Option<&Stored>) -> FastOutcome {
+    pub(crate) fn prove(&mut self, found: Option<&StoredHeaders>) -> FastOutcome {
         let Some((batch, sequence)) = self.batch.as_ref().and_then(|batch| Some((batch, batch.proving?))) else {
             return FastOutcome::On;
         };

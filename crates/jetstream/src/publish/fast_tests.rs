@@ -179,7 +179,8 @@ fn with_replicas_only_a_complete_batch_is_confirmed_and_half_a_window_fills_it()
 
 #[test]
 fn a_batch_with_duplicates_is_confirmed_only_by_its_last_message() {
-    let found = |ordinal| Stored { sequence: 103, position: Some(position(ordinal)), ..Stored::default() };
+    let found =
+        |ordinal| StoredHeaders { sequence: 103, position: Some(position(ordinal)), ..StoredHeaders::default() };
     for (found, proven) in [(Some(found(3)), true), (Some(found(2)), false), (None, false)] {
         let mut batches = batches(8, true);
         push(&mut batches, 4);
@@ -197,7 +198,7 @@ fn a_batch_with_duplicates_is_confirmed_only_by_its_last_message() {
 
 #[test]
 fn copies_of_a_replay_are_confirmed_by_their_ids() {
-    let copy = |id: &str| Stored { sequence: 103, copy: Some(IdDigest::of(id)), ..Stored::default() };
+    let copy = |id: &str| StoredHeaders { sequence: 103, copy: Some(IdDigest::of(id)), ..StoredHeaders::default() };
     for (found, proven) in [(copy("3"), true), (copy("2"), false)] {
         let mut batches = batches(8, true);
         push(&mut batches, 4);
@@ -226,7 +227,7 @@ fn with_other_publishers_the_sequence_alone_confirms_nothing() {
     begin(&mut batches);
     assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 105)), FastOutcome::Prove(105)));
     assert!(batches.take_other_publisher() && !batches.take_other_publisher());
-    batches.prove(Some(&Stored { sequence: 105, position: Some(position(3)), ..Stored::default() }));
+    batches.prove(Some(&StoredHeaders { sequence: 105, position: Some(position(3)), ..StoredHeaders::default() }));
     assert_eq!(begin(&mut batches).len(), 4);
     assert!(matches!(take(&mut batches, "id-2.2.fail.4.2.$FI", over(4, BASE + 4)), FastOutcome::Prove(_)));
 }

@@ -71,7 +71,7 @@ impl Ending {
 
 /// The consequence of an answer.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum Consequence {
     /// None, or the end of the generation.
     Nothing,
     /// An acknowledgement.
@@ -122,23 +122,23 @@ impl Generation {
     }
 
     /// Handles an answer: it is an acknowledgement, or it ends the generation.
-    pub(crate) fn take(&mut self, message: &Delivery, stream: &str) -> Taken {
+    pub(crate) fn take(&mut self, message: &Delivery, stream: &str) -> Consequence {
         if self.batches.is_some() {
             return self.take_of_batch(message, stream);
         }
         let (token, answer) = ack::read(message, &self.prefix, stream);
         let Some(token) = token.filter(|token| *token < self.in_flight.next_token()) else {
             self.ending = Some(Ending::known(None, unexpected("an answer came for a message that was not sent")));
-            return Taken::Nothing;
+            return Consequence::Nothing;
         };
         let silent = message.payload.is_empty() && message.status.is_none();
         match self.units.as_mut().map(|units| units.take(token, &answer, silent, Instant::now())) {
             None | Some(AtomicOutcome::Alone) => {}
-            Some(AtomicOutcome::On) => return Taken::Nothing,
+            Some(AtomicOutcome::On) => return Consequence::Nothing,
             Some(AtomicOutcome::Stored(ack)) => return self.acknowledged(ack),
             Some(AtomicOutcome::Failed(fault)) => {
                 self.ending = Some(Ending::known(None, fault));
-                return Taken::Nothing;
+                return Consequence::Nothing;
             }
         }
         match answer {
@@ -170,15 +170,15 @@ impl Generation {
             }
             other => self.ending = Some(self.ended(Some(token), other, stream)),
         }
-        Taken::Nothing
+        Consequence::Nothing
     }
 
     /// Handles an answer in fast mode.
-    fn take_of_batch(&mut self, message: &Delivery, stream: &str) -> Taken {
+    fn take_of_batch(&mut self, message: &Delivery, stream: &str) -> Consequence {
         let (Some(batches), Some(reply)) = (&mut self.batches, message.subject.strip_prefix(self.prefix.as_str()))
         else {
             self.ending = Some(Ending::known(None, unexpected("an answer came for a message that was not sent")));
-            return Taken::Nothing;
+            return Consequence::Nothing;
         };
         let outcome = if reply == PROOF {
             match stored::stored(&message.payload) {
@@ -191,11 +191,11 @@ impl Generation {
         match outcome {
             FastOutcome::On => {}
             FastOutcome::Stored(ack) => return self.acknowledged(ack),
-            FastOutcome::Prove(sequence) => return Taken::Prove(sequence),
+            FastOutcome::Prove(sequence) => return Consequence::Prove(sequence),
             FastOutcome::Failed(fault) => self.ending = Some(Ending::known(None, fault)),
             FastOutcome::Other(token, answer) => self.ending = Some(self.ended(token, answer, stream)),
         }
-        Taken::Nothing
+        Consequence::Nothing
     }
 
     /// Converts an answer that is not an acknowledgement into the end of the generation.
@@ -245,7 +245,7 @@ impl Generation {
     }
 
     /// Removes stored messages.
-    fn acknowledged(&mut self, ack: Ack) -> Taken {
+    fn acknowledged(&mut self, ack: Ack) -> Consequence {
         // A chain always names the expected sequence.
         if self.mode != PublisherMode::Chain {
             self.remember(ack);
@@ -256,7 +256,7 @@ impl Generation {
         if let Some(units) = &mut self.units {
             units.acknowledged(ack.token, self.last_sequence, Instant::now());
         }
-        Taken::Ack(ack)
+        Consequence::Ack(ack)
     }
 
     /// Remembers the event of an acknowledgement, unless its message is too large to be read: the broker sends it as Base64, and servers
@@ -272,15 +272,15 @@ impl Generation {
     }
 
     /// Removes one stored message, whatever is before it.
-    fn acknowledged_alone(&mut self, ack: Ack) -> Taken {
+    fn acknowledged_alone(&mut self, ack: Ack) -> Consequence {
         self.remember(ack);
         if !self.in_flight.acknowledge(ack.token) {
             self.ending = Some(Ending::known(None, unexpected("a message was acknowledged twice")));
-            return Taken::Nothing;
+            return Consequence::Nothing;
         }
         self.stored += u64::from(!ack.duplicate);
         self.last_sequence = self.last_sequence.max(ack.sequence);
-        Taken::Ack(ack)
+        Consequence::Ack(ack)
     }
 }
 

@@ -114,7 +114,7 @@ struct Request {
 
 /// The result of a check.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum CheckOutcome {
     /// Nothing has changed.
     Same,
     /// The present state of the stream.
@@ -242,21 +242,21 @@ impl Guard {
         message: &Delivery,
         fenced: bool,
         now: Instant,
-    ) -> Result<Found, Fault> {
+    ) -> Result<CheckOutcome, Fault> {
         // The answer to an earlier request does not cover later acknowledgements.
         if reply.strip_suffix(CHECK).and_then(|number| number.parse().ok()) != Some(self.checks) {
-            return Ok(Found::Same);
+            return Ok(CheckOutcome::Same);
         }
-        let Some(mut request) = self.request.take() else { return Ok(Found::Same) };
+        let Some(mut request) = self.request.take() else { return Ok(CheckOutcome::Same) };
         let found = if let Some(info) = request.info.take() {
             let found = self.read(message, "read the last event of the stream", stored)?;
             self.compare(&info, &request, found.map(|found| found.position.or(found.late)))?;
-            Found::Now(info)
+            CheckOutcome::Now(info)
         } else {
             let doubt = !fenced && self.has_other_end(message) && request.at.duration_since(self.passed_at) >= RESTART;
             if !doubt && now.duration_since(self.read_at) < EVERY && self.find_created.find(&message.payload).is_some()
             {
-                Found::Same
+                CheckOutcome::Same
             } else {
                 let info: Box<StreamInfo> = Box::new(self.read(message, "read the state of the stream", parse)?);
                 self.compare(&info, &request, None)?;
@@ -264,9 +264,9 @@ impl Guard {
                 if let Some(StoredEvent { sequence, .. }) = request.event.filter(|_| doubt && !self.rules.copies) {
                     self.checks += 1;
                     self.request = Some(Request { at: now, info: Some(info), ..request });
-                    return Ok(Found::Read { sequence, reply: format!("{}{CHECK}", self.checks) });
+                    return Ok(CheckOutcome::Read { sequence, reply: format!("{}{CHECK}", self.checks) });
                 }
-                Found::Now(info)
+                CheckOutcome::Now(info)
             }
         };
         self.passed_at = request.at;

@@ -148,7 +148,7 @@ fn the_last_event_is_read_only_if_the_stream_changed_and_its_server_could_have_r
         let state = serde_json::json!({ "last_seq": 7, "last_ts": last_time });
         let info = serde_json::json!({ "config": { "subjects": ["outbox.>"] }, "created": CREATED, "state": state });
         match guard.answered(&reply, &text(info.to_string()), false, start + after).unwrap() {
-            Found::Read { sequence: 7, reply } => Some(reply),
+            CheckOutcome::Read { sequence: 7, reply } => Some(reply),
             _ => None,
         }
     };

@@ -14,7 +14,7 @@ use crate::connect::link::ServerEvent;
 use crate::publish::atomic::Units;
 use crate::publish::explain::Silence;
 use crate::publish::fast::Batches;
-use crate::publish::generation::{Ending, PROOF, Taken};
+use crate::publish::generation::{Consequence, Ending, PROOF};
 use crate::publish::guard::Guard;
 use crate::publish::lane::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
@@ -68,13 +68,12 @@ impl Sink for JetStreamSink {
 
     async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        let place = (self.stream.stream.as_str(), self.stream.subject_space.as_str());
-        readback::find_behind(&api, place, ids, sequence).await
+        readback::find_behind(&api, &self.stream, ids, sequence).await
     }
 
     async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        readback::find_dead_letters(&api, (&self.stream.stream, &self.stream.subject_space), search).await
+        readback::find_dead_letters(&api, &self.stream, search).await
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {
@@ -122,9 +121,9 @@ impl Sink for JetStreamSink {
             }
             let before = generation.last_sequence;
             match generation.take(&message, &self.stream.stream) {
-                Taken::Nothing => {}
-                Taken::Prove(sequence) => self.request_message(sequence, PROOF),
-                Taken::Ack(ack) => {
+                Consequence::Nothing => {}
+                Consequence::Prove(sequence) => self.request_message(sequence, PROOF),
+                Consequence::Ack(ack) => {
                     let fenced = generation.is_fenced();
                     if generation.in_flight.is_empty() {
                         self.guard.set_idle(Instant::now());

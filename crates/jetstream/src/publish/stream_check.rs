@@ -13,7 +13,7 @@ use crate::publish::atomic::Units;
 use crate::publish::fast::Batches;
 use crate::publish::generation::{Ending, Generation};
 use crate::publish::guard;
-use crate::publish::guard::{Found, Guard, Rules, TOGETHER};
+use crate::publish::guard::{CheckOutcome, Guard, Rules, TOGETHER};
 use crate::publish::lane::{JetStreamSink, no_generation};
 
 /// How long a large request may take on a slow connection.
@@ -73,9 +73,9 @@ impl JetStreamSink {
         let fenced = generation.is_fenced();
         let Some(reply) = answer.subject.strip_prefix(generation.prefix.as_str()) else { return };
         match self.guard.answered(reply, answer, fenced, Instant::now()) {
-            Ok(Found::Same) => {}
-            Ok(Found::Read { sequence, reply }) => self.request_message(sequence, &reply),
-            Ok(Found::Now(info)) => {
+            Ok(CheckOutcome::Same) => {}
+            Ok(CheckOutcome::Read { sequence, reply }) => self.request_message(sequence, &reply),
+            Ok(CheckOutcome::Now(info)) => {
                 self.watch.send_if_modified(|watch| {
                     watch.learn(&info);
                     false

@@ -18,7 +18,7 @@ use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::client::connect;
 use crate::connect::link::{self, Consumed, Link, Outgoing};
-use crate::connect::stored::{Message, Stored};
+use crate::connect::stored::{Message, StoredHeaders};
 use crate::options::NatsOptions;
 use crate::read::failed;
 use crate::read::placed::places;
@@ -174,7 +174,7 @@ impl BulkReader {
                 if let Some(first) = first.map_err(|error| self.failed(error))? {
                     // The database's clock may be ahead of the broker's.
                     up_to = headers::parse_commit_time(&first.time)
-                        .max(Stored::read(first.seq, &first.headers()).commit_time);
+                        .max(StoredHeaders::read(first.seq, &first.headers()).commit_time);
                 }
             }
             let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;

@@ -68,8 +68,21 @@ pub struct Follower {
     cursor: Option<Cursor>,
 }
 
+/// What a [`Follower`] reads.
+#[derive(Clone, Copy, Debug)]
+pub struct FollowOptions<'a> {
+    /// The name of the stream.
+    pub stream: &'a str,
+    /// The subject filter of the relay's events.
+    pub space: &'a str,
+    /// Other subjects to read instead.
+    pub filter: Option<&'a str>,
+    /// Where to begin.
+    pub begin: Begin,
+}
+
 impl Follower {
-    /// Finds the first sequence to read. `filter` selects the subjects, and `space` is the subject filter of the relay's events.
+    /// Finds the first sequence to read.
     ///
     /// # Errors
     ///
@@ -77,9 +90,7 @@ impl Follower {
     pub fn open<'a>(
         client: &'a Client,
         nats: &'a NatsOptions,
-        (stream, space): (&'a str, &'a str),
-        filter: Option<&'a str>,
-        begin: Begin,
+        FollowOptions { stream, space, filter, begin }: FollowOptions<'a>,
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
             let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);

@@ -21,6 +21,7 @@ use waljet_pipeline::{IdDigest, ReadBack, Stored};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::stored;
+use crate::options::StreamOptions;
 use crate::options::{MAX_WINDOW, Matching};
 use crate::read::scan::Scan;
 use crate::read::tail::Tail;
@@ -54,7 +55,7 @@ pub(crate) async fn read_back(
         collected.before = Some(tail.sequence);
     }
     let start = if past {
-        let before = |message: &stored::Stored| message.position.is_some_and(|found| !from.at_or_before(&found));
+        let before = |message: &stored::StoredHeaders| message.position.is_some_and(|found| !from.at_or_before(&found));
         let range = info.state.first_seq.max(1)..=tail.sequence;
         scan.in_front(range, before).await?.saturating_sub(DISORDER as u64).max(1)
     } else {
@@ -98,7 +99,7 @@ pub(crate) async fn read_copies(
     let mut ids = HashSet::new();
     let range = (behind + 1).max(info.state.first_seq)..=info.state.last_seq;
     if !range.is_empty() {
-        let take = |message: &stored::Stored| {
+        let take = |message: &stored::StoredHeaders| {
             ids.extend(message.copy);
             ControlFlow::Continue(())
         };
@@ -116,7 +117,7 @@ pub(crate) async fn read_copies(
 /// Any fault of a request.
 pub(crate) async fn find_behind(
     api: &Api,
-    (stream, space): (&str, &str),
+    StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     wanted: &HashSet<IdDigest>,
     sequence: u64,
 ) -> Result<HashMap<IdDigest, u64>, Fault> {
@@ -124,7 +125,7 @@ pub(crate) async fn find_behind(
     let mut ids = HashMap::new();
     let range = (sequence + 1).max(info.state.first_seq)..=info.state.last_seq;
     if !range.is_empty() {
-        let take = |message: &stored::Stored| {
+        let take = |message: &stored::StoredHeaders| {
             ids.extend(message.id.filter(|id| wanted.contains(id)).map(|id| (id, message.sequence)));
             if ids.len() == wanted.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
@@ -140,7 +141,7 @@ pub(crate) async fn find_behind(
 /// Any fault of a request.
 pub(crate) async fn find_dead_letters(
     api: &Api,
-    (stream, space): (&str, &str),
+    StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     search: &LetterSearch,
 ) -> Result<Vec<(u64, u64)>, Fault> {
     let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
@@ -148,9 +149,10 @@ pub(crate) async fn find_dead_letters(
     let Some(oldest) = search.oldest().filter(|_| first <= last) else { return Ok(found) };
     let mut scan = Scan::new(api, stream, space, &info);
     // A dead letter is published after the events that were committed before it.
-    let before = |message: &stored::Stored| message.position.is_some_and(|position| position.commit_lsn < oldest);
+    let before =
+        |message: &stored::StoredHeaders| message.position.is_some_and(|position| position.commit_lsn < oldest);
     let start = scan.in_front(first..=last, before).await?.saturating_sub(DISORDER as u64).clamp(first, last);
-    let take = |message: &stored::Stored| {
+    let take = |message: &stored::StoredHeaders| {
         let place = message.position.or(message.late).zip(message.commit_time);
         let number = place.and_then(|(position, at)| search.number_of(message.id, position, at));
         found.extend(number.map(|number| (number, message.sequence)));
@@ -212,7 +214,7 @@ impl Collected {
     }
 
     /// Takes one message. Events before the position where publishing resumes are ignored.
-    pub(crate) fn take(&mut self, message: &stored::Stored) {
+    pub(crate) fn take(&mut self, message: &stored::StoredHeaders) {
         let Some(position) = message.position else {
             // A catch-up has nothing but the stream to tell that a dead letter was published.
             if self.matching == Matching::Id && message.late.is_some() {
@@ -287,7 +289,11 @@ mod tests {
                 break;
             }
             let id = Some(IdDigest::of(&lsn.to_string()));
-            collected.take(&stored::Stored { id, position: Some(position(*lsn)), ..stored::Stored::default() });
+            collected.take(&stored::StoredHeaders {
+                id,
+                position: Some(position(*lsn)),
+                ..stored::StoredHeaders::default()
+            });
         }
         let stored = if collected.is_full() { collected.part() } else { collected.whole() };
         let held = lsns.iter().copied().filter(|lsn| stored.ids.contains(&id_at(*lsn))).collect();
@@ -311,7 +317,11 @@ mod tests {
     fn an_event_from_the_table_is_identified_by_its_id_alone() {
         let mut collected = Collected::new(position(800));
         let id = IdDigest::of("1");
-        collected.take(&stored::Stored { id: Some(id), position: Some(position(807)), ..stored::Stored::default() });
+        collected.take(&stored::StoredHeaders {
+            id: Some(id),
+            position: Some(position(807)),
+            ..stored::StoredHeaders::default()
+        });
         assert!(collected.whole().ids.contains(&id));
     }
 
@@ -320,10 +330,14 @@ mod tests {
         let mut collected = Collected { most: 2, ..Collected::new(position(100)) };
         let id = |text: &str| Some(IdDigest::of(text));
         for text in ["a", "b"] {
-            collected.take(&stored::Stored { id: id(text), unreadable: true, ..stored::Stored::default() });
+            collected.take(&stored::StoredHeaders {
+                id: id(text),
+                unreadable: true,
+                ..stored::StoredHeaders::default()
+            });
         }
         assert!(!collected.forgotten && !collected.is_full());
-        collected.take(&stored::Stored { id: id("c"), ..stored::Stored::default() });
+        collected.take(&stored::StoredHeaders { id: id("c"), ..stored::StoredHeaders::default() });
         assert!(collected.forgotten);
         let held = collected.whole().ids;
         assert!(["b", "c"].iter().all(|text| held.contains(&IdDigest::of(text))) && held.len() == 2);
@@ -333,7 +347,11 @@ mod tests {
     fn the_same_id_in_another_transaction_is_another_event() {
         let mut collected = Collected::new(position(100));
         let id = IdDigest::of("1");
-        collected.take(&stored::Stored { id: Some(id), position: Some(position(101)), ..stored::Stored::default() });
+        collected.take(&stored::StoredHeaders {
+            id: Some(id),
+            position: Some(position(101)),
+            ..stored::StoredHeaders::default()
+        });
         let held = collected.whole().ids;
         let at = |lsn| held.contains(&id.at(waljet_event::Lsn(lsn)));
         assert!(at(101) && !at(102) && !held.contains(&id));
@@ -344,7 +362,11 @@ mod tests {
         let mut collected = Collected { matching: Matching::Id, most: 1, disorder: 1, ..Collected::new(position(100)) };
         for lsn in [99, 101, 102, 103] {
             let id = Some(IdDigest::of(&lsn.to_string()));
-            collected.take(&stored::Stored { id, position: Some(position(lsn)), ..stored::Stored::default() });
+            collected.take(&stored::StoredHeaders {
+                id,
+                position: Some(position(lsn)),
+                ..stored::StoredHeaders::default()
+            });
         }
         assert!(!collected.is_full());
         let held = collected.whole().ids;
@@ -355,12 +377,20 @@ mod tests {
     fn the_events_around_the_resume_position_are_noted() {
         let mut collected = Collected::new(position(100));
         for (sequence, lsn) in [(1, 98), (2, 99), (3, 101), (4, 102)] {
-            collected.take(&stored::Stored { sequence, position: Some(position(lsn)), ..stored::Stored::default() });
+            collected.take(&stored::StoredHeaders {
+                sequence,
+                position: Some(position(lsn)),
+                ..stored::StoredHeaders::default()
+            });
         }
         assert_eq!((collected.before, collected.first), (Some(2), Some(position(101))));
         // If the event itself is found, nothing before it matters.
         let mut collected = Collected::new(position(100));
-        collected.take(&stored::Stored { sequence: 7, position: Some(position(100)), ..stored::Stored::default() });
+        collected.take(&stored::StoredHeaders {
+            sequence: 7,
+            position: Some(position(100)),
+            ..stored::StoredHeaders::default()
+        });
         assert_eq!((collected.before, collected.first), (Some(7), None));
     }
 }

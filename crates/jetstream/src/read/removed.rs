@@ -11,14 +11,15 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use async_nats::{Client, ServerInfo};
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use waljet_fault::Fault;
 use waljet_pipeline::recovery::Remains;
 use waljet_pipeline::{IdDigest, Missing};
 
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::Stored;
-use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
+use crate::connect::stored::StoredHeaders;
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::readback::Collected;
 use crate::read::scan::Scan;
 
@@ -64,36 +65,40 @@ impl Collected {
 ///
 /// Any fault of a request.
 #[allow(clippy::implicit_hasher, reason = "there is one caller")]
-pub async fn remains(
-    client: &Client,
-    nats: &NatsOptions,
-    (stream, space): (&str, &str),
+pub fn remains<'a>(
+    client: &'a Client,
+    nats: &'a NatsOptions,
+    options: &'a StreamOptions,
     mut published: HashMap<IdDigest, u64>,
-) -> Result<Remains, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
-    let removed = match info.state.num_deleted {
-        0 => 0,
-        1..=LISTED => {
-            let listed = api.removed(stream).await.map_err(|e| e.fault("read which messages were removed", stream))?;
-            listed.iter().copied().max().unwrap_or(0)
-        }
-        _ => info.state.last_seq,
-    };
-    let first = info.state.first_seq.max(removed + 1);
-    published.retain(|_, sequence| *sequence >= first);
-    let mut events = Vec::new();
-    if first <= info.state.last_seq {
-        let take = |message: &Stored| {
-            if let Some(id) = message.id {
-                published.remove(&id);
-                events.extend(message.position.map(|_| id));
+) -> BoxFuture<'a, Result<Remains, Fault>> {
+    Box::pin(async move {
+        let StreamOptions { stream, subject_space: space, .. } = options;
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+        let removed = match info.state.num_deleted {
+            0 => 0,
+            1..=LISTED => {
+                let listed =
+                    api.removed(stream).await.map_err(|e| e.fault("read which messages were removed", stream))?;
+                listed.iter().copied().max().unwrap_or(0)
             }
-            ControlFlow::Continue(())
+            _ => info.state.last_seq,
         };
-        Scan::new(&api, stream, space, &info).read(first..=info.state.last_seq, take).await?;
-    }
-    Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
+        let first = info.state.first_seq.max(removed + 1);
+        published.retain(|_, sequence| *sequence >= first);
+        let mut events = Vec::new();
+        if first <= info.state.last_seq {
+            let take = |message: &StoredHeaders| {
+                if let Some(id) = message.id {
+                    published.remove(&id);
+                    events.extend(message.position.map(|_| id));
+                }
+                ControlFlow::Continue(())
+            };
+            Scan::new(&api, stream, space, &info).read(first..=info.state.last_seq, take).await?;
+        }
+        Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
+    })
 }
 
 /// The server that remembers the message ids of a stream.

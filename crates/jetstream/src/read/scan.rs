@@ -13,7 +13,7 @@ use waljet_stream::{Cursor, Part, Selection};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::Stored;
+use crate::connect::stored::StoredHeaders;
 use crate::read::placed::places;
 
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
@@ -69,11 +69,11 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads the first message at or after a sequence.
-    pub(crate) async fn next(&mut self, sequence: u64) -> Result<Option<Stored>, Fault> {
-        let mut first: Option<Stored> = None;
+    pub(crate) async fn next(&mut self, sequence: u64) -> Result<Option<StoredHeaders>, Fault> {
+        let mut first: Option<StoredHeaders> = None;
         for filter in &self.filters {
             let next = self.api.next_message(self.stream, filter, sequence).await.map_err(|e| self.failed(e))?;
-            let is_first = |next: &Stored| first.as_ref().is_none_or(|first| next.sequence < first.sequence);
+            let is_first = |next: &StoredHeaders| first.as_ref().is_none_or(|first| next.sequence < first.sequence);
             if let Some(next) = next.filter(is_first) {
                 first = Some(next);
             }
@@ -91,7 +91,7 @@ impl<'a> Scan<'a> {
     pub(crate) async fn in_front(
         &mut self,
         range: RangeInclusive<u64>,
-        before: impl Fn(&Stored) -> bool,
+        before: impl Fn(&StoredHeaders) -> bool,
     ) -> Result<u64, Fault> {
         // The first message of a relay there shows the direction. One without a position counts as past the searched position.
         let mut is_before =
@@ -122,7 +122,7 @@ impl<'a> Scan<'a> {
     pub(crate) async fn read(
         &mut self,
         range: RangeInclusive<u64>,
-        mut take: impl FnMut(&Stored) -> ControlFlow<()> + Send,
+        mut take: impl FnMut(&StoredHeaders) -> ControlFlow<()> + Send,
     ) -> Result<(), Fault> {
         if self.consumed {
             return self.read_singly(range, take).await;
@@ -156,7 +156,7 @@ impl<'a> Scan<'a> {
             singly = if from > before { 1 } else { (singly * 2).min(BATCH) };
             if singly > 2 {
                 let (to, mut is_done) = (end.min(from + singly), false);
-                let note = |message: &Stored| {
+                let note = |message: &StoredHeaders| {
                     let flow = take(message);
                     is_done = flow.is_break();
                     flow
@@ -171,7 +171,7 @@ impl<'a> Scan<'a> {
     async fn read_singly(
         &mut self,
         range: RangeInclusive<u64>,
-        mut take: impl FnMut(&Stored) -> ControlFlow<()> + Send,
+        mut take: impl FnMut(&StoredHeaders) -> ControlFlow<()> + Send,
     ) -> Result<(), Fault> {
         let (mut sequence, end) = range.into_inner();
         let mut at_once = 1;
@@ -202,7 +202,7 @@ impl<'a> Scan<'a> {
         cursor: &mut Cursor,
         from: &mut u64,
         end: u64,
-        take: &mut (impl FnMut(&Stored) -> ControlFlow<()> + Send),
+        take: &mut (impl FnMut(&StoredHeaders) -> ControlFlow<()> + Send),
     ) -> ControlFlow<()> {
         while cursor.pending() > 0
             && let Ok(Some(message)) = cursor.next().await
@@ -214,7 +214,7 @@ impl<'a> Scan<'a> {
             }
             (*from, self.messages) = (sequence + 1, self.messages + 1);
             self.log_progress(sequence, end);
-            take(&Stored::new(sequence, |name| message.header(name)))?;
+            take(&StoredHeaders::new(sequence, |name| message.header(name)))?;
             if sequence == end {
                 return ControlFlow::Break(());
             }

@@ -12,7 +12,7 @@ use waljet_pipeline::IdDigest;
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
-use crate::connect::stored::Stored;
+use crate::connect::stored::StoredHeaders;
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
 use crate::read::placed::places;
@@ -79,7 +79,7 @@ pub async fn seek(
         ..Found::default()
     };
     let Some(last) = tail.position else { return Ok(found) };
-    let before = |message: &Stored| match place {
+    let before = |message: &StoredHeaders| match place {
         // Events of an earlier cluster have unrelated LSNs.
         SeekTarget::Lsn(lsn) => message
             .position
@@ -159,7 +159,7 @@ pub async fn find(
         ControlFlow::Break(())
     })
     .await?;
-    let Some(Stored { sequence, position, late, commit_time, .. }) = found else { return Ok(None) };
+    let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else { return Ok(None) };
     let position = position.or(late);
     let place = api.place(stream, sequence).await.map_err(|error| error.fault("read the message", stream))?;
     Ok(place.map(|(subject, time)| StoredEvent { sequence, subject, time, position, commit_time }))
@@ -196,7 +196,7 @@ pub async fn commits(
     let mut commits = HashMap::new();
     let range = info.state.first_seq.max(1)..=info.state.last_seq;
     if !range.is_empty() {
-        let take = |message: &Stored| {
+        let take = |message: &StoredHeaders| {
             commits.extend(message.id.zip(message.position.or(message.late).zip(message.commit_time)));
             ControlFlow::Continue(())
         };

@@ -3,14 +3,15 @@
 use std::ops::ControlFlow;
 
 use async_nats::Client;
+use futures_util::future::BoxFuture;
 use waljet_event::Position;
 use waljet_fault::{Action, Fault, shell_word};
 use waljet_pipeline::{StoredEvent, StreamMark};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::Stored;
-use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
+use crate::connect::stored::StoredHeaders;
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::scan::Scan;
 
 /// How far the first step goes back if the last messages are from other publishers.
@@ -50,24 +51,37 @@ impl Tail {
 /// # Errors
 ///
 /// Any fault of a request.
-pub async fn read_tail(client: &Client, nats: &NatsOptions, stream: &str, subject_space: &str) -> Result<Tail, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    Ok(info_and_tail(&api, stream, subject_space).await?.1)
+pub fn read_tail<'a>(
+    client: &'a Client,
+    nats: &'a NatsOptions,
+    stream: &'a str,
+    subject_space: &'a str,
+) -> BoxFuture<'a, Result<Tail, Fault>> {
+    Box::pin(async move {
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        Ok(info_and_tail(&api, stream, subject_space).await?.1)
+    })
 }
 
-/// Reads the information that identifies a stream; `place` is the stream and the filter of its events.
+/// Reads the information that identifies a stream.
 ///
 /// # Errors
 ///
 /// Any fault of a request.
-pub async fn mark(client: &Client, nats: &NatsOptions, place: (&str, &str)) -> Result<StreamMark, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let (info, tail) = info_and_tail(&api, place.0, place.1).await?;
-    Ok(StreamMark {
-        stream: place.0.to_owned(),
-        created: info.created,
-        last_sequence: info.state.last_seq,
-        event: tail.event(),
+pub fn mark<'a>(
+    client: &'a Client,
+    nats: &'a NatsOptions,
+    stream: &'a StreamOptions,
+) -> BoxFuture<'a, Result<StreamMark, Fault>> {
+    Box::pin(async move {
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let (info, tail) = info_and_tail(&api, &stream.stream, &stream.subject_space).await?;
+        Ok(StreamMark {
+            stream: stream.stream.clone(),
+            created: info.created,
+            last_sequence: info.state.last_seq,
+            event: tail.event(),
+        })
     })
 }
 
@@ -76,13 +90,15 @@ pub async fn mark(client: &Client, nats: &NatsOptions, place: (&str, &str)) -> R
 /// # Errors
 ///
 /// Any fault of the request.
-pub async fn event_at(
-    client: &Client,
-    nats: &NatsOptions,
-    stream: &str,
+pub fn event_at<'a>(
+    client: &'a Client,
+    nats: &'a NatsOptions,
+    stream: &'a str,
     sequence: u64,
-) -> Result<Option<Option<Position>>, Fault> {
-    read_event(&Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT), stream, sequence).await
+) -> BoxFuture<'a, Result<Option<Option<Position>>, Fault>> {
+    Box::pin(async move {
+        read_event(&Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT), stream, sequence).await
+    })
 }
 
 pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
@@ -96,15 +112,17 @@ pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result
 /// # Errors
 ///
 /// Any fault of a request.
-pub async fn is_whole(client: &Client, nats: &NatsOptions, stream: &str) -> Result<bool, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    match api.stream_info(stream).await {
-        // A stream may have been created with another first sequence than 1.
-        Ok(info) => Ok(info.state.num_deleted == 0
-            && (info.state.last_seq == 0 || info.state.first_seq <= info.config.first_seq.max(1))),
-        Err(ApiError::Broker { err_code: 10059, .. }) => Ok(true),
-        Err(error) => Err(error.fault("read the state of the stream", stream)),
-    }
+pub fn is_whole<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
+    Box::pin(async move {
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        match api.stream_info(stream).await {
+            // A stream may have been created with another first sequence than 1.
+            Ok(info) => Ok(info.state.num_deleted == 0
+                && (info.state.last_seq == 0 || info.state.first_seq <= info.config.first_seq.max(1))),
+            Err(ApiError::Broker { err_code: 10059, .. }) => Ok(true),
+            Err(error) => Err(error.fault("read the state of the stream", stream)),
+        }
+    })
 }
 
 /// Returns the stream that stores the subjects of a filter.
@@ -112,21 +130,27 @@ pub async fn is_whole(client: &Client, nats: &NatsOptions, stream: &str) -> Resu
 /// # Errors
 ///
 /// There is none, or more than one; or any fault of a request.
-pub async fn stream_of(client: &Client, nats: &NatsOptions, filter: &str) -> Result<String, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let names = api.streams_on(filter).await.map_err(|error| error.fault("look for streams", filter))?;
-    match names.as_slice() {
-        [name] => Ok(name.clone()),
-        [] => {
-            let what = format!("no stream stores subjects of {filter:?}");
-            Err(Fault::acting(crate::error::STREAM_MISSING, Action::Halt, what)
-                .hint(format!("nats stream add REPLAY --subjects {}", shell_word(filter))))
+pub fn stream_of<'a>(
+    client: &'a Client,
+    nats: &'a NatsOptions,
+    filter: &'a str,
+) -> BoxFuture<'a, Result<String, Fault>> {
+    Box::pin(async move {
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let names = api.streams_on(filter).await.map_err(|error| error.fault("look for streams", filter))?;
+        match names.as_slice() {
+            [name] => Ok(name.clone()),
+            [] => {
+                let what = format!("no stream stores subjects of {filter:?}");
+                Err(Fault::acting(crate::error::STREAM_MISSING, Action::Halt, what)
+                    .hint(format!("nats stream add REPLAY --subjects {}", shell_word(filter))))
+            }
+            several => {
+                let what = format!("several streams store subjects of {filter:?}: {}", several.join(", "));
+                Err(Fault::new(crate::error::STREAM_OVERLAP, what).hint("name one that stores all of them"))
+            }
         }
-        several => {
-            let what = format!("several streams store subjects of {filter:?}: {}", several.join(", "));
-            Err(Fault::new(crate::error::STREAM_OVERLAP, what).hint("name one that stores all of them"))
-        }
-    }
+    })
 }
 
 /// Reads the stream's state and its tail so that no event of a relay was stored in between.
@@ -194,7 +218,7 @@ async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Resu
 }
 
 /// Returns the tail for a message, if it is from a relay.
-fn ours(stored: &Stored) -> Option<Tail> {
+fn ours(stored: &StoredHeaders) -> Option<Tail> {
     let sequence = stored.sequence;
     stored.position.map(|position| Tail { position: Some(position), sequence, marked: sequence, ..Tail::default() })
 }

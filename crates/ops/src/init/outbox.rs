@@ -61,7 +61,7 @@ pub(super) async fn create(
     let last_stored = if relay.polls() { Box::pin(gap::read_last_stored(relay)).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
-    let each = |done: &Done| {
+    let mut each = |done: &Done| {
         // The slot is created last. Otherwise it would skip rows that were written before both the table and the
         // publication exist.
         is_new_slot = options.create_slot && done.outcome == Outcome::Created;
@@ -72,7 +72,7 @@ pub(super) async fn create(
     // A new bucket has no checkpoint, and the user of `init` need not be allowed to read it.
     let before =
         if had_bucket && options.create_slot { Some(Box::pin(BeforeNewSlot::read(relay)).await) } else { None };
-    Box::pin(waljet_postgres::init(options, each)).await?;
+    waljet_postgres::init(options, &mut each).await?;
     if let Some(before) = before.filter(|_| is_new_slot)
         && let Some(warning) = Box::pin(before.compare(relay)).await
     {

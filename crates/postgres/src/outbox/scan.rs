@@ -102,7 +102,8 @@ impl TableScan {
     pub fn open<'a>(
         source: &'a SourceOptions,
         making: MessageOptions,
-        (table, names): (&'a TableName, &'a Columns),
+        table: &'a TableName,
+        names: &'a Columns,
         options: ScanOptions,
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use waljet_event::Position;
 use waljet_fault::Fault;
 use waljet_schema::{PARTS, RELAY};
@@ -218,7 +219,14 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
 /// # Errors
 ///
 /// A step failed, or an existing object cannot be used. The hint contains the fix. Earlier steps stay done.
-pub async fn init(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Result<(), Fault> {
+pub fn init<'a>(
+    options: &'a ProvisionOptions,
+    each: &'a mut dyn FnMut(&Done),
+) -> LocalBoxFuture<'a, Result<(), Fault>> {
+    Box::pin(run_steps(options, each))
+}
+
+async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Result<(), Fault> {
     slot::validate_name(&options.slot)?;
     let _lock = wait_for_others(&options.connect, options.create_wait).await?;
     let control = Control::connect(&options.connect).await?;

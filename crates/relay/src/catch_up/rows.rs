@@ -85,7 +85,7 @@ impl Rows for Servers {
         self.dead_letters(&Scope::All, |id, sequence| published.extend(sequence.map(|sequence| (id, sequence))))
             .await?;
         let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::remains(&client, &self.config.nats, self.subjects(), published).await
+        waljet_jetstream::remains(&client, &self.config.nats, &self.config.stream, published).await
     }
 
     async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {

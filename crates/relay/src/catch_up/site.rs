@@ -120,7 +120,7 @@ impl Site for Servers {
         let (source, CatchUp { at, visible, rows }) = match &*self.owner {
             Owner::Slot(..) => TableSource::create(options).await?,
             Owner::Poll(leased) => {
-                TableSource::without_slot(&options.connect, &options.tables, (&leased.database, self.owner.server()))
+                TableSource::without_slot(&options.connect, &options.tables, &leased.database, self.owner.server())
                     .await?
             }
         };

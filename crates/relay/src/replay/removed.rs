@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
-use waljet_jetstream::{Arrived, Begin, Follower, SeekTarget};
+use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower, SeekTarget};
 use waljet_postgres::{RowOptions, event_row};
 
 use super::Asked;
@@ -49,7 +49,8 @@ async fn in_stream_only(config: &RelayOptions, asked: &Asked, rows: u64) -> Resu
         return Ok(None);
     }
     // At the edges of the range, rows and messages may differ by a few. But clean-up begins with the oldest row.
-    let follower = Follower::open(&client, nats, (stream, space), None, Begin::Since(since)).await?;
+    let options = FollowOptions { stream, space, filter: None, begin: Begin::Since(since) };
+    let follower = Follower::open(&client, nats, options).await?;
     let mut range = Range { follower, next: begin.sequence, end };
     let removed = async {
         let Some(first) = range.next().await? else { return Ok(None) };

@@ -20,7 +20,8 @@ impl TableSource {
     pub async fn without_slot(
         connect: &ConnectOptions,
         tables: &[TableRows],
-        (lease, server): (&impl Lease, &Identity),
+        lease: &impl Lease,
+        server: &Identity,
     ) -> Result<(Self, CatchUp), Fault> {
         let control = Control::connect(connect).await?;
         let remaining = parts(&control, tables).await?;
