@@ -11,8 +11,8 @@ use crate::error;
 /// The servers, and how to connect to them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NatsOptions {
-    /// Addresses such as `nats://host:4222`; one reachable server is enough. User and password in an address are used if `auth` is
-    /// [`Auth::None`].
+    /// Addresses such as `nats://host:4222`; one reachable server is enough. User and password in an address are used
+    /// if `auth` is [`Auth::None`].
     pub servers: Vec<String>,
     /// A file with the addresses, separated by commas or blanks; it is read again for each connection.
     pub servers_file: Option<PathBuf>,
@@ -214,7 +214,8 @@ pub struct StreamOptions {
     pub duplicate_window: Duration,
     /// How long messages are kept; `None` means without limit.
     pub max_age: Option<Duration>,
-    /// How many bytes are kept. At this limit, the broker refuses new messages (`discard: new`), and does not remove old ones.
+    /// How many bytes are kept. At this limit, the broker refuses new messages (`discard: new`), and does not remove
+    /// old ones.
     pub max_bytes: Option<u64>,
     /// The largest message, including its headers.
     pub max_msg_size: Option<u32>,
@@ -262,11 +263,11 @@ pub enum Matching {
     /// Id and commit LSN: two rows with the same id are two events.
     #[default]
     Position,
-    /// The id: for events that are read from the table, which does not contain their commit LSN. All ids are read before the first event
-    /// is sent; each takes 32 bytes of memory.
+    /// The id: for events that are read from the table, which does not contain their commit LSN. All ids are read
+    /// before the first event is sent; each takes 32 bytes of memory.
     Id,
-    /// The id of a copy that a replay publishes, among the messages since the replay began. The relay publishes to the same stream, so it
-    /// counts as shared.
+    /// The id of a copy that a replay publishes, among the messages since the replay began. The relay publishes to the
+    /// same stream, so it counts as shared.
     Copies,
     /// The same among all messages, for a replay that continues an earlier one. Each id takes 32 bytes of memory.
     AllCopies,
@@ -293,8 +294,8 @@ impl Default for LaneOptions {
 /// The configured mode of the lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ModeChoice {
-    /// Fast if server and stream support batches. Otherwise lanes if the stream also stores other subjects. Otherwise chain, and serial
-    /// while another publisher writes to the stream.
+    /// Fast if server and stream support batches. Otherwise lanes if the stream also stores other subjects. Otherwise
+    /// chain, and serial while another publisher writes to the stream.
     #[default]
     Auto,
     /// Always atomic: server and stream must support atomic batches.
@@ -329,8 +330,8 @@ mod tests {
 
     #[test]
     fn a_broker_that_does_not_respond_is_detected_within_10_s() {
-        // The connection ends at the third ping that is due. After a late acknowledgement, the search for the reason takes up to one more
-        // second.
+        // The connection ends at the third ping that is due. After a late acknowledgement, the search for the reason
+        // takes up to one more second.
         let idle = DEFAULT_PING_INTERVAL * 3;
         let busy = DEFAULT_ACK_TIMEOUT + Duration::from_secs(1);
         assert!(idle.max(busy).max(DEFAULT_CONNECT_TIMEOUT) < Duration::from_secs(10));

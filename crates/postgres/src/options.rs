@@ -12,11 +12,13 @@ use crate::connect::options::ConnectOptions;
 use crate::error::CONNECT_OPTIONS;
 use crate::sql::{quote_ident, quote_literal};
 
-/// The longest time between two standby statuses if there is nothing to confirm. waljet uses a quarter of `wal_sender_timeout` if that is shorter.
+/// The longest time between two standby statuses if there is nothing to confirm. waljet uses a quarter of
+/// `wal_sender_timeout` if that is shorter.
 pub(crate) const DEFAULT_FEEDBACK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the server may be silent if `wal_sender_timeout` is off.
 pub(crate) const DEFAULT_DEAD_AFTER: Duration = Duration::from_secs(30);
-/// How many bytes of received frames may wait. This is enough for the walsender to continue during a short pause of the pipeline.
+/// How many bytes of received frames may wait. This is enough for the walsender to continue during a short pause of the
+/// pipeline.
 pub(crate) const DEFAULT_READ_BUDGET: usize = 2 * 1024 * 1024;
 /// How often publication and slot are checked. The confirmed position of an idle relay moves as often.
 pub(crate) const DEFAULT_WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -170,7 +172,8 @@ impl TableName {
     #[must_use]
     pub(crate) fn oid(&self) -> String {
         format!(
-            "(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = {} AND c.relname = {})",
+            "(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+               WHERE n.nspname = {} AND c.relname = {})",
             quote_literal(&self.schema),
             quote_literal(&self.name)
         )

@@ -16,7 +16,8 @@ pub fn quote_literal(text: &str) -> String {
 /// The longest name in bytes. The server truncates longer names.
 const NAME_BYTES: usize = 63;
 
-/// Returns the table's name with a suffix. The name is shortened if needed: the server would cut off the suffix, and both names would be the same.
+/// Returns the table's name with a suffix. The name is shortened if needed: the server would cut off the suffix, and
+/// both names would be the same.
 pub(crate) fn suffixed(table: &str, suffix: &str) -> String {
     let mut end = table.len().min(NAME_BYTES.saturating_sub(suffix.len()));
     while !table.is_char_boundary(end) {

@@ -120,7 +120,8 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages for others.
+    /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages
+    /// for others.
     fn check_transform(&self, config: &Config) -> Result<(), Fault> {
         let Some(Transform { src, dest }) = &config.subject_transform else { return Ok(()) };
         let (from, to) = (if src.is_empty() { ">" } else { src }, of_destination(dest));
@@ -215,8 +216,8 @@ impl Broker {
         Ok(Seen { created: micros(&info.created), first, last, stored_at, ..Seen::default() })
     }
 
-    /// Like [`inspect`](Self::inspect), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message follows
-    /// after `read`, and which ones were removed after `checked`.
+    /// Like [`inspect`](Self::inspect), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message
+    /// follows after `read`, and which ones were removed after `checked`.
     ///
     /// # Errors
     ///

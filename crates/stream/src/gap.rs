@@ -1,7 +1,7 @@
 //! Whether the stream still has what was not read.
 //!
-//! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A reader gets no notice of
-//! this, and would continue after the gap.
+//! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A
+//! reader gets no notice of this, and would continue after the gap.
 
 use crate::StreamPosition as Position;
 
@@ -44,7 +44,8 @@ pub enum Gap {
 ///
 /// It is not.
 pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
-    // Older servers report the time of a restart as the creation time of a stream that was edited after it. A message keeps its time.
+    // Older servers report the time of a restart as the creation time of a stream that was edited after it. A message
+    // keeps its time.
     let has_message = position.sequence > 0 && (seen.stored_at == Some(position.stored_at) || seen.last == position);
     if seen.created != created && !has_message {
         return Err(Gap::Recreated);
@@ -80,8 +81,8 @@ fn join(a: Option<(u64, u64)>, b: Option<(u64, u64)>) -> Option<(u64, u64)> {
 
 /// Watches that nothing disappears in front of the reader.
 ///
-/// The reader gets only messages that match its subjects, so their sequences have holes. A hole is harmless if the stream still has all
-/// messages of it afterwards.
+/// The reader gets only messages that match its subjects, so their sequences have holes. A hole is harmless if the
+/// stream still has all messages of it afterwards.
 #[derive(Debug)]
 pub struct Reading {
     read: u64,
@@ -110,7 +111,8 @@ impl Reading {
         self.holes.first().map_or(self.read, |(before, _)| *before)
     }
 
-    /// Returns the range in which the checks have found removed messages that were not read. Their subjects are unknown.
+    /// Returns the range in which the checks have found removed messages that were not read. Their subjects are
+    /// unknown.
     pub fn take_removed(&mut self) -> Option<(u64, u64)> {
         self.removed.take()
     }

@@ -1,9 +1,9 @@
-//! TLS for the connections to the database and the broker: which authorities to trust, the client's identity, and the meaning of a
-//! refusal.
+//! TLS for the connections to the database and the broker: which authorities to trust, the client's identity, and the
+//! meaning of a refusal.
 //!
-//! This is a separate crate because the source must not depend on the sink, the pipeline must depend on neither sockets nor TLS, and both
-//! connections must follow the same rules. [`Session`] contains the settings, [`Session::prepare`] reads the files, and
-//! [`Witness::explain`] converts a failure into a fault with a hint.
+//! This is a separate crate because the source must not depend on the sink, the pipeline must depend on neither sockets
+//! nor TLS, and both connections must follow the same rules. [`Session`] contains the settings, [`Session::prepare`]
+//! reads the files, and [`Witness::explain`] converts a failure into a fault with a hint.
 
 #![forbid(unsafe_code)]
 
@@ -27,7 +27,8 @@ pub use text::{MAX_FILE_BYTES, as_text, read_bytes, read_limited, read_lines, re
 pub use verify::Verify;
 use waljet_fault::{Code, Fault};
 
-/// The settings of a session. Its files are read again for each session, so that renewed ones are used without a restart.
+/// The settings of a session. Its files are read again for each session, so that renewed ones are used without a
+/// restart.
 #[derive(Clone, Copy, Debug)]
 pub struct Session<'a> {
     /// How strictly the server is verified.
@@ -81,8 +82,8 @@ impl Session<'_> {
         self.prepare_for(&[])
     }
 
-    /// Like [`prepare`](Self::prepare), for a cluster whose servers announce each other by address: the certificate of such a server may
-    /// contain one of these names instead of its address.
+    /// Like [`prepare`](Self::prepare), for a cluster whose servers announce each other by address: the certificate of
+    /// such a server may contain one of these names instead of its address.
     ///
     /// # Errors
     ///

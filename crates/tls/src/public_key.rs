@@ -2,11 +2,13 @@
 //!
 //! ```text
 //! Certificate    ::= SEQUENCE { tbsCertificate, signatureAlgorithm, signature }
-//! TBSCertificate ::= SEQUENCE { [0] version, serialNumber, signature, issuer, validity, subject, subjectPublicKeyInfo, … }
+//! TBSCertificate ::= SEQUENCE { [0] version, serialNumber, signature, issuer, validity, subject,
+//!                               subjectPublicKeyInfo, … }
 //! ```
 //!
-//! If no verification is configured, any certificate is accepted, as in libpq: one of version 1, with unknown extensions, or long
-//! expired. The server must still prove that it has the key. So a password that is bound to the certificate is bound to the server.
+//! If no verification is configured, any certificate is accepted, as in libpq: one of version 1, with unknown
+//! extensions, or long expired. The server must still prove that it has the key. So a password that is bound to the
+//! certificate is bound to the server.
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::{CertificateError, DigitallySignedStruct, Error};

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// The largest file that is read whole, in bytes: the configuration, a secret, a key, certificates, a password file or a schema.
+/// The largest file that is read whole, in bytes: the configuration, a secret, a key, certificates, a password file or
+/// a schema.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// The byte-order mark, which Windows programs add to UTF-8 texts.
@@ -43,8 +44,8 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     as_text(&read_bytes(path)?).map(str::to_owned)
 }
 
-/// Reads a text file of which only some lines count, such as PEM. The others may be comments in an old encoding. Any line may have a
-/// byte-order mark, because such files are often joined.
+/// Reads a text file of which only some lines count, such as PEM. The others may be comments in an old encoding. Any
+/// line may have a byte-order mark, because such files are often joined.
 ///
 /// # Errors
 ///

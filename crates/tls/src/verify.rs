@@ -85,8 +85,8 @@ impl Verifier {
     }
 }
 
-/// Returns the authorities that the machine trusts. Reading them takes milliseconds, and webhooks open many connections. So they are read
-/// only when they are needed, and kept for a short time.
+/// Returns the authorities that the machine trusts. Reading them takes milliseconds, and webhooks open many
+/// connections. So they are read only when they are needed, and kept for a short time.
 fn of_machine() -> Arc<RootCertStore> {
     const KEPT: Duration = Duration::from_secs(10);
     static LAST: Mutex<Option<(Arc<RootCertStore>, Instant)>> = Mutex::new(None);
@@ -105,8 +105,8 @@ fn read_of_machine() -> RootCertStore {
     roots
 }
 
-/// Returns whether the only problem with a certificate is that it may sign others, as a certificate of `openssl req -x509` may. If it was
-/// configured as an authority itself, it is as trustworthy as one that this authority signed.
+/// Returns whether the only problem with a certificate is that it may sign others, as a certificate of `openssl req
+/// -x509` may. If it was configured as an authority itself, it is as trustworthy as one that this authority signed.
 fn may_sign(error: &Error) -> bool {
     let Error::InvalidCertificate(CertificateError::Other(other)) = error else { return false };
     other.0.to_string() == "CaUsedAsEndEntity"

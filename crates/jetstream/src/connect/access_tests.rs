@@ -1,5 +1,5 @@
-//! Tests of all ways to log in to a NATS server, with valid and invalid credentials. Requests and events use separate connections, and
-//! each attempt uses both: their results must be the same, including the messages.
+//! Tests of all ways to log in to a NATS server, with valid and invalid credentials. Requests and events use separate
+//! connections, and each attempt uses both: their results must be the same, including the messages.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test may stop at the first surprise")]
 

@@ -1,8 +1,8 @@
 //! The connection for events, between the lane and the socket.
 //!
-//! There is no other task and no queue in between. A published message is in the [`Output`] at once, in its final form, so that it is
-//! known exactly what was written and what was lost with a connection. All other requests use a connection of the client library; see
-//! `docs/decisions/0013`.
+//! There is no other task and no queue in between. A published message is in the [`Output`] at once, in its final form,
+//! so that it is known exactly what was written and what was lost with a connection. All other requests use a
+//! connection of the client library; see `docs/decisions/0013`.
 
 mod consumed;
 mod dial;
@@ -33,7 +33,8 @@ use crate::error;
 
 /// The space that is reserved for one read.
 const READ_BLOCK: usize = 16 * 1024;
-/// Published messages are written at the latest when they reach this size, so that the broker can start while more are created.
+/// Published messages are written at the latest when they reach this size, so that the broker can start while more are
+/// created.
 const WRITE_BLOCK: usize = 64 * 1024;
 /// There is space for more if less than this is waiting. A batch of large messages must not be in memory twice.
 const ROOM: usize = 256 * 1024;
@@ -148,8 +149,8 @@ impl Link {
         self.settle(limit).await.map(drop)
     }
 
-    /// Waits until the server has handled everything that was sent to it, and has sent its information for new clients. Returns a publish
-    /// operation that it refused, if there was one.
+    /// Waits until the server has handled everything that was sent to it, and has sent its information for new clients.
+    /// Returns a publish operation that it refused, if there was one.
     ///
     /// # Errors
     ///
@@ -235,7 +236,8 @@ impl Link {
         }
     }
 
-    /// Like [`next`](Self::next), but if there is a `rest` to publish, it returns `None` as soon as there is space for it.
+    /// Like [`next`](Self::next), but if there is a `rest` to publish, it returns `None` as soon as there is space for
+    /// it.
     pub(crate) async fn next_or_room(&mut self, rest: bool) -> Result<Option<ServerEvent>, Fault> {
         loop {
             if let Some(event) = self.take()? {

@@ -28,7 +28,8 @@ pub(crate) struct StoredHeaders {
     pub(crate) commit_time: Option<Timestamp>,
     /// Its id.
     pub(crate) id: Option<IdDigest>,
-    /// The original id, if the message is a copy that a replay published. Such a copy has neither the id nor the position of an event.
+    /// The original id, if the message is a copy that a replay published. Such a copy has neither the id nor the
+    /// position of an event.
     pub(crate) copy: Option<IdDigest>,
     /// The position of an event that was a dead letter. It does not show the message's place in the stream.
     pub(crate) late: Option<Position>,
@@ -62,8 +63,8 @@ pub(crate) fn stored(answer: &[u8]) -> Result<Option<StoredHeaders>, ApiError> {
     Ok(message(answer)?.map(|found| StoredHeaders::read(found.seq, &found.headers())))
 }
 
-/// Returns whether these are the headers of a marker, which the server writes for a removed message (`subject_delete_marker_ttl`, and
-/// operations of buckets).
+/// Returns whether these are the headers of a marker, which the server writes for a removed message
+/// (`subject_delete_marker_ttl`, and operations of buckets).
 pub(crate) fn is_marker(block: &[u8]) -> bool {
     let has = |name: &[u8]| memmem::find(block, name).is_some();
     has(b"\r\nNats-Marker-Reason:") || has(b"\r\nKV-Operation:")

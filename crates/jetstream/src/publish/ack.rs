@@ -17,7 +17,8 @@ pub(crate) enum Answer {
     Stored { sequence: u64, duplicate: bool },
     /// Another stream has stored it.
     Elsewhere { stream: String },
-    /// A batch has ended, with the number of its messages that arrived. The sequence is that of the last stored one, 0 for none.
+    /// A batch has ended, with the number of its messages that arrived. The sequence is that of the last stored one, 0
+    /// for none.
     BatchOver { count: u64, sequence: u64, duplicate: bool },
     /// The number of messages of a batch that have arrived.
     BatchFlow { count: u64 },

@@ -1,5 +1,5 @@
-//! Atomic mode: all events of a transaction are in one batch, which the broker stores completely or not at all (ADR-50, nats-server
-//! 2.12.1).
+//! Atomic mode: all events of a transaction are in one batch, which the broker stores completely or not at all (ADR-50,
+//! nats-server 2.12.1).
 //!
 //! ```text
 //! send ─► unit: a transaction, or a part of one ─► batch: Nats-Batch-Sequence 1 … len, the last one commits
@@ -9,13 +9,14 @@
 //! answers         nothing at all for a message that is held until the commit; { seq, count } for the commit
 //! ```
 //!
-//! A unit of one message needs no batch, because it cannot be stored partly. If the stream has no other publisher, units are sent without
-//! waiting for each other: the first message of each one names the expected last sequence of the stream, so that all units after a failed
-//! one are refused. With other publishers, only one unit is in flight at a time.
+//! A unit of one message needs no batch, because it cannot be stored partly. If the stream has no other publisher,
+//! units are sent without waiting for each other: the first message of each one names the expected last sequence of the
+//! stream, so that all units after a failed one are refused. With other publishers, only one unit is in flight at a
+//! time.
 //!
-//! Before a batch is sent again, the stream is read back: the broker refuses a batch that it has already stored, but also one with an id
-//! of another event. If the broker refuses a batch because of its ids although the stream does not contain its events, they are sent one
-//! by one.
+//! Before a batch is sent again, the stream is read back: the broker refuses a batch that it has already stored, but
+//! also one with an id of another event. If the broker refuses a batch because of its ids although the stream does not
+//! contain its events, they are sent one by one.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -37,8 +38,8 @@ use crate::publish::in_flight::InFlight;
 const MOST: usize = 1000;
 /// The maximum number of batches in flight. More would not be faster, and the server accepts at most 50 for a stream.
 const BATCHES: usize = 4;
-/// After this many refusals of a batch because of its ids, with a read-back of the stream in between, its events are sent one by one. The
-/// first refusal may be caused by an earlier copy that was still being stored.
+/// After this many refusals of a batch because of its ids, with a read-back of the stream in between, its events are
+/// sent one by one. The first refusal may be caused by an earlier copy that was still being stored.
 const REFUSALS: u32 = 2;
 
 /// The error for a batch with a duplicate id.
@@ -97,7 +98,8 @@ impl Memory {
             tracing::warn!(
                 %position,
                 code = %error::BATCH_DUPLICATE,
-                "an id in the transaction is already in the stream, or occurs twice in the transaction: its events are published one by one"
+                "an id in the transaction is already in the stream, or occurs twice in the transaction: its events are \
+                 published one by one"
             );
         }
     }

@@ -38,8 +38,8 @@ fn push(units: &mut Tested, commit: u64, len: u64, whole: bool, complete: bool) 
     }
 }
 
-/// A sent message: reply subject, batch sequence, whether it commits, expected sequence, and whether it has the header for a split
-/// transaction.
+/// A sent message: reply subject, batch sequence, whether it commits, expected sequence, and whether it has the header
+/// for a split transaction.
 type Shown = (String, Option<String>, bool, Option<String>, bool);
 
 fn begin(units: &mut Tested) -> Vec<Shown> {

@@ -15,7 +15,8 @@ use crate::publish::limits;
 /// How long to search for the reason before the fault is reported without it.
 const EXPLAIN: Duration = Duration::from_secs(1);
 
-/// After these faults, commands may be stuck in the client or bytes in the socket, or a refused subscription would not be reported.
+/// After these faults, commands may be stuck in the client or bytes in the socket, or a refused subscription would not
+/// be reported.
 const FRESH_CONNECTION: [Code; 6] = [
     error::DISCONNECTED,
     error::TIMEOUT,
@@ -40,8 +41,9 @@ impl JetStreamSink {
             (Some((token, fault)), _) => (token, fault),
             (None, Some(Ending::Known { token, fault, fence })) => {
                 if *fence {
-                    // At the next opening, the tail shows whether there is another publisher. A changing leader also causes repeated
-                    // refusals. If a batch then omitted the expected sequence, messages of an older batch could duplicate its events.
+                    // At the next opening, the tail shows whether there is another publisher. A changing leader also
+                    // causes repeated refusals. If a batch then omitted the expected sequence, messages of an older
+                    // batch could duplicate its events.
                     self.modes.fence(generation.stored);
                     self.watch.send_modify(|watch| watch.fence_failures += 1);
                 }
@@ -89,8 +91,8 @@ impl JetStreamSink {
         }
     }
 
-    /// Refuses a message, unless the limit that it exceeds has changed since the generation began. The server reports limits only to new
-    /// connections, so this check needs one.
+    /// Refuses a message, unless the limit that it exceeds has changed since the generation began. The server reports
+    /// limits only to new connections, so this check needs one.
     pub(crate) async fn refused(&mut self, fault: Fault) -> Fault {
         let known = self.generation.as_ref().map(|generation| generation.limits);
         if fault.code != error::MESSAGE_TOO_LARGE {

@@ -8,20 +8,22 @@
 //! answers         ack: number received so far; gap, err: the batch ends; at the end: number received
 //! ```
 //!
-//! The broker stores a message of a batch only if it has stored all earlier ones. Two batches are independent, so the next one begins
-//! only when the last one has ended and is complete; new messages wait in the queue meanwhile. The length of a batch is known when it
-//! begins, and its messages are sent as fast as the connection accepts them. A batch ends with a commit, so none is ever idle, and a
-//! single message costs one round trip.
+//! The broker stores a message of a batch only if it has stored all earlier ones. Two batches are independent, so the
+//! next one begins only when the last one has ended and is complete; new messages wait in the queue meanwhile. The
+//! length of a batch is known when it begins, and its messages are sent as fast as the connection accepts them. A batch
+//! ends with a commit, so none is ever idle, and a single message costs one round trip.
 //!
-//! A batch of an earlier connection may still arrive while a later one is in flight. The broker refuses its messages because of their
-//! ids. If the stream has no other publisher, it also refuses them because of the expected last sequence, which the first message of a
-//! batch names. The later messages of an old batch arrive within 10 s, because the broker forgets a batch after that time. If the
-//! duplicate window is about as short, every message names the expected sequence.
+//! A batch of an earlier connection may still arrive while a later one is in flight. The broker refuses its messages
+//! because of their ids. If the stream has no other publisher, it also refuses them because of the expected last
+//! sequence, which the first message of a batch names. The later messages of an old batch arrive within 10 s, because
+//! the broker forgets a batch after that time. If the duplicate window is about as short, every message names the
+//! expected sequence.
 //!
-//! In a replicated stream, the broker also counts a message as received while an earlier copy of it is still in the servers' log. If the
-//! leader fails, that copy can be lost. So only the end of a batch counts there, and only if the stream contains the last message as this
-//! batch has stored it: all others are before it in the log. A stream that removes consumed messages may no longer contain it. If this
-//! message would have to be read, each batch has only one message.
+//! In a replicated stream, the broker also counts a message as received while an earlier copy of it is still in the
+//! servers' log. If the leader fails, that copy can be lost. So only the end of a batch counts there, and only if the
+//! stream contains the last message as this batch has stored it: all others are before it in the log. A stream that
+//! removes consumed messages may no longer contain it. If this message would have to be read, each batch has only one
+//! message.
 
 use std::time::Duration;
 
@@ -45,8 +47,8 @@ const MOST_FLOW: usize = 500;
 const SUFFIX: usize = ".-18446744073709551615.500.fail.18446744073709551615.2.$FI".len();
 /// The shortest duplicate window that is certainly longer than the broker remembers a silent batch.
 const ROOMY_WINDOW: Duration = Duration::from_secs(30);
-/// After this time without an answer, the relay asks for the progress of a batch: a new leader reports missing messages only when it
-/// receives another one.
+/// After this time without an answer, the relay asks for the progress of a batch: a new leader reports missing messages
+/// only when it receives another one.
 const ASK_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns why the stream does not accept batches, and how to fix it; `None` if it does.
@@ -86,8 +88,8 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    /// Returns the maximum size of a batch. If only its end is an acknowledgement, two batches fill the window: one is in flight while
-    /// the next one is created.
+    /// Returns the maximum size of a batch. If only its end is an acknowledgement, two batches fill the window: one is
+    /// in flight while the next one is created.
     fn most(&self) -> usize {
         if self.replicated { (self.window / 2).max(1) } else { self.window }
     }
@@ -128,7 +130,8 @@ pub(crate) struct Batches {
     batch: Option<Batch>,
     /// Whether messages of another publisher were seen and not reported yet.
     other_publisher: bool,
-    /// Whether the stream removes consumed messages, so that the last message of a batch may no longer exist when it is read.
+    /// Whether the stream removes consumed messages, so that the last message of a batch may no longer exist when it is
+    /// read.
     consumed: bool,
     /// Whether earlier copies of messages may still arrive in the stream.
     doubt: bool,
@@ -176,8 +179,8 @@ impl Batches {
         (self.consumed, self.doubt) = (true, doubt);
     }
 
-    /// Returns the current maximum size of a batch. A single message is acknowledged only after it was stored, so its batch needs no
-    /// check.
+    /// Returns the current maximum size of a batch. A single message is acknowledged only after it was stored, so its
+    /// batch needs no check.
     fn most(&self) -> usize {
         let unproven = self.rules.replicated && self.consumed && (self.rules.shared || self.doubt);
         if unproven { 1 } else { self.rules.most() }
@@ -208,8 +211,8 @@ impl Batches {
         std::mem::take(&mut self.other_publisher)
     }
 
-    /// Creates a batch of the waiting messages if none is in flight, and passes its messages to `send` until that returns that there is
-    /// no more space. `base` is the stream's last sequence.
+    /// Creates a batch of the waiting messages if none is in flight, and passes its messages to `send` until that
+    /// returns that there is no more space. `base` is the stream's last sequence.
     pub(crate) fn continue_sending(
         &mut self,
         messages: &InFlight,
@@ -280,7 +283,8 @@ impl Batches {
         Some(batch.requested_at.unwrap_or(batch.at) + ASK_AFTER)
     }
 
-    /// Creates the message that asks for the progress of the batch: its subject, and its reply subject after the prefix.
+    /// Creates the message that asks for the progress of the batch: its subject, and its reply subject after the
+    /// prefix.
     pub(crate) fn progress_request(&mut self, now: Instant) -> Option<(Subject, String)> {
         let (id, flow) = (self.id(), self.rules.flow());
         let batch = self.batch.as_mut()?;
@@ -334,7 +338,8 @@ impl Batches {
     /// Handles the end of a complete batch.
     fn over(&mut self, sequence: u64, duplicate: bool, now: Instant) -> FastOutcome {
         let Some(batch) = &mut self.batch else { return FastOutcome::On };
-        // Each new message gets one sequence. A duplicate that is alone in its batch is acknowledged only after it was stored.
+        // Each new message gets one sequence. A duplicate that is alone in its batch is acknowledged only after it was
+        // stored.
         let ours = batch.base + batch.len;
         let counted = !self.rules.shared && sequence == ours;
         if !self.rules.shared && sequence > ours {
@@ -362,7 +367,8 @@ impl Batches {
 
     fn done(&mut self, sequence: u64, duplicate: bool) -> FastOutcome {
         let Some(batch) = self.batch.take() else { return FastOutcome::On };
-        // The broker does not report duplicates in a batch. But they get no sequences, and messages of others can only add some.
+        // The broker does not report duplicates in a batch. But they get no sequences, and messages of others can only
+        // add some.
         let copies = sequence < batch.base + batch.len;
         let duplicate = if batch.len == 1 { duplicate } else { copies };
         self.doubt &= duplicate;

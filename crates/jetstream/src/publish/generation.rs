@@ -81,8 +81,8 @@ pub(crate) enum Consequence {
 }
 
 impl Generation {
-    /// Returns how many bytes of headers are added to messages in batches, and the maximum length of their reply subjects; `None` if
-    /// messages are sent without batches.
+    /// Returns how many bytes of headers are added to messages in batches, and the maximum length of their reply
+    /// subjects; `None` if messages are sent without batches.
     pub(crate) fn batched(&self) -> Option<(usize, usize)> {
         let prefix = self.prefix.len();
         match (&self.batches, &self.units) {
@@ -101,7 +101,8 @@ impl Generation {
         }
     }
 
-    /// In modes without batches, sends the messages that are ready, beginning with the token `next_out`; in mode `serial`, one at a time.
+    /// In modes without batches, sends the messages that are ready, beginning with the token `next_out`; in mode
+    /// `serial`, one at a time.
     pub(crate) fn send_singly(&mut self, next_out: &mut u64, link: &mut Link) {
         let mut digits = itoa::Buffer::new();
         while self.mode != PublisherMode::Serial || *next_out == self.in_flight.first_token() {
@@ -145,7 +146,8 @@ impl Generation {
             // Old clusters answer like this, with a predicted sequence, for an id that is still being stored.
             Answer::Stored { sequence, duplicate: true } if sequence > self.last_sequence => {
                 let what = format!(
-                    "publish {}: the broker reports its id at sequence {sequence}, but the message is perhaps not stored yet",
+                    "publish {}: the broker reports its id at sequence {sequence}, but the message is perhaps not \
+                     stored yet",
                     self.event(token)
                 );
                 self.ending = Some(Ending::known(None, Fault::new(error::DUPLICATE_IN_PROCESS, what)));
@@ -230,7 +232,8 @@ impl Generation {
         }
     }
 
-    /// If messages were sent and none was acknowledged: returns the position of the first one, and the size of the largest one.
+    /// If messages were sent and none was acknowledged: returns the position of the first one, and the size of the
+    /// largest one.
     pub(crate) fn unacknowledged(&self) -> Option<(Position, usize)> {
         let size = |sent: &Pending| sent.message.headers.as_str().len() + sent.message.payload.len();
         let first = self.in_flight.get(0)?;
@@ -259,8 +262,8 @@ impl Generation {
         Consequence::Ack(ack)
     }
 
-    /// Remembers the event of an acknowledgement, unless its message is too large to be read: the broker sends it as Base64, and servers
-    /// on the way may refuse an answer above `max_payload`.
+    /// Remembers the event of an acknowledgement, unless its message is too large to be read: the broker sends it as
+    /// Base64, and servers on the way may refuse an answer above `max_payload`.
     fn remember(&mut self, ack: Ack) {
         if !ack.duplicate
             && ack.sequence > self.last_sequence

@@ -1,7 +1,7 @@
 //! Checks whether the stream is still the one that was opened.
 //!
-//! A stream that was deleted and created again has the same name and accepts messages, but the events of the old one are lost. So the
-//! relay requests the stream's information over the same connection as its events:
+//! A stream that was deleted and created again has the same name and accepts messages, but the events of the old one
+//! are lost. So the relay requests the stream's information over the same connection as its events:
 //!
 //! ```text
 //! when                                       in which modes
@@ -10,17 +10,18 @@
 //! before an acknowledgement is returned      the same; in the others only after a pause
 //! ```
 //!
-//! An answer with the known creation time confirms all acknowledgements that were received before the request. An account has only one
-//! stream with a name at a time, and no two have the same creation time. So this stream has stored everything that was acknowledged since
-//! the generation began.
+//! An answer with the known creation time confirms all acknowledgements that were received before the request. An
+//! account has only one stream with a name at a time, and no two have the same creation time. So this stream has stored
+//! everything that was acknowledged since the generation began.
 //!
-//! If messages name the expected last sequence (`chain`, and batches in a stream without other publishers), a new stream refuses them,
-//! unless other publishers have brought it to exactly that sequence. This needs some time. So only the first acknowledgement after a
-//! pause waits for an answer there.
+//! If messages name the expected last sequence (`chain`, and batches in a stream without other publishers), a new
+//! stream refuses them, unless other publishers have brought it to exactly that sequence. This needs some time. So only
+//! the first acknowledgement after a pause waits for an answer there.
 //!
-//! Behind a leaf node or in a cluster, the stream's server can lose messages while the relay's connection stays open. In the other modes,
-//! nothing would refuse the next message then. So if there was time for a restart between two checks, and the stream has another last
-//! message now, the check also reads the message at the sequence of the last acknowledged event.
+//! Behind a leaf node or in a cluster, the stream's server can lose messages while the relay's connection stays open.
+//! In the other modes, nothing would refuse the next message then. So if there was time for a restart between two
+//! checks, and the stream has another last message now, the check also reads the message at the sequence of the last
+//! acknowledged event.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -39,7 +40,8 @@ use crate::{error, subject};
 
 /// The end of the reply subject of a request for the stream's information.
 const CHECK: &str = ".look";
-/// How often the stream is checked if nothing else requires it, so that readiness soon shows what an operator did with the stream.
+/// How often the stream is checked if nothing else requires it, so that readiness soon shows what an operator did with
+/// the stream.
 const EVERY: Duration = Duration::from_secs(3);
 /// If nothing was in flight for this long, the stream may have been replaced.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -295,8 +297,8 @@ impl Guard {
         parse(&message.payload).map_err(|error: ApiError| error.fault(what, stream))
     }
 
-    /// Returns an error if the stream was replaced or lost messages. The next opening has more information, and decides about the
-    /// consequence.
+    /// Returns an error if the stream was replaced or lost messages. The next opening has more information, and decides
+    /// about the consequence.
     fn compare(&self, info: &StreamInfo, request: &Request, found: Option<Option<Position>>) -> Result<(), Fault> {
         let Rules { stream, space, created, .. } = &self.rules;
         let mark = |created: &String, last_sequence, event| StreamMark {

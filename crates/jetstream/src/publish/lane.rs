@@ -19,9 +19,10 @@ use crate::read::removed::Memory;
 
 /// A lane to one JetStream stream.
 ///
-/// In fast mode, messages are sent in the broker's fast-ingest batches, in which it refuses all messages after a lost one. In chain mode,
-/// each message names the expected last sequence of the stream, with the same effect. In serial mode, only one message is in flight. In
-/// atomic mode, the events of a transaction are in one batch, which is stored as a whole.
+/// In fast mode, messages are sent in the broker's fast-ingest batches, in which it refuses all messages after a lost
+/// one. In chain mode, each message names the expected last sequence of the stream, with the same effect. In serial
+/// mode, only one message is in flight. In atomic mode, the events of a transaction are in one batch, which is stored
+/// as a whole.
 #[derive(Debug)]
 pub struct JetStreamSink {
     pub(crate) nats: NatsOptions,
@@ -87,8 +88,8 @@ impl JetStreamSink {
         }
     }
 
-    /// Returns the snapshot for operators. Readers are notified only of a new generation, a lost connection and a new connection, not of
-    /// each new sequence.
+    /// Returns the snapshot for operators. Readers are notified only of a new generation, a lost connection and a new
+    /// connection, not of each new sequence.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<SinkWatch> {
         self.watch.subscribe()

@@ -9,20 +9,21 @@ use waljet_pipeline::PublisherMode;
 use crate::error;
 use crate::options::ModeChoice;
 
-/// After this many generations in a row that were refused because of the expected sequence and stored nothing, the stream probably has
-/// another publisher.
+/// After this many generations in a row that were refused because of the expected sequence and stored nothing, the
+/// stream probably has another publisher.
 const FENCES_BEFORE_SERIAL: u32 = 3;
 /// After this many acknowledgements without another publisher, the stream counts as exclusive again.
 const CLEAN_BEFORE_CHAIN: u32 = 1024;
-/// After this many batch generations in a row that failed for no clear reason and stored nothing, batches count as unusable here.
+/// After this many batch generations in a row that failed for no clear reason and stored nothing, batches count as
+/// unusable here.
 const UNCLEAR_BEFORE_FALLBACK: u32 = 3;
 
-/// Chain mode is used again only after no other publisher was seen for this long, because each of its messages could come between two of
-/// ours. Unusable batches are also tried again after this time.
+/// Chain mode is used again only after no other publisher was seen for this long, because each of its messages could
+/// come between two of ours. Unusable batches are also tried again after this time.
 const QUIET: Duration = Duration::from_secs(600);
 
-/// After a replay, chain mode waits for this long. A replay publishes to the stream of a relay in chain mode only while that relay is stopped, so
-/// its copies at the end of the stream say little about other publishers.
+/// After a replay, chain mode waits for this long. A replay publishes to the stream of a relay in chain mode only while
+/// that relay is stopped, so its copies at the end of the stream say little about other publishers.
 const QUIET_AFTER_COPIES: Duration = Duration::from_secs(30);
 
 /// Failures of a batch generation that have no clear reason.
@@ -95,7 +96,8 @@ impl ModeChooser {
         }
     }
 
-    /// Notes that a generation was refused because of the expected sequence. If this is repeated, there must be another publisher.
+    /// Notes that a generation was refused because of the expected sequence. If this is repeated, there must be another
+    /// publisher.
     pub(crate) fn fence(&mut self, stored: u64) {
         self.fences = if stored == 0 { self.fences + 1 } else { 1 };
         if self.fences >= FENCES_BEFORE_SERIAL {

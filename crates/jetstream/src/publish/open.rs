@@ -1,4 +1,5 @@
-//! Opens a generation: it connects, reads the state of the stream and the events that it already contains, and chooses the mode.
+//! Opens a generation: it connects, reads the state of the stream and the events that it already contains, and chooses
+//! the mode.
 
 use std::time::Duration;
 
@@ -144,7 +145,8 @@ impl JetStreamSink {
         Ok(self.link.insert(link).max_payload)
     }
 
-    /// Connects to the server that leads the stream, unless it is the `current` one. Any other server must forward each event to it.
+    /// Connects to the server that leads the stream, unless it is the `current` one. Any other server must forward each
+    /// event to it.
     async fn link_to_leader(&mut self, current: &str) -> Option<Link> {
         if addresses(&self.nats, &self.known_servers).ok()?.len() < 2 {
             return None;
@@ -249,8 +251,8 @@ pub async fn works_with_other_publishers(
     let StreamOptions { stream, subject_space, .. } = options;
     let bears = match mode {
         ModeChoice::Fast | ModeChoice::Lanes | ModeChoice::Serial => true,
-        // Each message or batch in flight names the sequence of the one before it, and another publisher may take the sequence of the
-        // first one.
+        // Each message or batch in flight names the sequence of the one before it, and another publisher may take the
+        // sequence of the first one.
         ModeChoice::Chain | ModeChoice::Atomic => false,
         ModeChoice::Auto => {
             let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);

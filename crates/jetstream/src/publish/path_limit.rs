@@ -1,9 +1,9 @@
 //! Detects messages that do not reach the stream because of their size.
 //!
-//! A server between the relay and the stream, such as the hub of a leaf node, may have a lower limit than the relay's own server. It
-//! closes the connection between the two servers, and the relay gets no error. So if the same messages are lost again and again although
-//! the stream answers, the relay sends a request of their size, and small ones after it. If only the small ones are answered, the size is
-//! the reason.
+//! A server between the relay and the stream, such as the hub of a leaf node, may have a lower limit than the relay's
+//! own server. It closes the connection between the two servers, and the relay gets no error. So if the same messages
+//! are lost again and again although the stream answers, the relay sends a request of their size, and small ones after
+//! it. If only the small ones are answered, the size is the reason.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ pub(crate) struct PathLimit {
 }
 
 impl PathLimit {
-    /// Notes that a generation ended without storing anything: the position of its first message, and the size of its largest one.
+    /// Notes that a generation ended without storing anything: the position of its first message, and the size of its
+    /// largest one.
     pub(crate) fn lost(&mut self, first: Position, largest: usize) {
         let before = self.lost.filter(|(lost, _)| *lost == first).map_or(0, |(_, times)| times);
         (self.lost, self.largest) = (Some((first, before + 1)), largest);
@@ -55,7 +56,8 @@ impl PathLimit {
         self.limit.filter(|(_, at)| now.duration_since(*at) < VALID_FOR).map(|(limit, _)| limit)
     }
 
-    /// Checks whether a size limit is the reason for lost messages, if there are any, and whether a known limit still exists.
+    /// Checks whether a size limit is the reason for lost messages, if there are any, and whether a known limit still
+    /// exists.
     pub(crate) async fn check(&mut self, api: &Api, stream: &str) {
         let suspect = self.lost.is_some_and(|(_, times)| times >= LOST) && self.largest > SMALL;
         let size = match self.limit {
@@ -66,7 +68,10 @@ impl PathLimit {
         };
         self.limit = None;
         if is_lost(api, stream, size).await {
-            tracing::warn!(%stream, size, "messages of this size do not reach the stream: a server in between has a lower max_payload");
+            tracing::warn!(
+                %stream, size,
+                "messages of this size do not reach the stream: a server in between has a lower max_payload"
+            );
             self.limit = Some((size - 1, Instant::now()));
         }
         self.lost = None;

@@ -103,8 +103,8 @@ pub fn remains<'a>(
 
 /// The server that remembers the message ids of a stream.
 ///
-/// After a restart, it no longer knows the ids of removed messages, and the time of its restart is unknown. So it certainly knows only
-/// the ids of messages that were stored since the relay first connected to it.
+/// After a restart, it no longer knows the ids of removed messages, and the time of its restart is unknown. So it
+/// certainly knows only the ids of messages that were stored since the relay first connected to it.
 #[derive(Debug, Default)]
 pub(crate) struct Memory(Option<(String, Instant)>);
 

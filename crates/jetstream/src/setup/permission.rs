@@ -45,7 +45,8 @@ async fn probe(server_version: &str, nats: &NatsOptions, space: &str) -> Result<
             return Ok(());
         }
     }
-    // The server checks the subject before the reply subject. It drops this message in any case, and its error names the reason.
+    // The server checks the subject before the reply subject. It drops this message in any case, and its error names
+    // the reason.
     link.publish(&Outgoing {
         subject: &subject,
         reply: (RESERVED_REPLY, ""),

@@ -1,9 +1,12 @@
 //! Dead letters in a JetStream bucket, for roles that are not allowed to write to the database, and for standbys.
 //!
 //! ```text
-//! <stream>.<slot>.<number>.letter              the data for lists; written last, so that a dead letter is stored completely or not at all
-//! <stream>.<slot>.<number>.part.<version>.<n>  the event in parts, because it may be larger than a message; each version has its own name
-//! <stream>.<slot>.relay                        which run of a relay stores dead letters: one that was suspended meanwhile must not
+//! <stream>.<slot>.<number>.letter              the data for lists; written last, so that a dead letter is stored
+//!                                              completely or not at all
+//! <stream>.<slot>.<number>.part.<version>.<n>  the event in parts, because it may be larger than a message;
+//!                                              each version has its own name
+//! <stream>.<slot>.relay                        which run of a relay stores dead letters: one that was
+//!                                              suspended meanwhile must not
 //! <stream>.<slot>.count                        how often dead letters were stored, to detect a bucket that went back
 //! <stream>.<slot>.published                    the state of the stream after the last dead letter was published
 //! <stream>.<slot>.<number>.ask                 exists until the relay has read the decision of an operator
@@ -140,8 +143,8 @@ impl DeadLetterBucket {
         self.bucket.put(&self.key(number, "letter"), Some(expected), body).await
     }
 
-    /// Changes a dead letter, and retries if somebody else changes it at the same time. `None` if it does not exist, or if `change`
-    /// refuses.
+    /// Changes a dead letter, and retries if somebody else changes it at the same time. `None` if it does not exist, or
+    /// if `change` refuses.
     async fn change(&self, number: u64, change: impl Fn(&mut Record) -> bool) -> Result<Option<Record>, Fault> {
         for _ in 0..ATTEMPTS {
             let Some((sequence, mut record)) = self.record(number).await? else { return Ok(None) };
@@ -178,8 +181,8 @@ impl DeadLetterBucket {
         Ok(split(&event.into()))
     }
 
-    /// Returns a sequence of the bucket at which this relay was the one that may store dead letters. To find it, the relay writes its
-    /// token again.
+    /// Returns a sequence of the bucket at which this relay was the one that may store dead letters. To find it, the
+    /// relay writes its token again.
     async fn confirm_owner(&self) -> Result<u64, Fault> {
         let (key, token) = (self.relay_key(), Bytes::copy_from_slice(self.token.as_bytes()));
         if let Some(relay) = self.bucket.get(&key, missing).await?.filter(|relay| relay.value == token)
@@ -193,8 +196,8 @@ impl DeadLetterBucket {
         ))
     }
 
-    /// Stores a new dead letter if nothing was written to the bucket since a sequence, in particular no token of another relay. Returns
-    /// its own sequence. If something was written, this checks the token first.
+    /// Stores a new dead letter if nothing was written to the bucket since a sequence, in particular no token of
+    /// another relay. Returns its own sequence. If something was written, this checks the token first.
     async fn append(&self, number: u64, record: &Record, mut at: u64) -> Result<u64, Fault> {
         let body = record.to_json(self.bucket.most().await?);
         for _ in 0..APPENDS {
@@ -226,11 +229,12 @@ impl DeadLetterBucket {
         format!("{}.relay", self.prefix)
     }
 
-    /// Stores dead letters that do not exist yet. They are stored in their order, because their numbers depend on it, even after a
-    /// failure.
+    /// Stores dead letters that do not exist yet. They are stored in their order, because their numbers depend on it,
+    /// even after a failure.
     async fn store_all(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
         let mut held = self.last.lock().await;
-        // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may use numbers, too.
+        // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may
+        // use numbers, too.
         let (mut known, mut last) = (HashMap::new(), held.take());
         if last.is_none() {
             let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::place).collect();

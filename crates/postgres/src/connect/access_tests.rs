@@ -1,5 +1,5 @@
-//! Tests all kinds of logins, valid and invalid. Each one is tried by the SQL connection and by the replication connection. Both must give the same
-//! result, with the same messages.
+//! Tests all kinds of logins, valid and invalid. Each one is tried by the SQL connection and by the replication
+//! connection. Both must give the same result, with the same messages.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test may stop at the first surprise")]
 
@@ -205,7 +205,8 @@ async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() 
     let old = tls(&["certificate of db.test expired at 2020-02-01T00:00:00Z", "renew the server's certificate"]);
     server.expect(&format!("{scram} sslmode=verify-ca {ca}"), old).await;
     server.expect(&format!("{scram} sslmode=require"), ENCRYPTED).await;
-    // The commands in PostgreSQL's manual create a certificate of version 1, which contains no names. It works if it is not verified.
+    // The commands in PostgreSQL's manual create a certificate of version 1, which contains no names. It works if it is
+    // not verified.
     let sign = ["x509", "-req", "-in", "server.csr", "-signkey", "server.key", "-out", "first.crt"];
     let folder = authority.path("");
     assert!(Command::new("openssl").args(sign).current_dir(&folder).output().unwrap().status.success());

@@ -17,8 +17,8 @@ const ECDSA: &[u8] = &[0x2A, 0x86, 0x48, 0xCE, 0x3D, 0x04, 0x03];
 
 /// Returns the digest of a DER certificate, with the hash of its signature.
 ///
-/// Returns `None` if the hash of the signature is not supported (SHA-512, Ed25519, PSS). The login then works without channel binding, as in
-/// libpq.
+/// Returns `None` if the hash of the signature is not supported (SHA-512, Ed25519, PSS). The login then works without
+/// channel binding, as in libpq.
 pub(crate) fn server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     let (body, _) = element(certificate, SEQUENCE)?;
     let (_, rest) = element(body, SEQUENCE)?;

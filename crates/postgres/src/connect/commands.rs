@@ -74,8 +74,8 @@ pub(crate) async fn start<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 fn start_command(slot: &str, publication: &str, values: Values, from: Lsn) -> String {
-    // The server parses the option as a literal, and its content as a list of identifiers. So the name is quoted twice. Literals of replication
-    // commands have no escapes for backslashes.
+    // The server parses the option as a literal, and its content as a list of identifiers. So the name is quoted twice.
+    // Literals of replication commands have no escapes for backslashes.
     let names = format!("'{}'", quote_ident(publication).replace('\'', "''"));
     let mut sql = format!(
         "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {names}",

@@ -42,8 +42,8 @@ pub(crate) enum Stream {
 ///
 /// # Errors
 ///
-/// If the server rejected each kind of encryption, the fault of the first attempt; otherwise the fault of the attempt that failed for another
-/// reason.
+/// If the server rejected each kind of encryption, the fault of the first attempt; otherwise the fault of the attempt
+/// that failed for another reason.
 pub(crate) async fn open_session<T, F>(
     options: &ConnectOptions,
     endpoint: &Endpoint,
@@ -77,7 +77,10 @@ where
             result => {
                 if let (Ok(_), Some(fault)) = (&result, rejected.filter(|fault| fault.code == TLS)) {
                     let hint = fault.hint.as_deref().unwrap_or_default();
-                    tracing::warn!(server = %endpoint, error = fault.summary(), hint, "TLS failed; the session is not encrypted, which sslmode allows");
+                    tracing::warn!(
+                        server = %endpoint, error = fault.summary(), hint,
+                        "TLS failed; the session is not encrypted, which sslmode allows"
+                    );
                 }
                 return result;
             }
@@ -123,8 +126,8 @@ impl SslMode {
     }
 }
 
-/// Returns an endpoint for each address of a host name. So each address has its own time limit, and the caller can skip a server of the wrong
-/// kind.
+/// Returns an endpoint for each address of a host name. So each address has its own time limit, and the caller can skip
+/// a server of the wrong kind.
 ///
 /// # Errors
 ///
@@ -191,7 +194,8 @@ async fn start_tls(
             Ok(())
         };
         send(&mut tcp, request).await.map_err(|error| error::lost("request TLS", error))?;
-        // Read exactly one byte. The next bytes must belong to the TLS session, otherwise an attacker could insert data before it.
+        // Read exactly one byte. The next bytes must belong to the TLS session, otherwise an attacker could insert data
+        // before it.
         match tcp.read_u8().await.map_err(|error| error::lost("request TLS", error))? {
             b'S' => {}
             b'N' if encryption == Encryption::IfOffered => return Ok((Stream::Tcp(tcp), None)),

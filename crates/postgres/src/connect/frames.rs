@@ -4,7 +4,8 @@
 //! every message   type (1)  length (4, counts itself)  payload
 //! ```
 //!
-//! The replication protocol has messages that `postgres-protocol` cannot parse. So received messages are kept as a type and a payload.
+//! The replication protocol has messages that `postgres-protocol` cannot parse. So received messages are kept as a type
+//! and a payload.
 
 use std::io;
 
@@ -15,8 +16,8 @@ use waljet_fault::Fault;
 
 use crate::error;
 
-/// Room for one read. A payload keeps its whole block alive, so larger blocks would cost memory when few of the received messages are
-/// kept.
+/// Room for one read. A payload keeps its whole block alive, so larger blocks would cost memory when few of the
+/// received messages are kept.
 const READ_BLOCK: usize = 64 * 1024;
 
 /// PostgreSQL sends no message larger than this. A larger length is damaged data, and must not reserve memory.

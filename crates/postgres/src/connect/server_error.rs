@@ -1,7 +1,8 @@
 //! Maps errors of the server to faults.
 //!
-//! The text of an error depends on the language in `lc_messages`, so no decision uses it. The SQLSTATE is the same in all languages. If one
-//! SQLSTATE has several meanings, the error also contains the routine in the server's source that reported it, and the file of that routine.
+//! The text of an error depends on the language in `lc_messages`, so no decision uses it. The SQLSTATE is the same in
+//! all languages. If one SQLSTATE has several meanings, the error also contains the routine in the server's source that
+//! reported it, and the file of that routine.
 
 use std::error::Error;
 use std::fmt;
@@ -87,8 +88,9 @@ impl ServerError {
         self.code() == SLOT_WAITS
     }
 
-    /// Returns the code for this error. An error that is not in the table is retried, because this never loses data. Some errors about slots are
-    /// retried as well: each new connection reads the state of the slot, which gives a better fault.
+    /// Returns the code for this error. An error that is not in the table is retried, because this never loses data.
+    /// Some errors about slots are retried as well: each new connection reads the state of the slot, which gives a
+    /// better fault.
     fn code(&self) -> Code {
         let [routine, file] = [&self.routine, &self.file].map(|field| field.as_deref().unwrap_or_default());
         match (self.sqlstate.as_str(), routine, file) {
@@ -148,13 +150,16 @@ impl ServerError {
         Some(match (code, self.routine.as_deref()) {
             // The login without a password failed, for example with a certificate.
             (AUTHENTICATION, Some("auth_failed")) if self.sqlstate == "28000" => {
-                "set sslcert and sslkey to a certificate whose common name is the role, or map the common name to the role in pg_ident.conf"
+                "set sslcert and sslkey to a certificate whose common name is the role, or map the common name to the \
+                 role in pg_ident.conf"
             }
             (AUTHENTICATION, Some("ClientAuthentication")) => {
-                "let this client in with a line in pg_hba.conf; if that line requires a certificate, set sslcert and sslkey"
+                "let this client in with a line in pg_hba.conf; if that line requires a certificate, set sslcert and \
+                 sslkey"
             }
             (AUTHENTICATION, _) => {
-                "correct role and password (postgres.url, or postgres.user and postgres.password), or let this client in with a line in pg_hba.conf"
+                "correct role and password (postgres.url, or postgres.user and postgres.password), or let this client \
+                 in with a line in pg_hba.conf"
             }
             (DATABASE_MISSING, _) => "correct the database in postgres.url or postgres.dbname, or create the database",
             (POOLER, _) => "connect to PostgreSQL directly, not to a pooler",
@@ -167,22 +172,26 @@ impl ServerError {
             }
             (ROW_SECURITY, _) => "ALTER ROLE … BYPASSRLS; for the role that waljet connects as",
             (WAL_LEVEL, Some("CheckSlotRequirements")) => {
-                "ALTER SYSTEM SET wal_level = 'logical'; ALTER SYSTEM SET max_replication_slots = 10; then restart the server"
+                "ALTER SYSTEM SET wal_level = 'logical'; ALTER SYSTEM SET max_replication_slots = 10; then restart the \
+                 server"
             }
             (WAL_LEVEL, _) => "ALTER SYSTEM SET wal_level = 'logical'; then restart the server",
             (TOO_MANY_CONNECTIONS, _) => "raise max_connections or max_wal_senders, or end idle sessions",
             (SLOTS_EXHAUSTED, _) => {
-                "drop an unused slot (SELECT slot_name, active FROM pg_replication_slots), or raise max_replication_slots"
+                "drop an unused slot (SELECT slot_name, active FROM pg_replication_slots), or raise \
+                 max_replication_slots"
             }
             (SLOT_MISSING, _) => {
-                "if the relay has run before, waljet run --catch-up publishes the missing events from the table; if the slot never existed, waljet init creates it"
+                "if the relay has run before, waljet run --catch-up publishes the missing events from the table; if \
+                 the slot never existed, waljet init creates it"
             }
             (SLOT_INVALIDATED, _) => {
                 "drop the slot: it cannot be used any more; see SELECT slot_name, wal_status FROM pg_replication_slots"
             }
             (STANDBY, _) => "connect to the primary",
             (PUBLICATION_MISSING, _) => {
-                "waljet init creates it; the server skips rows between the slot's position and the creation of the publication"
+                "waljet init creates it; the server skips rows between the slot's position and the creation of the \
+                 publication"
             }
             _ => return None,
         })
@@ -204,13 +213,15 @@ pub(crate) fn from_client(context: &str, error: tokio_postgres::Error) -> Fault 
     Fault::new(CONNECTION_LOST, could_not).cause(error)
 }
 
-/// Returns the fault for a failed login. If an error comes from the file that handles settings, one of the session's settings is wrong.
+/// Returns the fault for a failed login. If an error comes from the file that handles settings, one of the session's
+/// settings is wrong.
 pub(crate) fn at_login(fault: Fault) -> Fault {
     let of_option = ServerError::of(&fault).is_some_and(|error| error.file.as_deref() == Some("guc.c"));
     if !of_option {
         return fault;
     }
-    let hint = "correct the options of postgres.url (options=-c name=value), or ALTER ROLE … RESET the setting that the message names";
+    let hint = "correct the options of postgres.url (options=-c name=value), or ALTER ROLE … RESET the setting that \
+                the message names";
     Fault { code: CONNECT_OPTIONS, action: CONNECT_OPTIONS.action(), ..fault }.hint(hint)
 }
 

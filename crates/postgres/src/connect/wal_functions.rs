@@ -1,4 +1,5 @@
-//! Positions and the timeline as SQL, also for servers that refuse the functions of the WAL. Aurora does so unless `wal_level` is logical.
+//! Positions and the timeline as SQL, also for servers that refuse the functions of the WAL. Aurora does so unless
+//! `wal_level` is logical.
 
 use waljet_fault::Fault;
 
@@ -7,16 +8,17 @@ use super::server_error::ServerError;
 /// Fails if the server refuses one of the functions.
 pub(super) const PROBE: &str = "SELECT pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_insert_lsn()";
 
-/// The timeline of a primary, from its control file. From a promotion until the next checkpoint, only the second value is up to date.
+/// The timeline of a primary, from its control file. From a promotion until the next checkpoint, only the second value
+/// is up to date.
 pub(crate) const TIMELINE: &str =
     "greatest((pg_control_checkpoint()).timeline_id, (pg_control_recovery()).min_recovery_end_timeline)::bigint";
 
-/// A position that is counted from the transaction ids alone. Each transaction writes more than 8 bytes, so it stays before the end of
-/// the WAL, and a relay can change to real positions at any time.
+/// A position that is counted from the transaction ids alone. Each transaction writes more than 8 bytes, so it stays
+/// before the end of the WAL, and a relay can change to real positions at any time.
 pub(crate) const FIRST_POSITION: &str = "('0/0'::pg_lsn + 8 * pg_snapshot_xmax(pg_current_snapshot())::text::numeric)";
 
-/// A counted position after all checkpoints and rounds, which may have real positions. It grows with each transaction, and is a multiple
-/// of 8, as the end of the WAL is.
+/// A counted position after all checkpoints and rounds, which may have real positions. It grows with each transaction,
+/// and is a multiple of 8, as the end of the WAL is.
 const NEXT_POSITION: &str = "(SELECT '0/0'::pg_lsn + 8 * greatest(next, \
        max(div(known.confirmed_lsn - '0/0', 8) + next - pg_snapshot_xmax(known.snapshot::pg_snapshot)::text::numeric), \
        max(div(greatest(known.confirmed_lsn, (SELECT max(lsn) FROM waljet.round \

@@ -267,8 +267,8 @@ fn choose_mechanism(
             Ok((sasl::SCRAM_SHA_256_PLUS, sasl::ChannelBinding::tls_server_end_point(digest)))
         }
         _ if wanted == ChannelBinding::Require => Err(error::unbound()),
-        // The server did not offer channel binding. Tell it that this client supports it: if an attacker removed the offer, the server
-        // detects that and refuses the login.
+        // The server did not offer channel binding. Tell it that this client supports it: if an attacker removed the
+        // offer, the server detects that and refuses the login.
         Some(_) if offers(sasl::SCRAM_SHA_256) => Ok((sasl::SCRAM_SHA_256, sasl::ChannelBinding::unrequested())),
         None if offers(sasl::SCRAM_SHA_256) => Ok((sasl::SCRAM_SHA_256, sasl::ChannelBinding::unsupported())),
         _ => {

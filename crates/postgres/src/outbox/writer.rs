@@ -2,10 +2,11 @@
 //!
 //! Two columns name the transaction of a row, and neither is sufficient alone:
 //!
-//! - A column of type `xid8` contains the transaction that inserted the row. But if the row was restored or replicated from another cluster, the
-//!   number belongs to that cluster and has no meaning here.
-//! - The system column `xmin` contains the transaction that wrote the row in this cluster. But it has only the last 32 bits. After a savepoint it is
-//!   a subtransaction, which no snapshot lists. And it changes if the row is updated or moved to another partition, or if the table is rewritten.
+//! - A column of type `xid8` contains the transaction that inserted the row. But if the row was restored or replicated
+//!   from another cluster, the number belongs to that cluster and has no meaning here.
+//! - The system column `xmin` contains the transaction that wrote the row in this cluster. But it has only the last 32
+//!   bits. After a savepoint it is a subtransaction, which no snapshot lists. And it changes if the row is updated or
+//!   moved to another partition, or if the table is rewritten.
 //!
 //! | the row | `xid8` column | `xmin` |
 //! | --- | --- | --- |
@@ -26,7 +27,8 @@ impl Snapshot {
         Self(format!("{}::pg_snapshot", quote_literal(text)))
     }
 
-    /// Returns the condition that the oldest open transaction of the snapshot, or a later one, wrote the row in this cluster.
+    /// Returns the condition that the oldest open transaction of the snapshot, or a later one, wrote the row in this
+    /// cluster.
     pub(crate) fn written_since(&self) -> String {
         self.is_from("xmin")
     }
@@ -36,12 +38,14 @@ impl Snapshot {
         self.is_from("xmax")
     }
 
-    /// Returns the condition that `xmin` is at or after a limit of the snapshot. Rows that are not frozen are at most two billion transactions old.
-    /// If an `xmin` seems to be in the future, the row is frozen, and the number was used again.
+    /// Returns the condition that `xmin` is at or after a limit of the snapshot. Rows that are not frozen are at most
+    /// two billion transactions old. If an `xmin` seems to be in the future, the row is frozen, and the number was used
+    /// again.
     fn is_from(&self, limit: &str) -> String {
         let next = "FROM pg_snapshot_xmax(pg_current_snapshot()) AS next";
         let limit = format!("pg_snapshot_{limit}({})::text::bigint", self.0);
-        // `age()` counts from a value that is fixed during our transaction. So the age of the next transaction can be negative.
+        // `age()` counts from a value that is fixed during our transaction. So the age of the next transaction can be
+        // negative.
         format!(
             "age(xmin) BETWEEN (SELECT age(next::xid) {next}) \
              AND (SELECT least(age(next::xid) + next::text::bigint - {limit}, 2147483647) {next})"
@@ -52,8 +56,9 @@ impl Snapshot {
         format!("pg_visible_in_snapshot({xid}, {})", self.0)
     }
 
-    /// Returns the condition for rows that may be deleted, because everything that is visible in the snapshot is stored. If there is no column with
-    /// the transaction, or it does not match `xmin`, the row stays until all transactions of its time have ended.
+    /// Returns the condition for rows that may be deleted, because everything that is visible in the snapshot is
+    /// stored. If there is no column with the transaction, or it does not match `xmin`, the row stays until all
+    /// transactions of its time have ended.
     pub(crate) fn is_deletable(&self, xid: Option<&str>) -> String {
         let (since, after) = (self.written_since(), self.written_after());
         let Some(xid) = xid.map(quote_ident) else { return format!("NOT {since}") };
@@ -62,18 +67,20 @@ impl Snapshot {
     }
 }
 
-/// Returns the condition for rows that are certainly stored: because of their `xid8` column, or because they are old enough.
+/// Returns the condition for rows that are certainly stored: because of their `xid8` column, or because they are old
+/// enough.
 pub(crate) fn is_stored(xid: &str, stored: &Visible) -> String {
     let snapshot = Snapshot::new(&stored.snapshot);
     format!("({} OR NOT {})", snapshot.shows(&quote_ident(xid)), snapshot.written_since())
 }
 
-/// Returns the condition for rows that are stored according to their `xid8` column, but were written later: they were updated, or copied from another
-/// cluster.
+/// Returns the condition for rows that are stored according to their `xid8` column, but were written later: they were
+/// updated, or copied from another cluster.
 pub(crate) fn written_again(xid: &str, stored: &Visible) -> String {
     let (snapshot, xid) = (Snapshot::new(&stored.snapshot), quote_ident(xid));
     format!(
-        "{} AND {xid}::xid <> xmin AND {} AND ({} OR xmin = ANY (ARRAY(SELECT open::xid FROM pg_snapshot_xip({}) AS open)))",
+        "{} AND {xid}::xid <> xmin AND {} \
+         AND ({} OR xmin = ANY (ARRAY(SELECT open::xid FROM pg_snapshot_xip({}) AS open)))",
         snapshot.shows(&xid),
         snapshot.written_since(),
         snapshot.written_after(),
@@ -81,7 +88,8 @@ pub(crate) fn written_again(xid: &str, stored: &Visible) -> String {
     )
 }
 
-/// Returns the condition that a snapshot shows a transaction that has not ended yet. Then it was taken in another history.
+/// Returns the condition that a snapshot shows a transaction that has not ended yet. Then it was taken in another
+/// history.
 pub(crate) fn shows_unfinished(stored: &Visible) -> String {
     let snapshot = Snapshot::new(&stored.snapshot);
     format!(

@@ -1,6 +1,7 @@
 //! Finds old transactions, and slots that nobody reads. Both keep WAL on the server, even if the relay reads its slot.
 //!
-//! A slot keeps WAL from the start of the oldest open transaction. So a forgotten prepared transaction keeps all WAL since then.
+//! A slot keeps WAL from the start of the oldest open transaction. So a forgotten prepared transaction keeps all WAL
+//! since then.
 
 use std::time::Duration;
 
@@ -27,13 +28,15 @@ pub struct WalHolder {
     pub remedy: String,
 }
 
-/// Reads what keeps WAL, besides the reader of `slot`: first the oldest transactions, then slots that keep more WAL than this one.
+/// Reads what keeps WAL, besides the reader of `slot`: first the oldest transactions, then slots that keep more WAL
+/// than this one.
 pub(crate) async fn read(control: &Control, slot: &str) -> Result<Vec<WalHolder>, Fault> {
     let old = old_transactions(control, PREPARED, OPEN).await?;
     let mut all: Vec<WalHolder> = old.iter().take(MOST).map(OldTransaction::holder).collect();
     let sql = format!(
         "SELECT s.slot_name AS name, pg_wal_lsn_diff(own.restart_lsn, s.restart_lsn)::bigint AS more \
-         FROM pg_replication_slots s, pg_replication_slots own WHERE own.slot_name = {} AND s.restart_lsn < own.restart_lsn \
+         FROM pg_replication_slots s, pg_replication_slots own \
+         WHERE own.slot_name = {} AND s.restart_lsn < own.restart_lsn \
          AND NOT s.active AND NOT s.temporary AND NOT pg_is_in_recovery() ORDER BY s.restart_lsn LIMIT {MOST}",
         quote_literal(slot)
     );
@@ -77,9 +80,9 @@ pub(crate) async fn old_transactions(
     let before = |age: Duration| format!("<= now() - interval '1 second' * {}", age.as_secs());
     let sql = format!(
         "SELECT gid, pid, place, to_char(since AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"') AS since, \
-           date_trunc('second', now() - since)::text AS age FROM ( \
-           SELECT gid, NULL::int AS pid, database::text AS place, prepared AS since FROM pg_prepared_xacts WHERE prepared {} \
-           UNION ALL SELECT NULL, pid, application_name, xact_start FROM pg_stat_activity \
+         date_trunc('second', now() - since)::text AS age FROM ( \
+           SELECT gid, NULL::int AS pid, database::text AS place, prepared AS since FROM pg_prepared_xacts \
+           WHERE prepared {} UNION ALL SELECT NULL, pid, application_name, xact_start FROM pg_stat_activity \
            WHERE backend_xid IS NOT NULL AND pid <> pg_backend_pid() AND xact_start {}) AS open ORDER BY open.since",
         before(prepared),
         before(open)

@@ -14,8 +14,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long another `waljet init` may take, without the wait for old transactions.
 const INIT_LIMIT: Duration = Duration::from_secs(30);
 
-/// Waits until no other `waljet init` runs in the database. Several instances of a service may start with it at the same time. An object that one of
-/// them is creating is not visible to the others, and they cannot create it either. Two grants on one object conflict, too.
+/// Waits until no other `waljet init` runs in the database. Several instances of a service may start with it at the
+/// same time. An object that one of them is creating is not visible to the others, and they cannot create it either.
+/// Two grants on one object conflict, too.
 pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Duration) -> Result<Control, Fault> {
     let control = Control::connect(connect).await?;
     // A transaction holds the lock, because a pooler may run each transaction in another session.

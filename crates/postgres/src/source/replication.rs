@@ -56,7 +56,8 @@ pub struct ReplicationSource {
     server_started: String,
     /// The outbox tables at the time of the last connection.
     relations: Relations,
-    /// Whether the current connection reported that rows may have been skipped. Once the caller reads on, it has handled this.
+    /// Whether the current connection reported that rows may have been skipped. Once the caller reads on, it has
+    /// handled this.
     has_reported_skips: bool,
     /// Whether another session read the slot since the last connection.
     other_reader: bool,
@@ -115,7 +116,8 @@ impl ReplicationSource {
         if let Some(fault) = published.fault(&options).or_else(|| published.columns_fault(&options)) {
             let renamed = relations.renamed_since(&self.relations, &control).await?;
             let fault = renamed.unwrap_or(fault);
-            // A running relay retries until the publication is correct. At the start, the checks have already reported this fault.
+            // A running relay retries until the publication is correct. At the start, the checks have already reported
+            // this fault.
             return Err(Fault { action: Action::Retry, ..fault }.retry_within(LOOK_AGAIN));
         }
         if let Comparison::Changed(from, to) = comparison {
@@ -304,7 +306,8 @@ async fn confirm(
     if slot.confirmed_flush.is_some_and(|confirmed| confirmed >= lsn) {
         return Ok(());
     }
-    // The address may lead to another server now, or to this one after a restore. Its WAL may have other events before this position.
+    // The address may lead to another server now, or to this one after a restore. Its WAL may have other events before
+    // this position.
     if control.started != server_started {
         let what = format!("slot {:?} was not moved to {lsn}: the server was restarted or replaced", options.slot);
         return Err(Fault::new(UNCONFIRMED, what));
@@ -330,8 +333,9 @@ fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity) -> Resul
     if slot.bytes_since(lsn) <= own_wal || (server.handed_over && !stored) {
         return Ok(());
     }
-    // A standby copies the slot independently of the WAL. So it may have been promoted before it received the last checkpoint. In this case,
-    // only this relay can have confirmed the slot's position, because that is before the promotion.
+    // A standby copies the slot independently of the WAL. So it may have been promoted before it received the last
+    // checkpoint. In this case, only this relay can have confirmed the slot's position, because that is before the
+    // promotion.
     if stored && server.includes(Confirmed { history, lsn: slot }) && history.timeline != server.history.timeline {
         tracing::warn!(
             slot = name, confirmed = %slot, checkpoint = %lsn,

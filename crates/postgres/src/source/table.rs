@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  CREATE_REPLICATION_SLOT … (SNAPSHOT 'export')     shows everything committed before the slot's first transaction
-//!       └─► SET TRANSACTION SNAPSHOT ─► SELECT … ORDER BY sequence ─► one transaction, directly before the slot's position
+//!       └─► SET TRANSACTION SNAPSHOT ─► SELECT … ORDER BY sequence ─► one transaction, just before the slot's start
 //! ```
 //!
 //! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the commits is not known any more.

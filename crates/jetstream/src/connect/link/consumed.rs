@@ -1,7 +1,7 @@
 //! Receives the messages of a consumer, with their reply subject and headers.
 //!
-//! A [`Delivery`](super::Delivery) has neither, because acknowledgements do not need them. The messages stay in the read buffer, so reading
-//! allocates nothing.
+//! A [`Delivery`](super::Delivery) has neither, because acknowledgements do not need them. The messages stay in the
+//! read buffer, so reading allocates nothing.
 
 use std::future::poll_fn;
 use std::io::{Error, ErrorKind};
@@ -55,7 +55,8 @@ impl Link {
     }
 }
 
-/// Returns the message at the beginning of `input` and its length; `None` if it is incomplete, or something else is there.
+/// Returns the message at the beginning of `input` and its length; `None` if it is incomplete, or something else is
+/// there.
 fn parse(input: &[u8]) -> Option<(Consumed<'_>, usize)> {
     let (line, body) = input.split_at(memchr(b'\n', input)? + 1);
     let mut words = line.trim_ascii_end().split(|byte| *byte == b' ').filter(|word| !word.is_empty());

@@ -46,7 +46,8 @@ pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link
     Err(last.unwrap_or_else(|| client::unreachable(options, "no server is configured")))
 }
 
-/// Connects to the server with this name, if it can be reached. A cluster does not announce which address has which name, so all are tried.
+/// Connects to the server with this name, if it can be reached. A cluster does not announce which address has which
+/// name, so all are tried.
 pub(crate) async fn open_named(options: &NatsOptions, known: &[String], name: &str) -> Option<Link> {
     let servers = addresses(options, known).ok()?;
     let credentials = Credentials::read(options, &servers).ok()?;

@@ -5,8 +5,8 @@ use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Payloads of at least this size are written from their own buffers. Copying a smaller one costs less than passing one more buffer to
-/// the system.
+/// Payloads of at least this size are written from their own buffers. Copying a smaller one costs less than passing one
+/// more buffer to the system.
 const APART: usize = 4096;
 
 /// The space that is reserved for lines at once.

@@ -136,7 +136,8 @@ mod tests {
     #[test]
     fn messages_have_subject_status_and_payload() {
         let input = "MSG _INBOX.a.7 3 5\r\nhe\r\no\r\nMSG _INBOX.a.7 3 reply.to 0\r\n\r\n\
-                     HMSG _INBOX.a.7 3 16 16\r\nNATS/1.0 503\r\n\r\n\r\nHMSG _INBOX.a.7 3 r 20 22\r\nNATS/1.0\r\na: bcd\r\n\r\nhi\r\n";
+                     HMSG _INBOX.a.7 3 16 16\r\nNATS/1.0 503\r\n\r\n\r\nHMSG _INBOX.a.7 3 r 20 22\r\nNATS/1.0\r\na: \
+                     bcd\r\n\r\nhi\r\n";
         assert_eq!(
             all(input),
             [delivery("he\r\no", None), delivery("", None), delivery("", Some(503)), delivery("hi", None)]
@@ -152,7 +153,8 @@ mod tests {
             nonce: "n".into(),
             connect_urls: vec!["b:4222".into()],
         };
-        let input = "INFO {\"server_name\":\"n1\",\"max_payload\":7,\"tls_required\":true,\"nonce\":\"n\",\"connect_urls\":[\"b:4222\"],\"x\":[]} \r\nPING\r\nPONG\r\n+OK\r\n\
+        let input = "INFO \
+                     {\"server_name\":\"n1\",\"max_payload\":7,\"tls_required\":true,\"nonce\":\"n\",\"connect_urls\":[\"b:4222\"],\"x\":[]} \r\nPING\r\nPONG\r\n+OK\r\n\
                      -ERR 'Slow Consumer'\r\n";
         let expected = [
             ServerMessage::Info(Box::new(info)),

@@ -13,8 +13,8 @@ use super::{AT_ONCE, DeadLetterBucket};
 const SORTED: usize = 10_000;
 
 impl DeadLetterBucket {
-    /// Reads dead letters ordered by number, without their payloads. Headers are included only if the dead letters are selected by
-    /// number.
+    /// Reads dead letters ordered by number, without their payloads. Headers are included only if the dead letters are
+    /// selected by number.
     ///
     /// # Errors
     ///
@@ -71,8 +71,8 @@ impl DeadLetterBucket {
     ///
     /// Any fault of the broker.
     pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
-        // This comes first, so that the relay notices the decision even if this process ends before the last step. A notification without
-        // a decision has no effect.
+        // This comes first, so that the relay notices the decision even if this process ends before the last step. A
+        // notification without a decision has no effect.
         self.notify_relay(number).await?;
         let now = (self.clock)();
         let changed = self

@@ -95,8 +95,8 @@ impl Record {
         self.size = event.size();
     }
 
-    /// Returns JSON that fits into one message. Only long texts can exceed that size. Then the changes of edits are omitted first, and
-    /// after that the ordering key; an event with such a key is too large to be published anyway.
+    /// Returns JSON that fits into one message. Only long texts can exceed that size. Then the changes of edits are
+    /// omitted first, and after that the ordering key; an event with such a key is too large to be published anyway.
     pub(super) fn to_json(&self, most: usize) -> Bytes {
         let json = |record: &Self| Bytes::from(serde_json::to_vec(record).unwrap_or_default());
         let whole = json(self);

@@ -1,7 +1,8 @@
 //! What a publication sends besides inserts.
 //!
-//! Deletions show that a row is not new, but was moved to another partition by an `UPDATE`. The relay needs nothing else. PostgreSQL refuses to
-//! change rows of a table whose changes are published, unless a primary key or another replica identity says which row it was.
+//! Deletions show that a row is not new, but was moved to another partition by an `UPDATE`. The relay needs nothing
+//! else. PostgreSQL refuses to change rows of a table whose changes are published, unless a primary key or another
+//! replica identity says which row it was.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
@@ -43,7 +44,8 @@ struct Table {
     partition_key: Option<String>,
     /// Whether the partition key is a time, which nobody changes.
     by_time: bool,
-    /// The columns of the partition key besides the id, as SQL; `None` if it has expressions, so that no primary key is possible.
+    /// The columns of the partition key besides the id, as SQL; `None` if it has expressions, so that no primary key is
+    /// possible.
     key_columns: Option<Vec<String>>,
 }
 
@@ -66,7 +68,8 @@ pub(super) async fn check(
         ""
     };
     let sql = format!(
-        "SELECT p.puballtables OR EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND NOT ({})) {schemas} AS shared \
+        "SELECT p.puballtables \
+         OR EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND NOT ({})) {schemas} AS shared \
          FROM pg_publication p WHERE p.pubname = {}",
         ours.join(" OR "),
         quote_literal(&options.publication)
@@ -91,7 +94,8 @@ pub(super) async fn check(
 
 /// Makes the query whose row [`Table::from_row`] reads.
 fn select(table: &SourceTable) -> String {
-    // Of a partitioned table, the partitions decide: they have the rows. Without any, it says what the first one will be like.
+    // Of a partitioned table, the partitions decide: they have the rows. Without any, it says what the first one will
+    // be like.
     format!(
         "WITH t AS (SELECT {oid} AS oid), \
          part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table, t WHERE partrelid = t.oid), \
@@ -99,15 +103,16 @@ fn select(table: &SourceTable) -> String {
            c.relreplident = 'f' OR coalesce(a.attnum = ANY (i.indkey::int2[]), false) AS by_id \
            FROM t JOIN pg_class c ON c.oid = t.oid OR c.oid IN (SELECT relid FROM pg_partition_tree(t.oid::regclass)) \
            LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisvalid AND i.indimmediate \
-             AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END \
+           AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END \
            LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = {id}), \
-         keys AS (SELECT a.attname, a.atttypid FROM part JOIN pg_attribute a ON a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) \
+         keys AS (SELECT a.attname, a.atttypid FROM part \
+           JOIN pg_attribute a ON a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) \
          SELECT coalesce(bool_and(identified) FILTER (WHERE relkind = 'r'), bool_and(identified)) AS identified, \
          coalesce(bool_and(by_id) FILTER (WHERE relkind = 'r'), bool_and(by_id)) AS by_id, \
          EXISTS (SELECT FROM t JOIN pg_index i ON i.indrelid = t.oid AND i.indisprimary) AS has_key, \
          (SELECT pg_get_partkeydef(partrelid) FROM part) AS partition_key, \
-         (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM keys) AS by_time, \
-         (SELECT 0 <> ALL (attrs) FROM part) AS by_columns, \
+         (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM keys) \
+         AS by_time, (SELECT 0 <> ALL (attrs) FROM part) AS by_columns, \
          (SELECT string_agg(quote_ident(attname), E'\\x1f') FROM keys WHERE attname <> {id}) AS key_columns FROM held",
         oid = table.name.oid(),
         id = quote_literal(table.columns.first().map_or("", String::as_str)),
@@ -180,7 +185,8 @@ impl Publication {
             return None;
         }
         let what = format!(
-            "partitioned by {key}: a row that an UPDATE moves to another partition comes as a new one, and its event is published once more"
+            "partitioned by {key}: a row that an UPDATE moves to another partition comes as a new one, and its event \
+             is published once more"
         );
         // Once deletions are published, each table needs to say which row it was.
         let lacks = |(other, table): (usize, &Table)| !(table.by_id || other != number && table.identified);

@@ -29,7 +29,8 @@ struct Ids {
     leads: bool,
 }
 
-/// The broker stores only the first event with an id. So events are lost if, for example, each tenant has its own numbers.
+/// The broker stores only the first event with an id. So events are lost if, for example, each tenant has its own
+/// numbers.
 pub(super) async fn check(control: &Control, table: &TableName, column: &str) -> Result<Option<Check>, Fault> {
     let rows = control.rows(&format!("check that the ids of {table} are unique"), &select(table, column)).await?;
     let Some(ids) = rows.first().map(Ids::from_row) else { return Ok(None) };
@@ -40,25 +41,28 @@ pub(super) async fn check(control: &Control, table: &TableName, column: &str) ->
 fn select(table: &TableName, column: &str) -> String {
     // For a domain, its base type counts. For a partitioned table, only an index that all partitions have counts.
     format!(
-        "WITH id AS (SELECT a.attrelid, a.attnum, a.attidentity, coalesce(pg_get_expr(d.adbin, d.adrelid), '') AS made, \
-           (WITH RECURSIVE t AS (SELECT a.atttypid AS oid UNION SELECT typbasetype FROM pg_type JOIN t USING (oid) WHERE typbasetype <> 0) \
-            SELECT bool_or(oid = 'uuid'::regtype) FROM t) AS is_uuid \
+        "WITH id AS (SELECT a.attrelid, a.attnum, a.attidentity, \
+           coalesce(pg_get_expr(d.adbin, d.adrelid), '') AS made, \
+           (WITH RECURSIVE t AS (SELECT a.atttypid AS oid UNION SELECT typbasetype FROM pg_type \
+               JOIN t USING (oid) WHERE typbasetype <> 0) SELECT bool_or(oid = 'uuid'::regtype) FROM t) AS is_uuid \
            FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum \
            WHERE a.attrelid = {oid} AND a.attname = {column} AND NOT a.attisdropped), \
          part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table WHERE partrelid = {oid}), \
-         i AS (SELECT i.indexrelid, k.attnum, k.place, i.indnkeyatts FROM pg_index i, id, unnest(i.indkey::int2[]) WITH ORDINALITY AS k (attnum, place) \
-           WHERE i.indrelid = id.attrelid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND k.place <= i.indnkeyatts \
-           AND id.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])), \
+         i AS (SELECT i.indexrelid, k.attnum, k.place, i.indnkeyatts \
+           FROM pg_index i, id, unnest(i.indkey::int2[]) WITH ORDINALITY AS k (attnum, place) \
+           WHERE i.indrelid = id.attrelid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL \
+           AND k.place <= i.indnkeyatts AND id.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])), \
          shared AS (SELECT i.indexrelid, string_agg(a.attname, ', ' ORDER BY i.place) AS names, \
-           string_agg(a.attname, ', ' ORDER BY i.place) FILTER (WHERE i.attnum <> id.attnum AND i.attnum <> ALL (coalesce(part.attrs, '{{}}'))) AS besides, \
-           bool_or(i.attnum = id.attnum AND i.place = 1) AS leads \
-           FROM id JOIN i ON true LEFT JOIN part ON true LEFT JOIN pg_attribute a ON a.attrelid = id.attrelid AND a.attnum = i.attnum \
+           string_agg(a.attname, ', ' ORDER BY i.place) FILTER (WHERE i.attnum <> id.attnum \
+             AND i.attnum <> ALL (coalesce(part.attrs, '{{}}'))) AS besides, \
+           bool_or(i.attnum = id.attnum AND i.place = 1) AS leads FROM id JOIN i ON true \
+           LEFT JOIN part ON true LEFT JOIN pg_attribute a ON a.attrelid = id.attrelid AND a.attnum = i.attnum \
            GROUP BY i.indexrelid ORDER BY count(*), i.indexrelid LIMIT 1) \
          SELECT id.is_uuid, id.attidentity <> '' OR id.made ~* 'uuid|ulid|nextval' AS made_unique, \
-         EXISTS (SELECT FROM i WHERE i.indnkeyatts = 1) AS own_index, pg_get_partkeydef(part.partrelid) AS partition_key, \
-         shared.names AS shared, shared.besides, shared.leads, \
-         (SELECT bool_and(a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM pg_attribute a \
-          WHERE a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) AS by_time \
+         EXISTS (SELECT FROM i WHERE i.indnkeyatts = 1) AS own_index, \
+         pg_get_partkeydef(part.partrelid) AS partition_key, shared.names AS shared, shared.besides, shared.leads, \
+         (SELECT bool_and(a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) \
+           FROM pg_attribute a WHERE a.attrelid = part.partrelid AND a.attnum = ANY (part.attrs)) AS by_time \
          FROM id LEFT JOIN part ON true LEFT JOIN shared ON true",
         oid = table.oid(),
         column = quote_literal(column),
@@ -79,8 +83,8 @@ impl Ids {
         }
     }
 
-    /// Returns a warning or a fault if ids may repeat. A unique index of a partitioned table must contain the partition key, so it cannot prove more
-    /// than the uniqueness of both together. If the key is a time, this is enough.
+    /// Returns a warning or a fault if ids may repeat. A unique index of a partitioned table must contain the partition
+    /// key, so it cannot prove more than the uniqueness of both together. If the key is a time, this is enough.
     fn check_unique(&self, table: &TableName, column: &str) -> Option<Check> {
         if self.is_uuid || self.own_index {
             return None;
@@ -93,8 +97,8 @@ impl Ids {
         };
         let what = format!("column {column:?} {index}; if events have the same id, only the first one is stored");
         let uuids = format!(
-            "map a column of type uuid: ALTER TABLE {quoted} ADD COLUMN event_id uuid NOT NULL DEFAULT gen_random_uuid(); and set \
-             outbox.columns.id = \"event_id\""
+            "map a column of type uuid: ALTER TABLE {quoted} ADD COLUMN event_id uuid NOT NULL DEFAULT \
+             gen_random_uuid(); and set outbox.columns.id = \"event_id\""
         );
         // No better index is possible with this partition key.
         let best = self.partition_key.is_some() && self.shared.is_some() && self.besides.is_none();

@@ -58,7 +58,10 @@ async fn one(
         let role = options.connect.user();
         checks.push(Check::warning(
             format!("table {table}"),
-            format!("role {role:?} may not read it: so the relay cannot publish missing rows from the table after a change of the publication or the loss of the slot"),
+            format!(
+                "role {role:?} may not read it: so the relay cannot publish missing rows from the table after a \
+                     change of the publication or the loss of the slot"
+            ),
             format!(
                 "GRANT USAGE ON SCHEMA {} TO {role}; GRANT SELECT ON {} TO {role};",
                 quote_ident(&table.schema),

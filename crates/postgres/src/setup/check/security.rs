@@ -13,8 +13,10 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
     let sql = format!(
         "SELECT format('%I.%I', n.nspname, c.relname) AS name, n.nspname || '.' || c.relname AS shown, \
          CASE WHEN {outboxes} THEN 'outbox' ELSE 'own' END AS kind \
-         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relrowsecurity AND row_security_active(c.oid) \
-         AND (current_setting('row_security') = 'off' AND ({outboxes}) OR n.nspname = 'waljet' AND (c.relname = 'checkpoint' OR starts_with(c.relname, 'dead_letter'))) ORDER BY 1"
+         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+         WHERE c.relkind IN ('r', 'p') AND c.relrowsecurity AND row_security_active(c.oid) \
+         AND (current_setting('row_security') = 'off' AND ({outboxes}) OR n.nspname = 'waljet' \
+           AND (c.relname = 'checkpoint' OR starts_with(c.relname, 'dead_letter'))) ORDER BY 1"
     );
     let rows = control.rows("check row-level security", &sql).await?;
     let role = options.connect.user();

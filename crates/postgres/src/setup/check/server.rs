@@ -84,7 +84,8 @@ fn standby(control: &Control) -> Check {
         (false, _) => Check::good(NAME, "the server is a primary"),
         (true, true) => Check::warning(
             NAME,
-            "the server is a standby: the slot is lost if the primary lowers wal_level, or removes catalogue rows that the slot needs",
+            "the server is a standby: the slot is lost if the primary lowers wal_level, or removes catalogue rows that \
+             the slot needs",
             "connect to the primary, or set hot_standby_feedback = on",
         ),
         (true, false) => Check::fault(
@@ -111,7 +112,8 @@ fn wal_level(settings: &Settings) -> Check {
 }
 
 async fn privilege(control: &Control, options: &SourceOptions) -> Result<Check, Fault> {
-    let sql = "SELECT r.rolreplication OR r.rolsuper AS may, r.rolname AS name FROM pg_roles r WHERE r.rolname = current_user";
+    let sql = "SELECT r.rolreplication OR r.rolsuper AS may, r.rolname AS name \
+               FROM pg_roles r WHERE r.rolname = current_user";
     let row = control.row("read the role's privileges", sql).await?;
     let role = text(&row, "name");
     if flag(&row, "may") {
@@ -149,7 +151,8 @@ fn sender_timeout(settings: &Settings) -> Check {
     Check::good(NAME, format!("{} s", timeout.as_secs_f32()))
 }
 
-/// Warns if the relay counts as a synchronous standby. Then each commit waits for the relay, even while the broker is not available.
+/// Warns if the relay counts as a synchronous standby. Then each commit waits for the relay, even while the broker is
+/// not available.
 fn synchronous(settings: &Settings, options: &SourceOptions) -> Option<Check> {
     let names = settings.text("synchronous_standby_names");
     let ours = options.connect.application_name();

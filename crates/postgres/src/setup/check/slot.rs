@@ -115,17 +115,18 @@ async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>,
         format!("there is a standby without a copy of slot {name:?}: a failover loses the slot")
     } else {
         format!(
-            "there is a standby, but PostgreSQL {version} cannot copy logical slots to it: a failover loses slot {name:?}"
+            "there is a standby, but PostgreSQL {version} cannot copy logical slots to it: a failover loses slot \
+             {name:?}"
         )
     };
     Ok(Some(Check::warning(NAME, message, remedy)))
 }
 
-/// Warns if the publication is newer than the slot's position. The server uses the publication as it was when a row was written. So it skips rows
-/// from before the publication, or cannot decode them.
+/// Warns if the publication is newer than the slot's position. The server uses the publication as it was when a row was
+/// written. So it skips rows from before the publication, or cannot decode them.
 ///
-/// The age of the slot's position follows from `catalog_xmin`. If there are other slots, a new slot takes over their older value, so the check is
-/// skipped.
+/// The age of the slot's position follows from `catalog_xmin`. If there are other slots, a new slot takes over their
+/// older value, so the check is skipped.
 async fn older_than_publication(control: &Control, options: &SourceOptions) -> Result<Option<Check>, Fault> {
     let sql = format!(
         "SELECT age(p.xmin) < age(s.catalog_xmin) AS newer FROM pg_publication p, pg_replication_slots s \
@@ -140,7 +141,8 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
         Check::warning(
             "order",
             format!(
-                "publication {:?} was created or changed after the position of slot {:?}: the server may skip earlier rows, or stop the stream",
+                "publication {:?} was created or changed after the position of slot {:?}: the server may skip earlier \
+                 rows, or stop the stream",
                 options.publication, options.slot
             ),
             "start waljet run: it reports whether rows are missing and how to publish them from the table",
@@ -177,7 +179,8 @@ fn room_for_sender(settings: &Settings) -> Option<Check> {
 
 /// Checks the limits after which the server removes the WAL of a slot.
 fn retention(settings: &Settings) -> Vec<Check> {
-    // Neither is a warning: a limit is recommended, and no limit is the server's default. A slot near the limit has its own warning.
+    // Neither is a warning: a limit is recommended, and no limit is the server's default. A slot near the limit has its
+    // own warning.
     let limit = match settings.number("max_slot_wal_keep_size") {
         Some(megabytes) if megabytes >= 0 => format!("{megabytes} MB; a relay that is further behind loses its slot"),
         _ => "no limit; set one, so that a long outage of the relay cannot fill the disk".to_owned(),

@@ -40,7 +40,8 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
     Ok(checks)
 }
 
-/// Warns of names in rules and headers that are probably misspelled. It is normal that only some tables have such a column.
+/// Warns of names in rules and headers that are probably misspelled. It is normal that only some tables have such a
+/// column.
 async fn unknown_columns(control: &Control, tables: &[SourceTable]) -> Result<Vec<Check>, Fault> {
     let mut unknown: BTreeSet<&str> = tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
     if unknown.is_empty() {
@@ -63,7 +64,8 @@ async fn unknown_columns(control: &Control, tables: &[SourceTable]) -> Result<Ve
     Ok(unknown.into_iter().map(warning).collect())
 }
 
-/// Returns the fault for a hypertable of TimescaleDB. Its rows are in other tables (chunks), and are sent under their names.
+/// Returns the fault for a hypertable of TimescaleDB. Its rows are in other tables (chunks), and are sent under their
+/// names.
 async fn hypertable(control: &Control, table: &TableName) -> Result<Option<Fault>, Fault> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = {} AND tgname = 'ts_insert_blocker') AS found",
@@ -131,8 +133,8 @@ async fn columns(
     // The first column is the id.
     if let Some(row) = wanted.first().and_then(find).filter(|row| *plain_ids && is_number(text(row, "type"))) {
         let message = format!(
-            "ids are numbers (column {:?} is {}) and only unique in this table: if another relay publishes to the stream, or the \
-             numbers start again, the stream rejects an event with the same number as a duplicate",
+            "ids are numbers (column {:?} is {}) and only unique in this table: if another relay publishes to the \
+             stream, or the numbers start again, the stream rejects an event with the same number as a duplicate",
             text(row, "name"),
             text(row, "type")
         );
@@ -153,7 +155,8 @@ fn generated(control: &Control, options: &SourceOptions, table: &TableName, colu
     let hint = if control.version >= GENERATED_SENT {
         let publication = crate::sql::quote_ident(&options.publication);
         format!(
-            "ALTER PUBLICATION {publication} SET (publish_generated_columns = stored); then map another column until the slot has passed this change"
+            "ALTER PUBLICATION {publication} SET (publish_generated_columns = stored); then map another column until \
+             the slot has passed this change"
         )
     } else {
         "map an ordinary column".to_owned()

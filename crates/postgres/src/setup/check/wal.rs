@@ -21,7 +21,8 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
     Ok(checks)
 }
 
-/// A slot keeps WAL from the start of the oldest open transaction, and no new slot can be created before that transaction ends.
+/// A slot keeps WAL from the start of the oldest open transaction, and no new slot can be created before that
+/// transaction ends.
 async fn transactions(control: &Control) -> Result<Vec<Check>, Fault> {
     let old = held_back::old_transactions(control, FORGOTTEN, HANGS).await?;
     let each = old.iter().map(|OldTransaction { gid, pid, place, age, .. }| {
@@ -47,9 +48,10 @@ async fn transactions(control: &Control) -> Result<Vec<Check>, Fault> {
 /// Finds slots that nobody reads, for example the slot of an earlier relay.
 async fn slots(control: &Control, ours: &str) -> Result<Vec<Check>, Fault> {
     let sql = format!(
-        "SELECT s.slot_name AS name, pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, \
-         s.restart_lsn)::bigint AS bytes FROM pg_replication_slots s \
-         WHERE s.plugin = 'pgoutput' AND s.database = current_database() AND NOT s.active AND NOT s.temporary AND s.slot_name <> {} \
+        "SELECT s.slot_name AS name, \
+         pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, \
+           s.restart_lsn)::bigint AS bytes FROM pg_replication_slots s WHERE s.plugin = 'pgoutput' \
+         AND s.database = current_database() AND NOT s.active AND NOT s.temporary AND s.slot_name <> {} \
          AND s.restart_lsn IS NOT NULL AND to_jsonb(s)->>'synced' IS DISTINCT FROM 'true' ORDER BY 1",
         quote_literal(ours)
     );

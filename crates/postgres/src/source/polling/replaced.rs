@@ -1,7 +1,8 @@
 //! Tables that the checkpoint lists and the configuration does not name any more.
 //!
-//! If a migration has renamed a table and given its name to a new one, the old table is polled, before the new one, until its last rows are
-//! stored. Meanwhile the checkpoint lists the configured tables, a 0, and for each configured table the one that it replaced, or 0.
+//! If a migration has renamed a table and given its name to a new one, the old table is polled, before the new one,
+//! until its last rows are stored. Meanwhile the checkpoint lists the configured tables, a 0, and for each configured
+//! table the one that it replaced, or 0.
 
 use tracing::warn;
 use waljet_fault::Fault;
@@ -40,7 +41,8 @@ pub(super) struct Succession<'a> {
 
 /// Says that the last rows of a table may stay unpublished.
 pub(super) fn warn_of_left(table: &str) {
-    let hint = "if it still exists, waljet verify with outbox.table set to it finds missing events, and waljet replay publishes them";
+    let hint = "if it still exists, waljet verify with outbox.table set to it finds missing events, and waljet replay \
+                publishes them";
     warn!(code = %POLL_START, table, hint, "a table is not polled any more, and its last rows may not be published");
 }
 
@@ -95,7 +97,8 @@ impl PolledDatabase {
         Ok(Succession { covered, listed, replaced })
     }
 
-    /// Returns the name of a table, whether it can be read like its successor, and whether it was altered after a snapshot.
+    /// Returns the name of a table, whether it can be read like its successor, and whether it was altered after a
+    /// snapshot.
     async fn find(
         &self,
         oid: &str,

@@ -34,7 +34,8 @@ fn fingerprint(table: &PolledTable) -> String {
 }
 
 impl OpenTable {
-    /// Reads the columns of a table from the catalogue. An optional column that it had `before` may be dropped, but not renamed.
+    /// Reads the columns of a table from the catalogue. An optional column that it had `before` may be dropped, but not
+    /// renamed.
     pub(super) async fn read(control: &Control, table: &PolledTable, before: Option<&Self>) -> Result<Self, Fault> {
         let name = &table.name;
         let sql = format!(
@@ -87,8 +88,8 @@ impl OpenTable {
         Ok(Self { table: table.clone(), layout, numbers, fingerprint, tree })
     }
 
-    /// Returns the condition for the rows of transactions that ended between two snapshots, which are SQL. The index is not searched for
-    /// transactions that are open in both.
+    /// Returns the condition for the rows of transactions that ended between two snapshots, which are SQL. The index is
+    /// not searched for transactions that are open in both.
     pub(super) fn ended_between(&self, after: &str, up_to: &str) -> String {
         let xid = quote_ident(&self.table.xid);
         format!(
@@ -100,8 +101,9 @@ impl OpenTable {
 
     /// Returns the condition that a snapshot shows the transaction of a row.
     ///
-    /// A row from a dump of another cluster may have an id that this cluster only reaches later. It is not new then. Such a row was written
-    /// here (`xmin`) before its id was used, which is impossible for all others. The difference is taken modulo 2^32.
+    /// A row from a dump of another cluster may have an id that this cluster only reaches later. It is not new then.
+    /// Such a row was written here (`xmin`) before its id was used, which is impossible for all others. The difference
+    /// is taken modulo 2^32.
     fn is_visible(&self, snapshot: &str) -> String {
         let xid = quote_ident(&self.table.xid);
         format!("pg_visible_in_snapshot({xid}, {snapshot}) AND (age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
@@ -112,7 +114,8 @@ impl OpenTable {
         let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         format!(
             "SELECT min(s) AS first, max(s) AS last, min(x) AS oldest, max(x) AS newest, count(*) AS rows \
-             FROM (SELECT {sequence} AS s, {xid}::text::bigint AS x FROM {} WHERE {} OFFSET 0) new GROUP BY s / {width} ORDER BY 1",
+             FROM (SELECT {sequence} AS s, {xid}::text::bigint AS x FROM {} WHERE {} OFFSET 0) new \
+             GROUP BY s / {width} ORDER BY 1",
             self.table.name.quoted(),
             self.ended_between(&snapshot(range.after), &snapshot(range.up_to))
         )
@@ -136,7 +139,8 @@ impl OpenTable {
         };
         let names = || self.layout.columns.iter().map(|column| &column.name);
         let list: Vec<String> = names().map(|name| quote_ident(name)).collect();
-        // Sequence values repeat if somebody sets them. With `+ 0`, the server does not walk along another index on that column.
+        // Sequence values repeat if somebody sets them. With `+ 0`, the server does not walk along another index on
+        // that column.
         let id = names()
             .find(|name| **name == self.table.columns.id)
             .map_or_else(|| "ctid".to_owned(), |id| quote_ident(id));

@@ -38,14 +38,16 @@ pub(crate) enum Received {
         /// The message.
         data: Bytes,
     },
-    /// The server has sent everything that was committed before this position. The catalogue proves that it skipped nothing.
+    /// The server has sent everything that was committed before this position. The catalogue proves that it skipped
+    /// nothing.
     Keepalive {
         /// The position.
         wal_end: Lsn,
     },
 }
 
-/// The limit for received bytes that the consumer has not taken. A message that is larger than the limit is still accepted.
+/// The limit for received bytes that the consumer has not taken. A message that is larger than the limit is still
+/// accepted.
 #[derive(Debug)]
 pub(crate) struct Budget {
     used: AtomicUsize,

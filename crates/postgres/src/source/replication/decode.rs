@@ -1,7 +1,7 @@
 //! From `pgoutput` messages to the typed changes of a [`Source`](waljet_pipeline::Source).
 //!
-//! Messages are decoded when the consumer takes them, not when they arrive. So the decoded values are still in the CPU's cache when they are used.
-//! Rows are slices of the received buffer.
+//! Messages are decoded when the consumer takes them, not when they arrive. So the decoded values are still in the
+//! CPU's cache when they are used. Rows are slices of the received buffer.
 
 use bytes::Bytes;
 use waljet_event::Lsn;
@@ -21,7 +21,8 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// Makes a decoder for a new connection. With version 1 of the protocol, the server sends only committed transactions.
+    /// Makes a decoder for a new connection. With version 1 of the protocol, the server sends only committed
+    /// transactions.
     pub(crate) fn new(relations: Relations) -> Self {
         Self { relations, commit_lsn: Lsn::ZERO }
     }

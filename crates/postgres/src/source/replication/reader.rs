@@ -1,6 +1,7 @@
 //! The task that owns the socket of the stream.
 //!
-//! It stops reading while the consumer is slow and the queue is full. It always continues to send statuses, so that the server keeps the session.
+//! It stops reading while the consumer is slow and the queue is full. It always continues to send statuses, so that the
+//! server keeps the session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -262,7 +263,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
             },
             NOTICE_RESPONSE_TAG => {
                 let notice = ServerError::parse(&message.payload);
-                // PostgreSQL 18 reports a missing publication only with this notice. The watcher reports standbys that delay events.
+                // PostgreSQL 18 reports a missing publication only with this notice. The watcher reports standbys that
+                // delay events.
                 if notice.sqlstate == "55000" && !notice.is_about_standbys() {
                     return Err(self.stream_fault(notice));
                 }
@@ -278,17 +280,18 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         }
     }
 
-    /// Returns the fault for an error in the stream. The server uses the publication as it was at that position in the WAL, so creating it now does
-    /// not help. A person must decide whether the rows from there are published from the table or skipped.
+    /// Returns the fault for an error in the stream. The server uses the publication as it was at that position in the
+    /// WAL, so creating it now does not help. A person must decide whether the rows from there are published from the
+    /// table or skipped.
     fn stream_fault(&self, error: ServerError) -> Fault {
         let fault = error.into_fault(&format!("receive changes after {}", self.positions.received));
         if fault.code != PUBLICATION_MISSING {
             return fault;
         }
         Fault { action: Action::Gap, ..fault }.hint(
-            "if the publication does not exist, create it: waljet init; then publish the rows that were written without it from the \
-             table: waljet run --catch-up; or skip these rows: waljet slot advance --to LSN --yes (SELECT pg_current_wal_lsn() \
-             returns an LSN)",
+            "if the publication does not exist, create it: waljet init; then publish the rows that were written \
+             without it from the table: waljet run --catch-up; or skip these rows: waljet slot advance --to LSN --yes \
+             (SELECT pg_current_wal_lsn() returns an LSN)",
         )
     }
 
@@ -303,7 +306,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         self.forward_keepalive();
     }
 
-    /// Counts reply requests. A server that shuts down repeats them until everything is confirmed, which may never happen.
+    /// Counts reply requests. A server that shuts down repeats them until everything is confirmed, which may never
+    /// happen.
     fn count_request(&mut self, moved: bool) {
         let now = Instant::now();
         if moved || now.duration_since(self.clock.requests_since) > Duration::from_secs(1) {

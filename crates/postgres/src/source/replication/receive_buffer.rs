@@ -55,7 +55,8 @@ impl ReceiveBuffer for Stream {
 #[expect(unsafe_code, reason = "the standard library has no function for this option")]
 fn round_trip(stream: &TcpStream) -> Option<Duration> {
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the structure has only numbers, for which zero is valid, and the kernel writes at most `len` bytes into it.
+    // SAFETY: the structure has only numbers, for which zero is valid, and the kernel writes at most `len` bytes into
+    // it.
     let info = unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
         libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut len);
@@ -70,7 +71,8 @@ fn round_trip(_stream: &TcpStream) -> Option<Duration> {
     None
 }
 
-/// Returns whether `net.core.rmem_max` allows this size. It is tried on another socket, since an older kernel cannot undo it.
+/// Returns whether `net.core.rmem_max` allows this size. It is tried on another socket, since an older kernel cannot
+/// undo it.
 #[cfg(target_os = "linux")]
 fn is_allowed(bytes: usize) -> bool {
     let (Ok(socket), Ok(bytes)) = (TcpSocket::new_v4(), u32::try_from(bytes)) else { return false };
@@ -92,7 +94,8 @@ fn set_wake_threshold(stream: &TcpStream, bytes: usize) {
 #[cfg(not(target_os = "linux"))]
 fn set_wake_threshold(_stream: &TcpStream, _bytes: usize) {}
 
-/// See `SO_RCVBUF` in `socket(7)` and `TCP_WINDOW_CLAMP` in `tcp(7)`. The kernel does not adjust the second to the first.
+/// See `SO_RCVBUF` in `socket(7)` and `TCP_WINDOW_CLAMP` in `tcp(7)`. The kernel does not adjust the second to the
+/// first.
 #[cfg(target_os = "linux")]
 fn set_size(stream: &TcpStream, bytes: usize) -> bool {
     let set = |level, name| {

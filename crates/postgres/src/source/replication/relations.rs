@@ -1,8 +1,9 @@
 //! Finds the relations that belong to the outbox tables, even if the tables were renamed.
 //!
-//! The server decodes a row with the catalogue as it was when the row was written, and sends the relation's name and columns of that time. A rename
-//! does not change the OID of a relation. So a relation with the OID of an outbox table belongs to it, whatever its name was. A relation
-//! that had the name of an outbox table belongs to it as well: a migration may have replaced the table by a new one.
+//! The server decodes a row with the catalogue as it was when the row was written, and sends the relation's name and
+//! columns of that time. A rename does not change the OID of a relation. So a relation with the OID of an outbox table
+//! belongs to it, whatever its name was. A relation that had the name of an outbox table belongs to it as well: a
+//! migration may have replaced the table by a new one.
 
 mod columns;
 
@@ -52,15 +53,16 @@ impl Relations {
         let numbered: Vec<String> = options.tables.iter().enumerate().map(number).collect();
         // Read the position first. Each later statement has a newer snapshot.
         let sql = format!(
-            "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END AS at; \
-             WITH t(number, oid) AS (VALUES {tables}) \
-             SELECT t.number, c.oid, c.relkind = 'p' AS partitioned, a.attname, a.atttypid, a.attisdropped, a.attgenerated <> '' AS generated, \
+            "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+             ELSE pg_current_wal_insert_lsn() END AS at; \
+             WITH t(number, oid) AS (VALUES {tables}) SELECT t.number, c.oid, c.relkind = 'p' AS partitioned, \
+             a.attname, a.atttypid, a.attisdropped, a.attgenerated <> '' AS generated, \
              EXISTS (SELECT FROM pg_publication WHERE pubname = {publication} AND pubdelete) AS deletes \
              FROM t JOIN pg_class c ON c.oid = t.oid LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 \
              ORDER BY t.number, a.attnum; \
              WITH RECURSIVE t(number, oid) AS (VALUES {tables}), tree(number, oid) AS ( \
-             SELECT t.number, c.oid FROM t JOIN pg_class c ON c.oid = t.oid WHERE c.relkind = 'p' \
-             UNION ALL SELECT tree.number, i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid) \
+               SELECT t.number, c.oid FROM t JOIN pg_class c ON c.oid = t.oid WHERE c.relkind = 'p' \
+               UNION ALL SELECT tree.number, i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid) \
              SELECT number, oid AS partition FROM tree",
             tables = numbered.join(", "),
             publication = quote_literal(&options.publication),
@@ -94,7 +96,8 @@ impl Relations {
         Ok(Self { at, tables })
     }
 
-    /// Lets mapped columns that were renamed keep the names that they had `before`, since the configuration still uses those.
+    /// Lets mapped columns that were renamed keep the names that they had `before`, since the configuration still uses
+    /// those.
     pub(crate) fn with_mapped_names_of(mut self, before: &Self, options: &SourceOptions) -> Self {
         let tables = self.tables.iter_mut().zip(&before.tables).zip(&options.tables);
         for ((now, before), table) in tables.filter(|((now, before), _)| now.oid == before.oid) {
@@ -117,8 +120,8 @@ impl Relations {
         for (now, before) in self.tables.iter().zip(&before.tables) {
             let (None, Some(oid)) = (now.oid, before.oid) else { continue };
             let sql = format!(
-                "SELECT n.nspname || '.' || c.relname AS name FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                 WHERE c.oid = {oid}"
+                "SELECT n.nspname || '.' || c.relname AS name FROM pg_class c \
+                 JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = {oid}"
             );
             if let Some(row) = control.rows("look for a missing table", &sql).await?.first() {
                 return Ok(Some(renamed(&now.name, text(row, "name"))));
@@ -127,11 +130,13 @@ impl Relations {
         Ok(None)
     }
 
-    /// Returns the columns of a relation, and the outbox table that it belongs to. `commit_lsn` is the position of the transaction that sent it.
+    /// Returns the columns of a relation, and the outbox table that it belongs to. `commit_lsn` is the position of the
+    /// transaction that sent it.
     ///
     /// # Errors
     ///
-    /// [`OUTBOX_RENAMED`]: it is an outbox table that was renamed after the catalogue was read. A new connection reads the catalogue again.
+    /// [`OUTBOX_RENAMED`]: it is an outbox table that was renamed after the catalogue was read. A new connection reads
+    /// the catalogue again.
     pub(crate) fn layout(&self, relation: &Relation, commit_lsn: Lsn) -> Result<TableLayout, Fault> {
         let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
         let name = format!("{}.{}", text(relation.schema_name()), text(&relation.name));

@@ -121,7 +121,8 @@ impl Session {
             if let Some(frame) = self.ready() {
                 return frame;
             }
-            // This is not urgent, so it is sent before the next batch. Even an idle server sends a keepalive each second.
+            // This is not urgent, so it is sent before the next batch. Even an idle server sends a keepalive each
+            // second.
             if let Some(WatcherReports { horizon, .. }) = &mut self.reports
                 && horizon.has_changed().unwrap_or(false)
                 && let Some(horizon) = horizon.borrow_and_update().clone()

@@ -49,7 +49,8 @@ impl SlotMonitor {
                 wal_status = status,
                 retained,
                 safe,
-                "the slot is close to its limit: after this many more bytes of WAL (safe), the server removes WAL of the slot, and events are lost"
+                "the slot is close to its limit: after this many more bytes of WAL (safe), the server removes WAL of \
+                 the slot, and events are lost"
             ),
             ("extended" | "unreserved", None) => {
                 tracing::warn!(
@@ -89,8 +90,8 @@ impl SlotMonitor {
         self.holders = holders.to_vec();
     }
 
-    /// Returns whether the slot needs a heartbeat. A standby keeps its copy of a slot only after the slot has moved to a position that the standby
-    /// can decode. On an idle server, the slot does not move without a heartbeat.
+    /// Returns whether the slot needs a heartbeat. A standby keeps its copy of a slot only after the slot has moved to
+    /// a position that the standby can decode. On an idle server, the slot does not move without a heartbeat.
     pub(crate) fn needs_heartbeat(&mut self, slot: &SlotState, wal_end: Lsn, now: Instant) -> bool {
         if self.wal_end_since.0 != wal_end {
             self.wal_end_since = (wal_end, now);

@@ -6,11 +6,13 @@ use crate::connect::control::Control;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// Fails with `code` if this has happened. The transaction must have read the table already: its lock prevents a later rewrite.
+/// Fails with `code` if this has happened. The transaction must have read the table already: its lock prevents a later
+/// rewrite.
 pub(super) async fn check(control: &Control, table: &TableName, code: Code) -> Result<(), Fault> {
     // The rows of the catalogue are those of the snapshot, but its functions return the present state.
     let sql = format!(
-        "WITH RECURSIVE tree(oid) AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
+        "WITH RECURSIVE tree(oid) \
+         AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
          SELECT WHERE {then} IS DISTINCT FROM to_regclass({now})::oid \
          OR EXISTS (SELECT FROM tree JOIN pg_class c USING (oid) WHERE relfilenode <> pg_relation_filenode(c.oid))",
         then = table.oid(),

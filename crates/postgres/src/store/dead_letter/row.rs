@@ -25,10 +25,11 @@ pub(super) const DISCARDED: &str =
     "UPDATE waljet.dead_letter SET open = false, last_at = now() WHERE number = $1 AND state = 'discarded'";
 
 /// Stores that a retry of a dead letter failed. If an operator has discarded it in the meantime, it stays discarded.
-pub(super) const REFUSED: &str = "UPDATE waljet.dead_letter SET reason = $2, error = $3, attempts = attempts + 1, last_at = now(), \
-    sent_after = NULL, state = CASE state WHEN 'discarded' THEN state ELSE 'dead' END, \
-    history = history || jsonb_build_object('at', to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), \
-    'by', 'waljet run', 'did', 'refused', 'reason', $2::text) \
+pub(super) const REFUSED: &str = "UPDATE waljet.dead_letter SET reason = $2, error = $3, attempts = attempts + 1, \
+    last_at = now(), sent_after = NULL, state = CASE state WHEN 'discarded' THEN state ELSE 'dead' END, \
+    history = history || jsonb_build_object('at', \
+      to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), \
+      'by', 'waljet run', 'did', 'refused', 'reason', $2::text) \
     WHERE number = $1 AND sent_after IS NOT NULL AND open";
 
 /// The columns of an [`OpenDeadLetter`].
@@ -47,8 +48,9 @@ pub(super) fn all(encoding: &str) -> String {
         TEXTS.iter().map(|column| format!("convert_to({column}, '{encoding}') AS {column}")).collect();
     let time = |column| format!("(extract(epoch FROM {column}) * 1000000)::bigint AS {column}");
     format!(
-        "number, state, reason, error, attempts, {}, {}, {}, system_id::text, timeline, commit_lsn::text, ordinal::text, {}, \
-         payload_bytes, payload_version, subject, sent_after::text, stream_sequence::text, history::text",
+        "number, state, reason, error, attempts, {}, {}, {}, system_id::text, timeline, commit_lsn::text, \
+         ordinal::text, {}, payload_bytes, payload_version, subject, sent_after::text, stream_sequence::text, \
+         history::text",
         time("first_at"),
         time("last_at"),
         time("commit_time"),
@@ -61,10 +63,12 @@ pub(super) fn insert(encoding: &str) -> String {
     let texts: Vec<String> =
         (14..14 + TEXTS.len()).map(|index| format!("convert_from(${index}::bytea, '{encoding}')")).collect();
     format!(
-        "INSERT INTO waljet.dead_letter (slot, state, reason, error, attempts, first_at, last_at, system_id, timeline, commit_lsn, ordinal, \
-         commit_time, payload_bytes, sent_after, {}) VALUES ($1, $2, $3, $4, $5, {at}, {at}, $7::text::numeric, $8, $9::text::pg_lsn, \
-         $10::text::numeric, {}, $12, $13::text::numeric, {}) \
-         ON CONFLICT (slot, system_id, commit_lsn, ordinal, commit_time) DO UPDATE SET slot = EXCLUDED.slot RETURNING {}, xmax = 0 AS fresh",
+        "INSERT INTO waljet.dead_letter (slot, state, reason, error, attempts, first_at, last_at, \
+           system_id, timeline, commit_lsn, ordinal, commit_time, payload_bytes, sent_after, {}) \
+         VALUES ($1, $2, $3, $4, $5, {at}, {at}, $7::text::numeric, $8, $9::text::pg_lsn, \
+           $10::text::numeric, {}, $12, $13::text::numeric, {}) \
+         ON CONFLICT (slot, system_id, commit_lsn, ordinal, commit_time) DO UPDATE SET slot = EXCLUDED.slot \
+         RETURNING {}, xmax = 0 AS fresh",
         TEXTS.join(", "),
         micros(11),
         texts.join(", "),

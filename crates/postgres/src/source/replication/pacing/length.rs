@@ -1,15 +1,15 @@
 //! Shortens pauses that stop the server.
 //!
-//! A pause must end before the server's socket is full. Its size is unknown here. But if it was full, the server wrote nothing at the end of
-//! the pause, which the times in its messages show.
+//! A pause must end before the server's socket is full. Its size is unknown here. But if it was full, the server wrote
+//! nothing at the end of the pause, which the times in its messages show.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use waljet_event::Timestamp;
 
-/// A pause at whose end the server was idle adds this many points, and any other takes one away. One such pause means little: now and then
-/// the server waits for a core, or reads a transaction.
+/// A pause at whose end the server was idle adds this many points, and any other takes one away. One such pause means
+/// little: now and then the server waits for a core, or reads a transaction.
 const IDLE: u32 = 3;
 /// With this many points, pauses are too long.
 const TOO_LONG: u32 = 4 * IDLE;
