@@ -1,0 +1,42 @@
+import { type ExtractTablesWithRelations, is, type RelationalSchemaConfig } from "drizzle-orm";
+import { type NodePgDatabase, NodePgSession, NodePgTransaction } from "drizzle-orm/node-postgres";
+import type { PgDialect } from "drizzle-orm/pg-core";
+import type { Pool } from "pg";
+import type { Database } from "./database.js";
+import { database as pgDatabase } from "./pg.js";
+
+export { type OutboxOptions, outbox, outboxTable } from "./drizzle-outbox.js";
+export { publish } from "./publish.js";
+
+/** What handlers get: the same as the callback of `db.transaction`. */
+export type Transaction<Schema extends Record<string, unknown>> = NodePgTransaction<
+  Schema,
+  ExtractTablesWithRelations<Schema>
+>;
+
+/** The members from which Drizzle itself makes the session of a transaction. */
+interface SessionSettings<Schema extends Record<string, unknown>> {
+  dialect: PgDialect;
+  schema: RelationalSchemaConfig<ExtractTablesWithRelations<Schema>> | undefined;
+  options: ConstructorParameters<typeof NodePgSession>[3];
+}
+
+/** Returns the adapter for a database of `drizzle-orm/node-postgres`, with its schema, casing and logger. */
+export function database<Schema extends Record<string, unknown>>(
+  db: NodePgDatabase<Schema> & { $client: Pool },
+): Database<Transaction<Schema>> {
+  if (!is(db?._?.session, NodePgSession)) {
+    throw new TypeError('expected a database of "drizzle-orm/node-postgres": workers use no other driver of Drizzle');
+  }
+  // Not db.transaction: there, a connection that breaks ends the process, and a COMMIT that rolls back is a success.
+  const pg = pgDatabase(db.$client);
+  const { dialect, schema, options } = db._.session as unknown as SessionSettings<Schema>;
+  return {
+    ...pg,
+    transaction: (plan, work) =>
+      pg.transaction(plan, (client, rows) => {
+        const session = new NodePgSession(client, dialect, schema, options);
+        return work(new NodePgTransaction(dialect, session, schema), rows);
+      }),
+  };
+}

@@ -1,0 +1,52 @@
+import { type ConnectionOptions, connect, errors, type NatsConnection } from "@nats-io/transport-node";
+import { reason } from "./errors.js";
+import type { Log } from "./log.js";
+
+const DEFAULTS: ConnectionOptions = {
+  maxReconnectAttempts: -1,
+  reconnectTimeWait: 500,
+  // A server that restarts may refuse a login for a moment.
+  ignoreAuthErrorAbort: true,
+  // With the client's two minutes, a frozen server would stop the worker for six.
+  pingInterval: 2000,
+  timeout: 5000,
+};
+
+/** Returns the client's options. It takes neither a login nor TLS from a URL, as the clients of other languages do. */
+export function connectionOptions(nats: string | ConnectionOptions): ConnectionOptions {
+  if (typeof nats !== "string") return { ...DEFAULTS, ...nats };
+  const urls = nats.split(",").map((server) => parseUrl(server.trim()));
+  const options: ConnectionOptions = { ...DEFAULTS, servers: urls.map((url) => url.host) };
+  if (urls.some((url) => url.protocol === "tls:")) options.tls = {};
+  const login = urls.find((url) => url.username);
+  if (!login) return options;
+  const [user, pass] = [decodeURIComponent(login.username), decodeURIComponent(login.password)];
+  return pass ? { ...options, user, pass } : { ...options, token: user };
+}
+
+function parseUrl(server: string): URL {
+  const text = server.includes("://") ? server : `nats://${server}`;
+  const url = URL.canParse(text) ? new URL(text) : undefined;
+  if (url?.host && ["nats:", "tls:"].includes(url.protocol)) return url;
+  // Without the text, which may have a password.
+  throw new TypeError("option nats or NATS_URL is no list of URLs, expected one such as nats://127.0.0.1:4222");
+}
+
+/** Connects, and logs what happens to the connection from then on. */
+export async function connectNats(options: ConnectionOptions, log: Log): Promise<NatsConnection> {
+  const connection = await connect(options);
+  void logStatus(connection, log);
+  return connection;
+}
+
+export function isLoginRefused(error: unknown): boolean {
+  return error instanceof errors.AuthorizationError;
+}
+
+async function logStatus(connection: NatsConnection, log: Log): Promise<void> {
+  for await (const status of connection.status()) {
+    if (status.type === "disconnect") log.warn(`lost the connection to NATS at ${status.server}`);
+    if (status.type === "reconnect") log.info(`connected to NATS at ${status.server} again`);
+    if (status.type === "error") log.warnRarely("NATS reports an error", reason(status.error));
+  }
+}

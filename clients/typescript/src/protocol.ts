@@ -1,0 +1,95 @@
+/** The messages between a worker and the dispatcher, and the statements of a worker. See docs/protocol.md. */
+
+import { type Event, parsePayload } from "./event.js";
+import { literal } from "./sql.js";
+
+export interface Request {
+  worker: string;
+  concurrency: number;
+  handlers: { types: string[]; timeout_ms: number; batch: number }[];
+  working: string[];
+  answers: Answer[];
+}
+
+export interface Answer {
+  task: string;
+  outcome: "done" | "failed" | "rejected" | "timed_out" | "interrupted" | "returned";
+  reason?: string;
+  sqlstate?: string | undefined;
+}
+
+export interface Reply<E = Event> {
+  tasks: Task<E>[];
+  declare?: boolean;
+  error?: string;
+}
+
+/** One event, or a batch, for one transaction. */
+export interface Task<E = Event> {
+  id: string;
+  ticket: string;
+  /** An index into the request's `handlers`. */
+  handler: number;
+  events: E[];
+}
+
+interface EventHead {
+  id: string;
+  type: string;
+  aggregate_type: string | null;
+  aggregate_id: string | null;
+  tenant_id: string | null;
+  schema_version: number | null;
+  committed_at: string | null;
+  attempt: number;
+  headers: Record<string, string>;
+  size: number;
+}
+
+/** Reads a line of JSON, and the payloads behind it. */
+export function decodeReply(message: Uint8Array): Reply {
+  const body = Buffer.from(message.buffer, message.byteOffset, message.byteLength);
+  const lineFeed = body.indexOf("\n");
+  let offset = lineFeed < 0 ? body.length : lineFeed + 1;
+  const reply: Partial<Reply<EventHead>> = JSON.parse(body.toString("utf8", 0, offset));
+  const decodeEvent = (head: EventHead): Event => {
+    const payload = body.subarray(offset, offset + head.size);
+    if (payload.length !== head.size) throw new Error(`the payload of event ${head.id} is incomplete`);
+    offset += head.size;
+    return {
+      id: head.id,
+      type: head.type,
+      aggregateType: head.aggregate_type,
+      aggregateId: head.aggregate_id ?? "",
+      tenantId: head.tenant_id,
+      schemaVersion: head.schema_version,
+      data: parsePayload(payload),
+      payload,
+      headers: head.headers,
+      committedAt: head.committed_at ? new Date(head.committed_at) : null,
+      attempt: head.attempt,
+    };
+  };
+  return { ...reply, tasks: (reply.tasks ?? []).map((task) => ({ ...task, events: task.events.map(decodeEvent) })) };
+}
+
+export interface Declaration {
+  name: string;
+  types: string[];
+  start: "first" | "new";
+  attempts: number | undefined;
+}
+
+/** Returns the statement whose column `subject` says where to send requests. */
+export function declareStatement({ name, types, start, attempts }: Declaration): string {
+  const values = [literal(name), `ARRAY[${types.map(literal)}]`, literal(start), ...(attempts ? [attempts] : [])];
+  return `SELECT waljet.add_consumer(${values}) AS subject`;
+}
+
+/** Returns the statement that claims a task. With an inbox, its column `is_new` has a boolean for each event. */
+export function claimStatement({ ticket, events }: Task, inbox: string | undefined): string {
+  const claim = `SELECT waljet.claim(${literal(ticket)})`;
+  if (inbox === undefined) return claim;
+  const calls = events.map(({ id }) => `waljet.first_time_exact(${literal(inbox)}, ${literal(id)}::text)`);
+  return `${claim}, ARRAY[${calls}] AS is_new`;
+}

@@ -1,0 +1,201 @@
+/** The exchange with the dispatcher: requests with answers go out, and tasks come in. */
+
+import { hostname } from "node:os";
+import { createInbox, type NatsConnection } from "@nats-io/transport-node";
+import { reason } from "./errors.js";
+import type { Handler } from "./handlers.js";
+import type { Log } from "./log.js";
+import { type Answer, decodeReply, type Reply, type Request, type Task } from "./protocol.js";
+
+// Times are in milliseconds.
+/** Half of what the protocol allows between two requests, since timers are late in a busy process. */
+const REQUEST_INTERVAL = 1000;
+/** A task that has waited for so long goes back, so that another worker can run it. */
+const QUEUE_LIMIT = 1000;
+/** After so long without a reply, the subject may be out of date. */
+const SILENCE_LIMIT = 5000;
+const DECLARE_INTERVAL = 2000;
+/** How long a stopping worker waits for the dispatcher and for NATS, which may be down. */
+const STOP_LIMIT = 1000;
+
+export interface SessionOptions {
+  nats: NatsConnection;
+  inboxPrefix: string | undefined;
+  subject: string;
+  concurrency: number;
+  handlers: Handler[];
+  log: Log;
+  /** Declares the consumer again, and returns its subject. */
+  declare(): Promise<string>;
+  run(handler: Handler, task: Task): Promise<Answer>;
+}
+
+export class Session {
+  readonly #options: SessionOptions;
+  readonly #inbox: string;
+  readonly #identity: Pick<Request, "worker" | "handlers">;
+  readonly #queue: { task: Task; handler: Handler; receivedAt: number }[] = [];
+  readonly #running = new Map<Task, Promise<void>>();
+  readonly #answers: Answer[] = [];
+  #subject: string;
+  #concurrency: number;
+  #repliedAt = performance.now();
+  #nextDeclaration = 0;
+  #pendingRequest: NodeJS.Immediate | undefined;
+  #onEmptyReply: (() => void) | undefined;
+
+  constructor(options: SessionOptions) {
+    this.#options = options;
+    this.#subject = options.subject;
+    this.#concurrency = options.concurrency;
+    this.#inbox = createInbox(options.inboxPrefix);
+    this.#identity = {
+      worker: `${hostname()}:${process.pid}`,
+      handlers: options.handlers.map(({ types, timeout, batch = 1 }) => ({ types, timeout_ms: timeout, batch })),
+    };
+  }
+
+  /** Works until `stopped` resolves. It throws if NATS ends the connection or the subscription for good. */
+  async run(stopped: Promise<unknown>): Promise<void> {
+    const { nats } = this.#options;
+    const subscription = nats.subscribe(this.#inbox, {
+      callback: (error, message) => {
+        if (!error) this.#receive(message.data);
+      },
+    });
+    const ticker = setInterval(() => this.#tick(), REQUEST_INTERVAL);
+    this.#request();
+    const failure = await Promise.race([stopped.then(() => undefined), subscription.closed, nats.closed()]);
+    await this.#finish();
+    clearInterval(ticker);
+    if (failure) throw new Error(`could not receive events from NATS: ${reason(failure)}`, { cause: failure });
+  }
+
+  #receive(body: Uint8Array): void {
+    // The server's "no responders" has no body.
+    const reply = body.length > 0 ? this.#decode(body) : undefined;
+    if (!reply?.tasks.length) this.#onEmptyReply?.();
+    if (!reply) return;
+
+    this.#repliedAt = performance.now();
+    if (reply.error) this.#options.log.warnRarely("the dispatcher refuses this worker", reply.error);
+    if (reply.declare) void this.#declareAgain();
+    for (const task of reply.tasks) {
+      const handler = this.#options.handlers[task.handler];
+      if (handler && this.#concurrency > 0) this.#queue.push({ task, handler, receivedAt: this.#repliedAt });
+      else this.#answer({ task: task.id, outcome: "returned" });
+    }
+    this.#startTasks();
+  }
+
+  #decode(body: Uint8Array): Reply | undefined {
+    try {
+      return decodeReply(body);
+    } catch (error) {
+      this.#options.log.warnRarely("could not read a reply of the dispatcher", reason(error));
+      return undefined;
+    }
+  }
+
+  #startTasks(): void {
+    while (this.#running.size < this.#concurrency) {
+      const next = this.#queue.shift();
+      if (!next) return;
+      const finished = this.#options.run(next.handler, next.task).then((answer) => {
+        this.#running.delete(next.task);
+        this.#answer(answer);
+        this.#startTasks();
+      });
+      this.#running.set(next.task, finished);
+    }
+  }
+
+  #answer(answer: Answer): void {
+    this.#answers.push(answer);
+    // The answers of all commits that are read in this turn of the event loop share a request.
+    this.#pendingRequest ??= setImmediate(() => this.#request());
+  }
+
+  #tick(): void {
+    const now = performance.now();
+    this.#returnTasks(now - QUEUE_LIMIT);
+    this.#request();
+    if (now - this.#repliedAt < SILENCE_LIMIT) return;
+    if (this.#running.size === 0) {
+      this.#options.log.warnRarely("no dispatcher answers", "is `waljet dispatch` running for this database and NATS?");
+    }
+    void this.#declareAgain();
+  }
+
+  #returnTasks(receivedBefore: number): void {
+    const count = this.#queue.findLastIndex(({ receivedAt }) => receivedAt < receivedBefore) + 1;
+    for (const { task } of this.#queue.splice(0, count)) this.#answer({ task: task.id, outcome: "returned" });
+  }
+
+  /** Sends all answers, in several requests if they exceed the server's `max_payload`. */
+  #request(): void {
+    clearImmediate(this.#pendingRequest);
+    this.#pendingRequest = undefined;
+    const { nats, log } = this.#options;
+    do {
+      let count = this.#answers.length;
+      let body = this.#encode(count);
+      while (count > 1 && body.length > (nats.info?.max_payload ?? Number.POSITIVE_INFINITY)) {
+        count >>= 1;
+        body = this.#encode(count);
+      }
+      this.#answers.splice(0, count);
+      try {
+        nats.publish(this.#subject, body, { reply: this.#inbox });
+      } catch (error) {
+        log.warnRarely("could not send a request to the dispatcher", reason(error));
+      }
+    } while (this.#answers.length > 0);
+  }
+
+  /** Returns a request with the first answers. The tasks of the others count as still running. */
+  #encode(answers: number): Buffer {
+    const unfinished = [...this.#running.keys(), ...this.#queue.map(({ task }) => task)];
+    const request: Request = {
+      ...this.#identity,
+      concurrency: this.#concurrency,
+      working: [...unfinished.map(({ id }) => id), ...this.#answers.slice(answers).map(({ task }) => task)],
+      answers: this.#answers.slice(0, answers),
+    };
+    return Buffer.from(JSON.stringify(request));
+  }
+
+  async #declareAgain(): Promise<void> {
+    if (performance.now() < this.#nextDeclaration || this.#concurrency === 0) return;
+    this.#nextDeclaration = Number.POSITIVE_INFINITY;
+    try {
+      this.#subject = await this.#options.declare();
+    } catch (error) {
+      this.#options.log.warnRarely("could not declare the consumer again", reason(error));
+    }
+    this.#nextDeclaration = performance.now() + DECLARE_INTERVAL;
+  }
+
+  async #finish(): Promise<void> {
+    this.#concurrency = 0;
+    this.#returnTasks(Number.POSITIVE_INFINITY);
+    this.#request();
+    await Promise.all(this.#running.values());
+    // Tasks may still be on their way to us. They come before the reply to this request.
+    const lastReply = new Promise<void>((resolve) => {
+      this.#onEmptyReply = resolve;
+    });
+    this.#request();
+    await atMost(STOP_LIMIT, lastReply);
+    if (this.#answers.length > 0) this.#request();
+    await atMost(STOP_LIMIT, this.#options.nats.flush());
+  }
+}
+
+/** Waits until the promise settles in either way, or the time is over. */
+function atMost(milliseconds: number, promise: Promise<void>): Promise<void> {
+  return new Promise((resolve) => {
+    const timer = setTimeout(resolve, milliseconds);
+    void Promise.allSettled([promise]).then(() => resolve(clearTimeout(timer)));
+  });
+}

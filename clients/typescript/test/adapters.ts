@@ -1,0 +1,58 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import pg from "pg";
+import * as withDrizzle from "waljet/drizzle";
+import * as withPg from "waljet/pg";
+import * as withPrisma from "waljet/prisma";
+import { testEach } from "./libraries.js";
+import { invoices, sql } from "./servers.js";
+
+const PLAN = { first: "SELECT 'first' AS word", timeout: 120_000 };
+
+testEach("only a handler that returns is committed", async ({ url, database, bill, execute, nested }) => {
+  const rows = await database.transaction(PLAN, async (tx, rows) => {
+    await bill(tx, "committed", "1");
+    const part = nested(tx, (inner) => bill(inner, "behind a savepoint", "1").then(() => execute(inner, "SELECT 1/0")));
+    await assert.rejects(part);
+    return rows;
+  });
+  assert.deepEqual(rows, [{ word: "first" }]);
+
+  const thrown = database.transaction(PLAN, (tx) => bill(tx, "thrown", "1").then(() => assert.fail("as planned")));
+  await assert.rejects(thrown, /as planned/);
+
+  for (const ending of ["COMMIT", "ROLLBACK"]) {
+    for (const isNested of [false, true]) {
+      const ended = database.transaction(PLAN, async (tx) => {
+        await bill(tx, `before ${ending}`, "1");
+        await (isNested ? nested(tx, (inner) => execute(inner, ending)) : execute(tx, ending)).catch(() => {});
+        await bill(tx, `after ${ending}`, "1").catch(() => {});
+      });
+      await assert.rejects(ended, /must not commit or roll back/);
+    }
+  }
+
+  // The next transaction has the same connection.
+  const [old] = await database.transaction(PLAN, async (tx) => [tx] as const);
+  await database.transaction(PLAN, () => assert.rejects(bill(old, "too late", "1")));
+
+  assert.deepEqual(await invoices(url), ["committed"]);
+});
+
+testEach("the process survives the loss of idle and busy connections", async ({ url, database, bill }) => {
+  const others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+  const lost = database.transaction(PLAN, async (tx) => {
+    await database.transaction(PLAN, async () => {});
+    await sql(url, `SELECT pg_terminate_backend(pid, 60000) ${others}`);
+    await bill(tx, "lost", "1");
+  });
+  await assert.rejects(lost);
+  await database.transaction(PLAN, (tx) => bill(tx, "afterwards", "1"));
+  assert.deepEqual(await invoices(url), ["afterwards"]);
+});
+
+test("an adapter refuses the object of another library", () => {
+  assert.throws(() => withPg.database(new pg.Client() as never), /expected a Pool/);
+  assert.throws(() => withDrizzle.database(new pg.Pool() as never), /drizzle-orm\/node-postgres/);
+  assert.throws(() => withPrisma.database(new pg.Pool() as never), /PrismaClient/);
+});

@@ -1,0 +1,13 @@
+// All tests run in one process, so that they share one PostgreSQL.
+import { after } from "node:test";
+import "./guard.js";
+import "./adapters.js";
+import "./publish.js";
+import "./testing.js";
+import "./tasks.js";
+import "./session.js";
+import "./tracing.js";
+import "./migrations.js";
+import { stopAll } from "./servers.js";
+
+after(stopAll);

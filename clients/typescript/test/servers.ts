@@ -1,0 +1,131 @@
+/** Private servers for the tests, from the programs that `tools.sh` names. */
+
+import assert from "node:assert/strict";
+import { type ChildProcess, execFileSync, type SpawnOptions, spawn } from "node:child_process";
+import { once } from "node:events";
+import { chmodSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { type AddressInfo, createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+import { connect } from "@nats-io/transport-node";
+import pg from "pg";
+
+/** The folder of the package. */
+export const PACKAGE = fileURLToPath(new URL("../..", import.meta.url));
+
+export const scratch = mkdtempSync(join(tmpdir(), "waljet-typescript-"));
+chmodSync(scratch, 0o1777);
+const children = new Set<ChildProcess>();
+
+export function required(variable: string): string {
+  return process.env[variable] ?? assert.fail(`${variable} is not set: run the tests with "./run test"`);
+}
+
+/** Returns the first truthy result of `condition`. An exception means "not yet". */
+export async function until<T>(what: string, condition: () => T | Promise<T>): Promise<NonNullable<T>> {
+  let cause: unknown;
+  for (const deadline = Date.now() + 120_000; Date.now() < deadline; await sleep(20)) {
+    try {
+      const result = await condition();
+      if (result) return result;
+    } catch (error) {
+      cause = error;
+    }
+  }
+  throw new Error(`waited in vain until ${what}`, { cause });
+}
+
+export interface Program {
+  process: ChildProcess;
+  output: () => string;
+  /** Sends the signal, and returns the exit code. */
+  stop: (signal?: NodeJS.Signals) => Promise<number | null>;
+}
+
+/** Starts a program, which ends with the tests at the latest. */
+export function start(command: string, args: string[], options: SpawnOptions = {}): Program {
+  const child = spawn(command, args, { cwd: scratch, ...options, stdio: ["ignore", "pipe", "pipe"] });
+  let output = "";
+  for (const stream of [child.stdout, child.stderr]) {
+    stream.on("data", (chunk) => {
+      output += chunk;
+    });
+  }
+  children.add(child);
+  const closed = once(child, "close").finally(() => children.delete(child));
+  const stop = async (signal: NodeJS.Signals = "SIGTERM") => {
+    child.kill(signal);
+    return (await closed)[0];
+  };
+  return { process: child, output: () => output, stop };
+}
+
+export async function stopAll(): Promise<void> {
+  // PostgreSQL takes SIGQUIT as the order to end at once, with all of its processes.
+  const signal = (child: ChildProcess) => (child.spawnfile.endsWith("/postgres") ? "SIGQUIT" : "SIGKILL");
+  await Promise.all([...children].map((child) => child.kill(signal(child)) && once(child, "close")));
+  rmSync(scratch, { recursive: true, force: true });
+}
+
+export async function freePort(): Promise<number> {
+  const server = createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
+  await once(server.close(), "close");
+  return port;
+}
+
+export async function startNats(port: number, settings = ""): Promise<Program> {
+  const file = join(scratch, `nats-${port}.conf`);
+  writeFileSync(file, `listen: 127.0.0.1:${port}\n${settings}`);
+  const server = start(required("WALJET_NATS_SERVER"), ["--config", file]);
+  await until("nats-server is ready", () => server.output().includes("Server is ready"));
+  return server;
+}
+
+export const connectNats = (port: number) => connect({ servers: `127.0.0.1:${port}`, reconnectTimeWait: 20 });
+
+async function startPostgres(): Promise<string> {
+  const [bin, folder, port] = [required("WALJET_PG_BIN"), join(scratch, "postgres"), await freePort()];
+  // PostgreSQL refuses to run as root.
+  const user = process.getuid?.() === 0 ? { uid: 65534, gid: 65534 } : {};
+  const initdb = ["-D", folder, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync"];
+  execFileSync(join(bin, "initdb"), initdb, { ...user, cwd: scratch });
+  const settings = ["-h", "127.0.0.1", "-p", `${port}`, "-k", "", "-F", "--wal_level=logical"];
+  start(join(bin, "postgres"), ["-D", folder, ...settings], user);
+  const server = `postgresql://postgres@127.0.0.1:${port}`;
+  await until("PostgreSQL is ready", () => sql(`${server}/postgres`, "SELECT"));
+  return server;
+}
+
+/** Runs statements on a connection of their own, and returns the rows of the last one. */
+export async function sql(url: string, text: string): Promise<Record<string, unknown>[]> {
+  const client = new pg.Client(url);
+  await client.connect();
+  try {
+    return [await client.query(text)].flat().at(-1)?.rows ?? [];
+  } finally {
+    await client.end();
+  }
+}
+
+let postgres: Promise<string> | undefined;
+let databases = 0;
+
+/** Creates a database, runs the scripts in it, and returns its URL. */
+export async function newDatabase(...scripts: string[]): Promise<string> {
+  postgres ??= startPostgres();
+  const [name, server] = [`test_${++databases}`, await postgres];
+  await sql(`${server}/postgres`, `CREATE DATABASE ${name}`);
+  for (const script of scripts) await sql(`${server}/${name}`, script);
+  return `${server}/${name}`;
+}
+
+export const OUTBOX = readFileSync(join(PACKAGE, "../../migrations/0001_outbox.up.sql"), "utf8");
+export const INVOICE = "CREATE TABLE invoice (n serial PRIMARY KEY, event_id text NOT NULL, order_id text NOT NULL)";
+
+export async function invoices(url: string): Promise<unknown[]> {
+  return (await sql(url, "SELECT event_id FROM invoice ORDER BY n")).map((row) => row.event_id);
+}

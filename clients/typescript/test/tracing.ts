@@ -1,0 +1,41 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { context, propagation, SpanStatusCode, trace } from "@opentelemetry/api";
+import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
+import { publish } from "waljet";
+import { published } from "waljet/testing";
+import { Dispatcher } from "./dispatcher.js";
+import { pgLibrary } from "./libraries.js";
+import { newDatabase, OUTBOX, sql } from "./servers.js";
+
+test("a trace continues from the producer through the handler into the next event", async (t) => {
+  const exporter = new InMemorySpanExporter();
+  new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
+  const library = pgLibrary(await newDatabase(OUTBOX));
+  t.after(() => {
+    for (const api of [trace, context, propagation]) api.disable();
+    return library.close();
+  });
+
+  const span = trace.getTracer("shop").startSpan("checkout");
+  const { traceId, spanId } = span.spanContext();
+  const checkout = () => library.transaction((tx) => publish(tx, "order.created", 1));
+  const [event] = await published(library.db, () => context.with(trace.setSpan(context.active(), span), checkout));
+  const headers = { traceparent: `00-${traceId}-${spanId}-01` };
+  assert.deepEqual(event?.headers, headers);
+
+  await Dispatcher.with(library, {}, async (dispatcher) => {
+    dispatcher.worker.on("order.created", (_, tx) => publish(tx, "invoice.sent", 1));
+    dispatcher.worker.on("order.paid", () => assert.fail("as planned"), { batch: 10 });
+    await dispatcher.start();
+    await dispatcher.run("1", "order.created", [{ headers }]);
+    await dispatcher.run("2", "order.paid", [{ headers }, {}, { headers }]);
+  });
+  const [single, batch] = exporter.getFinishedSpans();
+  assert.deepEqual([single?.name, single?.parentSpanContext?.spanId], ["process order.created", spanId]);
+  assert.deepEqual(await sql(library.url, "SELECT headers FROM outbox WHERE aggregate_type = 'invoice'"), [
+    { headers: { traceparent: `00-${traceId}-${single?.spanContext().spanId}-01` } },
+  ]);
+  const links = batch?.links.map((link) => link.context.spanId);
+  assert.deepEqual([links, batch?.status.code], [[spanId, spanId], SpanStatusCode.ERROR]);
+});
