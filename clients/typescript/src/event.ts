@@ -8,8 +8,8 @@ export interface Event<Data = unknown> {
   /** Empty only in a message that was not stored by waljet's relay. */
   readonly aggregateId: string;
   readonly tenantId: string | null;
-  /** `null` unless the relay has `headers.schema_version = true`. */
-  readonly schemaVersion: number | null;
+  /** Always 1 unless the relay has `headers.schema_version = true`. */
+  readonly schemaVersion: number;
   /** The payload, parsed as JSON. It is `null` for an empty payload, and `undefined` for one that is not JSON. */
   readonly data: Data;
   readonly payload: Buffer;

@@ -62,7 +62,7 @@ export function decodeReply(message: Uint8Array): Reply {
       aggregateType: head.aggregate_type,
       aggregateId: head.aggregate_id ?? "",
       tenantId: head.tenant_id,
-      schemaVersion: head.schema_version,
+      schemaVersion: head.schema_version ?? 1,
       data: parsePayload(payload),
       payload,
       headers: head.headers,

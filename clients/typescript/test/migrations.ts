@@ -1,13 +1,12 @@
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { promisify } from "node:util";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { publish } from "waljet/prisma";
 import { PrismaClient } from "./generated/client/client.js";
-import { newDatabase, OUTBOX, PACKAGE, sql } from "./servers.js";
+import { migrationTo } from "./prisma-engine.js";
+import { newDatabase, OUTBOX, PACKAGE, sql, tool } from "./servers.js";
 
 const FOLDER = join(PACKAGE, "../../migrations");
 const MIGRATIONS = readdirSync(FOLDER)
@@ -28,12 +27,12 @@ const CATALOG = `
   ORDER BY 1`;
 
 /** Runs `drizzle-kit push` with a schema that has only our table, and returns what it prints. */
-async function push(url: string, schema: string): Promise<string> {
+function push(url: string, schema: string): Promise<string> {
   // In the package, because there the name waljet is known.
   const file = join(PACKAGE, "build/drizzle-schema.ts");
   writeFileSync(file, schema);
   const args = ["push", "--dialect=postgresql", `--schema=${file}`, `--url=${url}`, "--verbose", "--force"];
-  return (await promisify(execFile)(join(PACKAGE, "node_modules/.bin/drizzle-kit"), args, { cwd: PACKAGE })).stdout;
+  return tool("drizzle-kit", args);
 }
 
 test("drizzle-kit push changes nothing of ours, and creates the same table as our SQL", async () => {
@@ -48,15 +47,11 @@ test("drizzle-kit push changes nothing of ours, and creates the same table as ou
   assert.match(await push(await newDatabase(OUTBOX), withoutIndex), /No changes detected/);
 });
 
-test("the model for Prisma has each column of the table, and reads its rows", async (t) => {
-  const url = await newDatabase(OUTBOX);
+test("with our model, Prisma's migrations change nothing of ours, and its client reads the outbox", async (t) => {
+  const url = await newDatabase(...MIGRATIONS, POLLING);
+  assert.match(await migrationTo(url, ""), /DROP TABLE .*"outbox"/);
   const model = readFileSync(join(PACKAGE, "outbox.prisma"), "utf8");
-  const fields = [...model.matchAll(/^ {2}(\w+) +(\S+)(?:.*@map\("(\w+)"\))?/gm)];
-  const columns = "SELECT attname, attnotnull FROM pg_attribute WHERE attrelid = 'outbox'::regclass AND attnum > 0";
-  assert.deepEqual(
-    fields.map(([, name, type, column]) => ({ attname: column ?? name, attnotnull: !type?.endsWith("?") })),
-    await sql(url, `${columns} ORDER BY attnum`),
-  );
+  assert.equal((await migrationTo(url, model)).trim(), "-- This is an empty migration.");
 
   const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
   t.after(() => prisma.$disconnect());

@@ -62,10 +62,29 @@ export function start(command: string, args: string[], options: SpawnOptions = {
   return { process: child, output: () => output, stop };
 }
 
-export async function stopAll(): Promise<void> {
+function killAll(): void {
   // PostgreSQL takes SIGQUIT as the order to end at once, with all of its processes.
-  const signal = (child: ChildProcess) => (child.spawnfile.endsWith("/postgres") ? "SIGQUIT" : "SIGKILL");
-  await Promise.all([...children].map((child) => child.kill(signal(child)) && once(child, "close")));
+  for (const child of children) child.kill(child.spawnfile.endsWith("/postgres") ? "SIGQUIT" : "SIGKILL");
+}
+
+process.on("exit", killAll);
+
+/** Runs a program to its end, and returns what it has printed. */
+export async function run(command: string, args: string[], options: SpawnOptions = {}): Promise<string> {
+  const program = start(command, args, options);
+  const [code] = await once(program.process, "close");
+  assert.equal(code, 0, `${command} ${args.join(" ")}:\n${program.output()}`);
+  return program.output();
+}
+
+/** Runs a tool of this package's development. */
+export function tool(name: string, args: string[], cwd = PACKAGE): Promise<string> {
+  return run(join(PACKAGE, "node_modules/.bin", name), args, { cwd });
+}
+
+export async function stopAll(): Promise<void> {
+  killAll();
+  await Promise.all([...children].map((child) => once(child, "close")));
   rmSync(scratch, { recursive: true, force: true });
 }
 

@@ -1,0 +1,119 @@
+/** The programs of the README and of the manual, as they stand there. */
+
+import assert from "node:assert/strict";
+import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { publish } from "waljet";
+import { pgLibrary } from "./libraries.js";
+import {
+  freePort,
+  INVOICE,
+  invoices,
+  newDatabase,
+  OUTBOX,
+  PACKAGE,
+  required,
+  run,
+  scratch,
+  start,
+  startNats,
+  tool,
+  until,
+} from "./servers.js";
+
+/** Returns the page's blocks of TypeScript. */
+function blocks(page: string): string[] {
+  return [...readFileSync(join(PACKAGE, page), "utf8").matchAll(/^```ts\n(.*?)^```/gms)].map(([, code = ""]) => code);
+}
+
+/** Checks the types of a program, and returns the path of its JavaScript. */
+async function compile(folder: string, code: string, options = { skipLibCheck: true }): Promise<string> {
+  const compilerOptions = { strict: true, module: "nodenext", target: "es2023", types: ["node"], ...options };
+  mkdirSync(folder, { recursive: true });
+  writeFileSync(join(folder, "tsconfig.json"), JSON.stringify({ compilerOptions, files: ["program.ts"] }));
+  writeFileSync(join(folder, "program.ts"), code);
+  await tool("tsc", [], folder);
+  return join(folder, "program.js");
+}
+
+const node = (program: string, url: string) => run(process.execPath, [program], { env: { DATABASE_URL: url } });
+
+test("docs/drizzle.md leads from an empty database to an invoice", async () => {
+  const [folder, url, page] = [join(PACKAGE, "build/drizzle"), await newDatabase(), blocks("../../docs/drizzle.md")];
+  const program = await compile(folder, page.join(""));
+  writeFileSync(join(folder, "schema.ts"), page[0] ?? "");
+  await tool("drizzle-kit", ["push", "--dialect=postgresql", `--schema=${folder}/schema.ts`, `--url=${url}`]);
+  assert.match(await node(program, url), /pass 1\n/);
+});
+
+test("docs/prisma.md leads to an invoice", async () => {
+  const url = await newDatabase(OUTBOX, INVOICE, "CREATE TABLE orders (id serial PRIMARY KEY, total integer NOT NULL)");
+  const client = `
+    import { PrismaPg } from "@prisma/adapter-pg";
+    import { PrismaClient } from "../../test/generated/client/client.js";
+    const adapter = new PrismaPg({ connectionString: process.env.DATABASE_URL, allowExitOnIdle: true });
+    const prisma = new PrismaClient({ adapter });\n`;
+  const options = { skipLibCheck: true, rootDir: PACKAGE, outDir: "out" };
+  await compile(join(PACKAGE, "build/prisma"), client + blocks("../../docs/prisma.md").join(""), options);
+  assert.match(await node(join(PACKAGE, "build/prisma/out/build/prisma/program.js"), url), /pass 1\n/);
+});
+
+test("the README's test and its adapter each write an invoice", async () => {
+  const [first = "", ...others] = blocks("README.md");
+  const end = `
+    const other = new Worker("billing", adapter).on("order.created", (event, tx) =>
+      tx\`INSERT INTO invoice (event_id, order_id) VALUES (\${event.id}, \${event.aggregateId})\`);
+    await handle(other, events);
+    await Promise.all([pool.end(), sql.end()]);`;
+  const code = first.replace("await worker.run();", "") + others.join("") + end;
+  const url = await newDatabase(OUTBOX, INVOICE);
+  await node(await compile(join(PACKAGE, "build/readme"), code), url);
+  assert.equal((await invoices(url)).length, 2);
+});
+
+/** Installs the package outside of the checkout, with pg and none of the other optional libraries. */
+async function install(): Promise<string> {
+  const project = join(scratch, "project");
+  mkdirSync(project);
+  writeFileSync(join(project, "package.json"), '{"type": "module"}');
+  const { version, devDependencies } = JSON.parse(readFileSync(join(PACKAGE, "package.json"), "utf8"));
+  await run("npm", ["pack", "--pack-destination", project], { cwd: PACKAGE });
+  const others = ["pg", "@types/pg", "@types/node"].map((name) => `${name}@${devDependencies[name]}`);
+  const flags = ["--prefer-offline", "--no-audit", "--ignore-scripts"];
+  await run("npm", ["install", ...flags, `./waljet-${version}.tgz`, ...others], { cwd: project });
+  return project;
+}
+
+const withoutProgram = !process.env.WALJET_PROGRAM && "WALJET_PROGRAM does not name the program waljet";
+
+test("the README's worker runs from the packed archive, in two processes", { skip: withoutProgram }, async (t) => {
+  const program = await compile(await install(), blocks("README.md")[0] ?? "", { skipLibCheck: false });
+  const [library, port] = [pgLibrary(await newDatabase(INVOICE)), await freePort()];
+  t.after(() => library.close());
+  await startNats(port, `jetstream { store_dir: "${scratch}/jetstream" }`);
+  const [url, nats, waljet] = [library.url, `nats://127.0.0.1:${port}`, required("WALJET_PROGRAM")];
+  const servers = { WALJET_POSTGRES__URL: url, WALJET_NATS__URL: nats };
+  await run(waljet, ["init"], { env: servers });
+  await run(waljet, ["init", "--consumer"], { env: servers });
+  const programs = [];
+  for (const command of ["run", "dispatch"]) {
+    const listen = `127.0.0.1:${await freePort()}`;
+    programs.push(
+      start(waljet, [command], { env: { ...servers, WALJET_ADMIN__LISTEN: listen, WALJET_DISPATCH__LISTEN: listen } }),
+    );
+  }
+  const workers = [1, 2].map(() => start(process.execPath, [program], { env: { DATABASE_URL: url, NATS_URL: nats } }));
+  const outputs = [...programs, ...workers];
+  const withLogs = (error: Error) => assert.fail(`${error.message}\n${outputs.map((p) => p.output()).join("\n")}`);
+
+  const ids: string[] = [];
+  for (let n = 0; n < 50; n++) ids.push(await library.transaction((tx) => publish(tx, "order.created", 42, { n })));
+  await until("all are billed", async () => (await invoices(url)).length >= ids.length).catch(withLogs);
+  await until("both have started", () => workers.every((worker) => worker.output().includes("started"))).catch(
+    withLogs,
+  );
+  assert.deepEqual(await Promise.all(workers.map((worker) => worker.stop())), [0, 0]);
+  assert.deepEqual(await invoices(url), ids);
+  await Promise.all(programs.map((running) => running.stop()));
+});
