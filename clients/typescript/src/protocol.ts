@@ -1,4 +1,4 @@
-/** The messages between a worker and the dispatcher, and the statements of a worker. See docs/protocol.md. */
+/** The messages between a worker and the dispatcher, and the statements of a worker. See docs/worker-protocol.md. */
 
 import { type Event, parsePayload } from "./event.js";
 import { literal } from "./sql.js";
