@@ -26,6 +26,7 @@ pub const RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix"
 pub const INBOX: Part = part! { "inbox", "first_time", 1, [
     "0007_consumer",
     "0012_inbox_exact",
+    "0018_inbox_checks",
 ]};
 
 /// The tables of the crate `waljet-consumer`.

@@ -112,6 +112,31 @@ async fn a_second_transaction_waits_for_the_first_and_takes_over_if_it_fails() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_mark_makes_its_commit_durable_and_a_rollback_is_noticed() -> Result<()> {
+    let rig = oldest().await?;
+    let client = connect(&consumer_database(&rig, "billing", "").await?).await?;
+    let setting = async || anyhow::Ok(client.query_one("SHOW synchronous_commit", &[]).await?.get::<_, String>(0));
+    for (own, expected) in [("off", "on"), ("remote_apply", "remote_apply")] {
+        client.batch_execute(&format!("SET synchronous_commit = {own}")).await?;
+        for function in ["first_time", "first_time_exact"] {
+            client.batch_execute(&format!("BEGIN; SELECT waljet.{function}('billing', '{function} {own}')")).await?;
+            assert_eq!(setting().await?, expected, "{function}");
+            client.batch_execute("COMMIT").await?;
+            assert_eq!(setting().await?, own, "after {function}");
+        }
+    }
+    for (handler, is_marked) in [("SELECT 1 / 0", false), ("ROLLBACK; BEGIN", false), ("SELECT 1", true)] {
+        client.batch_execute("BEGIN; SELECT waljet.first_time_exact('billing', 'a')").await?;
+        // The handler catches its error.
+        let _ = client.batch_execute(handler).await;
+        let checked = client.batch_execute("SELECT waljet.check_marked('billing', 'a')").await;
+        assert_eq!(checked.is_ok(), is_marked, "{handler}");
+        client.batch_execute("COMMIT").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_a_replay_made_counts_as_its_original_unless_it_is_asked_for() -> Result<()> {
     let rig = newest().await?;
     let client = connect(&consumer_database(&rig, "billing", "").await?).await?;

@@ -124,6 +124,8 @@ pub fn consumer_grants() -> Vec<Grant> {
     all.add(Object::Function("first_time", "text, uuid, text"), &["EXECUTE"]);
     all.add(Object::Function("first_time_exact", "text, text"), &["EXECUTE"]);
     all.add(Object::Function("first_time_exact", "text, uuid"), &["EXECUTE"]);
+    all.add(Object::Function("check_marked", "text, text"), &["EXECUTE"]);
+    all.add(Object::Function("check_start", "text"), &["EXECUTE"]);
     all.add(Object::Function("forget", "text, interval, integer"), &["EXECUTE"]);
     all.0
 }
