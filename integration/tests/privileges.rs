@@ -208,8 +208,11 @@ async fn dead_letter(rig: &Rig, admin: &tokio_postgres::Client) -> Result<()> {
 
 /// Checks that each subject of a list was published to, and clears the record.
 async fn all_needed(headings: &[&str], heard: &Mutex<BTreeSet<String>>, in_nats: bool) -> Result<()> {
-    // Dead letters are purged only after days, and buckets are used only if they are configured.
-    let is_rare = |granted: &str| granted.contains("STREAM.PURGE") || (!in_nats && granted.contains("KV_"));
+    // Dead letters are purged only after days, old servers cannot reset a consumer, and buckets are used only if they
+    // are configured.
+    let is_rare = |granted: &str| {
+        granted.contains("STREAM.PURGE") || granted.contains("CONSUMER.RESET") || (!in_nats && granted.contains("KV_"))
+    };
     let granted = subjects(headings);
     wait_for("every privilege to be used", LIMIT, async || {
         let heard = heard.lock().unwrap();

@@ -4,11 +4,11 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use async_nats::jetstream::consumer::PullConsumer;
+use async_nats::jetstream::consumer::{DeliverPolicy, PullConsumer};
 use futures_util::StreamExt;
 use serde_json::Value;
 use tokio_postgres::Client;
-use waljet_integration::{broker, commit_singly, newest, oldest, server_time, status};
+use waljet_integration::{broker, commit_singly, fails, newest, oldest, server_time, status};
 use waljet_testbed::{Rig, STREAM, connect, stored_ids, wait_for};
 
 /// How long it may take on a busy machine.
@@ -74,10 +74,22 @@ async fn first_past_a_position(rig: Rig) -> Result<()> {
         run_cli(&refused)
     );
     assert_eq!(take(&rig, "orders").await?, ids[3002]);
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    let before = stream.consumer_info("orders").await?.config;
+    assert_eq!(before.max_ack_pending, 1);
     let moved = rig.waljet(&[&args[..], &["--yes"]].concat()).await?;
     println!("{}", String::from_utf8_lossy(&moved.stdout));
     ensure!(moved.status.success(), "{}", run_cli(&moved));
     assert_eq!(take(&rig, "orders").await?, ids[3000]);
+    assert_eq!(stream.consumer_info("orders").await?.config, before);
+
+    // No server moves a consumer to before the start in its configuration.
+    asked(&rig, &["seek", "--event", &ids[7], "--consumer", "orders", "--yes"]).await?;
+    assert_eq!(take(&rig, "orders").await?, ids[7]);
+    fails(&rig, &["seek", "--event", "none", "--consumer", "new"], 1, "event-not-found").await?.hints(&["--lsn 0/0"]);
+    asked(&rig, &["seek", "--lsn", "0/0", "--consumer", "new", "--subject", "outbox.*.*.0"]).await?;
+    let new = stream.consumer_info("new").await?.config;
+    assert_eq!((&*new.filter_subject, new.deliver_policy), ("outbox.*.*.0", DeliverPolicy::All));
     Ok(())
 }
 

@@ -79,6 +79,8 @@ pub const SUBJECT_TOO_LONG: Code = Code::dead_letter("subject-too-long");
 pub const CONSUMER_RETENTION: Code = Code::halt("consumer-retention");
 /// A consumer was deleted and could not be created again.
 pub const CONSUMER_LOST: Code = Code::halt("consumer-lost");
+/// The stream has no event with the id that is sought.
+pub const EVENT_NOT_FOUND: Code = Code::halt("event-not-found");
 /// The sink was used incorrectly.
 pub const MISUSE: Code = Code::halt("sink-misuse");
 
@@ -117,6 +119,11 @@ pub const CODES: &[(Code, &str)] = &[
         CONSUMER_RETENTION,
         "The start of the consumer cannot be changed: the stream has work-queue or interest retention and removes consumed \
          messages, or the consumer is not durable. Publish the events again with `waljet replay`.",
+    ),
+    (
+        EVENT_NOT_FOUND,
+        "The stream has no event with the id of `waljet seek --event`. It may have expired, or have been in an \
+         earlier stream. `waljet trace` says what is known about it.",
     ),
     (
         CONSUMER_LOST,

@@ -32,7 +32,7 @@ pub use read::bulk::{BulkReader, Expiry, StreamMessage};
 pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
 pub use read::seek::{
-    Consumer, Found, SeekTarget, StoredEvent, commits, consumer, find, ids_since, place_consumer, seek,
+    Consumer, Found, SeekTarget, StoredEvent, commits, consumer, find, ids_since, place_consumer, seek, seek_event,
 };
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::times::StreamTimes;

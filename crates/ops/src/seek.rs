@@ -1,4 +1,4 @@
-//! Finds the stream sequence for an LSN or a time, and lets a durable consumer start there.
+//! Finds the stream sequence for an LSN, a time or an event, and lets a durable consumer start there.
 
 use serde::Serialize;
 use waljet_event::Timestamp;
@@ -7,13 +7,24 @@ use waljet_relay::RelayOptions;
 
 use crate::{Effect, Operation, Outcome};
 
+/// How a place in the stream is named.
+#[derive(Debug)]
+pub enum Landmark {
+    /// The first event at or after this LSN or time.
+    Commit(SeekTarget),
+    /// The event with this id.
+    Event(String),
+}
+
 /// What is looked for.
 #[derive(Debug)]
 pub struct SeekRequest {
-    /// The first event at or after this LSN or time.
-    pub target: SeekTarget,
+    /// The place.
+    pub target: Landmark,
     /// The durable consumer that begins there. It is created if it does not exist.
     pub consumer: Option<String>,
+    /// The subjects that a new consumer reads; `None` for all of the relay's.
+    pub subject: Option<String>,
     /// Whether a consumer that exists is moved.
     pub effect: Effect,
 }
@@ -52,7 +63,10 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
     Box::pin(async move {
         let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), relay.stream.subject_space.as_str());
         let client = waljet_jetstream::connect(nats).await?;
-        let found = waljet_jetstream::seek(&client, nats, stream, space, request.target).await?;
+        let found = match request.target {
+            Landmark::Commit(target) => waljet_jetstream::seek(&client, nats, stream, space, target).await?,
+            Landmark::Event(id) => waljet_jetstream::seek_event(&client, nats, (stream, space), &id).await?,
+        };
         let mut place = Place {
             stream: stream.to_owned(),
             sequence: found.sequence,
@@ -73,7 +87,8 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
         });
         if confirmed.is_ok() {
-            waljet_jetstream::place_consumer(&client, nats, (stream, space), &name, before.as_ref(), to).await?;
+            let filter = request.subject.as_deref().unwrap_or(space);
+            waljet_jetstream::place_consumer(&client, nats, (stream, filter), &name, before.as_ref(), to).await?;
         }
         place.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
         Ok(Outcome::of(place).and(confirmed))

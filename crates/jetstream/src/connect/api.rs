@@ -389,6 +389,13 @@ impl Api {
         Ok(())
     }
 
+    /// Lets a consumer continue at a sequence, and forget what it has delivered.
+    pub(crate) async fn reset_consumer(&self, stream: &str, name: &str, sequence: u64) -> Result<(), ApiError> {
+        let body = json!({ "seq": sequence }).to_string();
+        let _: Value = self.request(&format!("CONSUMER.RESET.{stream}.{name}"), body.into()).await?;
+        Ok(())
+    }
+
     /// Deletes a consumer.
     pub(crate) async fn delete_consumer(&self, stream: &str, consumer: &str) -> Result<(), ApiError> {
         let _: Value = self.request(&format!("CONSUMER.DELETE.{stream}.{consumer}"), Bytes::new()).await?;

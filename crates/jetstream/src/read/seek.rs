@@ -6,14 +6,15 @@ use std::ops::ControlFlow;
 use async_nats::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use waljet_event::{Lsn, Position, Timestamp};
+use waljet_event::{Lsn, Position, Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::IdDigest;
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
 use crate::connect::stored::StoredHeaders;
-use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
+use crate::connect::version::{Version, version};
+use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
 use crate::read::placed::places;
 use crate::read::readback::{DISORDER, read_back};
@@ -24,6 +25,8 @@ use crate::read::tail::info_and_tail;
 const CONSUMER_MISSING: u64 = 10014;
 /// How often to try to create a deleted consumer again.
 const ATTEMPTS: u32 = 3;
+/// The first version that can move a consumer.
+const RESET_SINCE: Version = (2, 14, 0);
 
 /// The position to search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,6 +168,35 @@ pub async fn find(
     Ok(place.map(|(subject, time)| StoredEvent { sequence, subject, time, position, commit_time }))
 }
 
+/// Finds the event with this id.
+///
+/// # Errors
+///
+/// The stream does not have it, or any fault of a request.
+pub async fn seek_event(
+    client: &Client,
+    nats: &NatsOptions,
+    (stream, space): (&str, &str),
+    id: &str,
+) -> Result<Found, Fault> {
+    // An id that was copied from a header may be an encoded word.
+    let Some(event) = find(client, nats, (stream, space), &headers::decoded(id), None).await? else {
+        let hint = "if it has only later events, begin with the first one: waljet seek --lsn 0/0 --consumer NAME";
+        return Err(Fault::new(EVENT_NOT_FOUND, format!("stream {stream:?} has no event {id:?}")).hint(hint));
+    };
+    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+    let info = api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
+    Ok(Found {
+        sequence: event.sequence,
+        position: event.position,
+        commit_time: event.commit_time,
+        first_sequence: info.state.first_seq,
+        last_sequence: info.state.last_seq,
+        deleted: info.state.num_deleted,
+        first_commit: None,
+    })
+}
+
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.
 ///
 /// # Errors
@@ -251,10 +283,10 @@ pub async fn consumer(
     }
 }
 
-/// Lets a durable consumer start at a sequence: `before` with its configuration, or, for `None`, a new one on the subjects of `space`.
+/// Lets a durable consumer start at a sequence: `before`, or, for `None`, a new one on the subjects of `space`.
 ///
-/// A consumer cannot be moved, so an existing one is deleted and created again with its own configuration. Its readers get an error, and
-/// must bind to it again.
+/// If the server cannot move an existing one, it is deleted and created again. Only the start in its configuration then
+/// changes. Its readers get an error, and must bind to it again.
 ///
 /// # Errors
 ///
@@ -283,8 +315,15 @@ pub async fn place_consumer(
         let what = format!("consumer {name:?} is not durable, and could not be created again as it is");
         return Err(Fault::new(CONSUMER_RETENTION, what).hint("let its reader create it with the new start sequence"));
     }
+    if before.is_some() && version(&client.server_info().version).is_some_and(|version| version >= RESET_SINCE) {
+        // The server refuses a sequence before the start in the configuration, and a user may lack the permission.
+        if api.reset_consumer(stream, name, sequence.max(1)).await.is_ok() {
+            return Ok(());
+        }
+    }
     let filters = places(space, info.config.subject_transform.as_ref());
-    let config = placed(name, &filters, before.map(|before| &before.config), sequence);
+    let start = Some(sequence).filter(|sequence| *sequence > info.state.first_seq.max(1));
+    let config = placed(name, &filters, before.map(|before| &before.config), start);
     if before.is_some() {
         match api.delete_consumer(stream, name).await {
             Ok(()) => {}
@@ -318,17 +357,22 @@ pub async fn place_consumer(
     }
 }
 
-/// Returns the configuration of a consumer that starts at a sequence.
-fn placed(name: &str, filters: &[String], before: Option<&Value>, sequence: u64) -> Value {
-    let new = || match filters {
-        [filter] => json!({ "durable_name": name, "ack_policy": "explicit", "filter_subject": filter }),
-        filters => json!({ "durable_name": name, "ack_policy": "explicit", "filter_subjects": filters }),
-    };
-    let mut config = before.cloned().unwrap_or_else(new);
+/// Returns the configuration of a consumer that starts at a sequence, or with the first message of the stream.
+fn placed(name: &str, filters: &[String], before: Option<&Value>, start: Option<u64>) -> Value {
+    let mut config = before.cloned().unwrap_or_else(|| {
+        // With several messages under way, one that is delivered again is overtaken by later ones.
+        let mut new = json!({ "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 1 });
+        match filters {
+            [filter] => new["filter_subject"] = json!(filter),
+            filters => new["filter_subjects"] = json!(filters),
+        }
+        new
+    });
     if let Some(config) = config.as_object_mut() {
-        config.remove("opt_start_time");
-        config.insert("deliver_policy".to_owned(), json!("by_start_sequence"));
-        config.insert("opt_start_seq".to_owned(), json!(sequence.max(1)));
+        config.retain(|setting, _| !setting.starts_with("opt_start_"));
+        // A program that states its consumer at each start expects "all", and the server refuses to change this.
+        config.insert("deliver_policy".to_owned(), json!(if start.is_some() { "by_start_sequence" } else { "all" }));
+        config.extend(start.map(|sequence| ("opt_start_seq".to_owned(), json!(sequence))));
     }
     config
 }
@@ -343,7 +387,7 @@ mod tests {
             "durable_name": "orders", "ack_policy": "all", "deliver_policy": "by_start_time",
             "opt_start_time": "2026-01-01T00:00:00Z", "max_deliver": 5, "something_new": [1, 2],
         });
-        let config = placed("orders", &["outbox.>".to_owned()], Some(&old), 42);
+        let config = placed("orders", &["outbox.>".to_owned()], Some(&old), Some(42));
         let expected = json!({
             "durable_name": "orders", "ack_policy": "all", "deliver_policy": "by_start_sequence",
             "opt_start_seq": 42, "max_deliver": 5, "something_new": [1, 2],
@@ -352,9 +396,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_consumer_reads_the_subjects_of_the_relay() {
-        let config = placed("orders", &["outbox.>".to_owned()], None, 0);
-        assert_eq!((&config["filter_subject"], &config["opt_start_seq"]), (&json!("outbox.>"), &json!(1)));
-        assert_eq!((&config["durable_name"], &config["ack_policy"]), (&json!("orders"), &json!("explicit")));
+    fn a_new_consumer_reads_the_subjects_of_the_relay_in_order() {
+        let expected = json!({
+            "durable_name": "orders", "ack_policy": "explicit", "deliver_policy": "all",
+            "filter_subject": "outbox.>", "max_ack_pending": 1,
+        });
+        assert_eq!(placed("orders", &["outbox.>".to_owned()], None, None), expected);
     }
 }

@@ -1,17 +1,17 @@
-//! `waljet seek`: finds the stream sequence for an LSN or a time, and lets a consumer start there.
+//! `waljet seek`: finds the stream sequence for an LSN, a time or an event, and lets a consumer start there.
 
 use clap::{ArgGroup, Args};
 use waljet_event::{Lsn, Timestamp};
 use waljet_jetstream::SeekTarget;
 use waljet_job::{Exit, Failure};
-use waljet_ops::seek::{Place, Placement, SeekRequest, seek};
+use waljet_ops::seek::{Landmark, Place, Placement, SeekRequest, seek};
 
 use super::{Global, effect, time, wait};
 use crate::render::{lines, print, word};
 
-/// Find the first event at or after an LSN or a time.
+/// Find the first event at or after an LSN or a time, or an event by its id.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("place").required(true).args(["lsn", "time"]))]
+#[command(group = ArgGroup::new("place").required(true).args(["lsn", "time", "event"]))]
 pub(crate) struct Seek {
     /// Find the first event that was committed at this LSN or later
     #[arg(long, value_name = "LSN")]
@@ -19,9 +19,15 @@ pub(crate) struct Seek {
     /// Find the first event that was committed at this time or later: RFC 3339, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = time)]
     time: Option<Timestamp>,
+    /// Find the event with this id
+    #[arg(long, value_name = "ID")]
+    event: Option<String>,
     /// Let this durable consumer begin there: it is created, or moved with `--yes`
     #[arg(long, value_name = "NAME", value_parser = consumer_name)]
     consumer: Option<String>,
+    /// The subjects that the consumer reads if it is new [default: all of the relay's]
+    #[arg(long, value_name = "FILTER", requires = "consumer")]
+    subject: Option<String>,
     /// Move a consumer that exists: it then receives some messages again, or skips some
     #[arg(long, requires = "consumer")]
     yes: bool,
@@ -42,9 +48,11 @@ fn consumer_name(text: &str) -> Result<String, String> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    // clap requires one of the two flags.
-    let target = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Lsn::ZERO)), SeekTarget::Time);
-    let request = SeekRequest { target, consumer: args.consumer.clone(), effect: effect(args.yes) };
+    // clap requires one of the three flags.
+    let commit = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Lsn::ZERO)), SeekTarget::Time);
+    let target = args.event.clone().map_or(Landmark::Commit(commit), Landmark::Event);
+    let (consumer, subject) = (args.consumer.clone(), args.subject.clone());
+    let request = SeekRequest { target, consumer, subject, effect: effect(args.yes) };
     print(wait(seek(&config.relay, request))?, args.json, text)
 }
 
