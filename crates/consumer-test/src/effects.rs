@@ -1,18 +1,51 @@
 //! Compares the effects that a consumer had with the events that it was given.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+
+use serde::Serialize;
+use waljet_fault::Fault;
+use waljet_job::Progress;
+
+use crate::Test;
+
+/// The effects in the consumer's database, as they were last read.
+pub(crate) struct Effects<'a> {
+    test: &'a Test<'a>,
+    /// The event id of each.
+    ids: Vec<String>,
+    pub(crate) progress: Box<dyn Progress>,
+}
+
+impl<'a> Effects<'a> {
+    pub(crate) fn new(test: &'a Test<'a>) -> Self {
+        Self { test, ids: Vec::new(), progress: test.reporter.begin("test-consumer") }
+    }
+
+    /// Reads them again, and returns how many events of the test have an effect.
+    pub(crate) async fn read(&mut self) -> Result<usize, Fault> {
+        self.ids = self.test.session.first_column("read the effects", &self.test.request.effects).await?;
+        let (given, ids) = (&self.test.events.given, self.ids.iter().collect::<HashSet<_>>());
+        let count = given.iter().filter(|event| ids.contains(&event.id)).count();
+        self.progress.show(count as u64, given.len() as u64);
+        Ok(count)
+    }
+
+    pub(crate) fn ids(&self) -> &[String] {
+        &self.ids
+    }
+}
 
 /// An event that was put into the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Given {
+pub(crate) struct Given {
     /// Its id, which is also the header `Nats-Msg-Id`.
-    pub id: String,
+    pub(crate) id: String,
     /// The aggregate, whose events must keep their order.
-    pub key: String,
+    pub(crate) key: String,
 }
 
 /// How the effects differ from one for each event, in order for each key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Differences {
     /// Events without an effect.
     pub lost: Vec<String>,
@@ -24,7 +57,7 @@ pub struct Differences {
 
 impl Differences {
     /// Compares them. Effects of other events, such as those of an earlier test, are ignored.
-    pub fn between(given: &[Given], effects: &[String]) -> Self {
+    pub(crate) fn between(given: &[Given], effects: &[String]) -> Self {
         let indexes: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
         let mut times = vec![0_usize; given.len()];
         let mut latest: HashMap<&str, usize> = HashMap::new();
@@ -49,7 +82,7 @@ impl Differences {
     }
 
     /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.lost.is_empty() && self.duplicated.is_empty() && self.reordered.is_empty()
     }
 }

@@ -23,11 +23,11 @@ pub struct Kind {
 
 /// The events of a test, in order.
 #[derive(Debug)]
-pub struct Events {
+pub(crate) struct Events {
     /// Ids and keys.
-    pub given: Vec<Given>,
+    pub(crate) given: Vec<Given>,
     /// What is published.
-    pub messages: Vec<OutboundMessage>,
+    pub(crate) messages: Vec<OutboundMessage>,
 }
 
 impl Events {
@@ -36,7 +36,7 @@ impl Events {
     /// # Errors
     ///
     /// The configuration does not let them be published.
-    pub fn new(
+    pub(crate) fn new(
         making: &MessageOptions,
         kind: &Kind,
         count: u32,

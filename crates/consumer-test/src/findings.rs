@@ -1,12 +1,14 @@
 //! Why effects are wrong: which rule the consumer breaks, and what to do about it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+
+use serde::{Serialize, Serializer};
 
 use super::effects::{Differences, Given};
 use super::schedule::Injection;
 
 /// What a consumer does wrong.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The name of the rule, for programs.
     pub rule: &'static str,
@@ -14,8 +16,13 @@ pub struct Finding {
     pub what: String,
     /// What to change.
     pub fix: &'static str,
-    /// The ids of the events.
+    /// The ids of the events. The JSON has their number.
+    #[serde(serialize_with = "number")]
     pub events: Vec<String>,
+}
+
+fn number<S: Serializer>(events: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    events.len().serialize(serializer)
 }
 
 /// A rule for consumers.
@@ -36,39 +43,75 @@ const ONE_TRANSACTION: Rule = Rule {
     what: "lost: the consumer was killed while it worked on the event, and took it for processed when it came again",
     fix: "call waljet.first_time in the same transaction as the effect; check that autocommit is off between the two",
 };
+const ERRORS_COUNT: Rule = Rule {
+    name: "no-acknowledgement-after-error",
+    what: "lost: the database failed while the consumer worked on the event, and it acknowledged the message",
+    fix: "after an error, do not acknowledge the message: end the program, or try the same message again",
+};
 const NOTHING_SKIPPED: Rule = Rule {
     name: "no-event-skipped",
     what: "lost: the consumer acknowledged the message without an effect that lasts",
-    fix: "let each error end the transaction and leave the message without an acknowledgement; do not roll back to a savepoint \
-          that was set after waljet.first_time; check that --effects returns the effects of all events",
+    fix: "let each error end the transaction and leave the message without an acknowledgement; do not roll back to a \
+          savepoint that was set after waljet.first_time; check that --effects returns the effects of all events, and \
+          that the consumer handles the type that --aggregate-type and --event-type name",
 };
 const GOES_ON: Rule = Rule {
     name: "goes-on",
     what: "lost: the consumer did nothing any more, and messages were left",
-    fix: "read what the consumer printed; after an error it has to end or to try the same message again, and it has to read all subjects \
-          of the stream",
+    fix: "read what the consumer printed; after an error it has to end or to try the same message again, and it has \
+          to read all subjects of the stream",
 };
 const FIRST_TIME: Rule = Rule {
     name: "first-time-only",
-    what: "took effect more than once: JetStream delivers a message again whenever it does not know of an acknowledgement",
-    fix: "call waljet.first_time_exact with the header Waljet-Replay-Id, or else Nats-Msg-Id, in the transaction of the effect, and have the effect only if it returns true",
+    what: "took effect more than once: JetStream delivers a message again whenever it does not know of an \
+           acknowledgement",
+    fix: "call waljet.first_time_exact with the header Waljet-Replay-Id, or else Nats-Msg-Id, in the transaction of \
+          the effect, and have the effect only if it returns true",
 };
 const IN_ORDER: Rule = Rule {
     name: "one-after-the-other",
     what: "took effect after a later event of the same aggregate: the consumer processes several at once",
-    fix: "create the durable consumer with max_ack_pending 1, and fetch the next message after the acknowledgement; for more speed, use \
-          one consumer for each partition of the subjects",
+    fix: "create the durable consumer with max_ack_pending 1, and fetch the next message after the acknowledgement; \
+          for more speed, use one consumer for each partition of the subjects",
 };
-
 const ONE_TRANSACTION_OF_TWO: Rule = Rule {
-    name: "one-transaction",
-    what: "took effect after a later event of the same aggregate: a process stood still while it worked on the event, and the next process \
-           took the event for processed",
+    what: "took effect after a later event of the same aggregate: a process stood still while it worked on the event, \
+           and the next process took the event for processed",
     ..ONE_TRANSACTION
 };
 
+const WORKER_SKIPS: Rule = Rule {
+    what: "lost: the worker said that the event is done, and no effect lasts",
+    fix: "let the handler raise its errors, and finish its writes before it returns; check that --effects returns the \
+          effects of all events",
+    ..NOTHING_SKIPPED
+};
+const WORKER_FAILS: Rule = Rule {
+    what: "lost: the workers did not finish the event, or an earlier one of its aggregate",
+    fix: "read what the workers printed; --payload sets the data that the handler gets; a kill is an attempt, so allow \
+          at least three",
+    ..GOES_ON
+};
+const WORKER_REPEATS: Rule = Rule {
+    what: "took effect more than once: the effect lasted although the transaction of the ticket did not",
+    fix: "write only through the transaction that the handler is given, which begins with waljet.claim; without one, \
+          use the event id as idempotency key",
+    ..ONE_TRANSACTION
+};
+const WORKER_OVERTAKES: Rule = Rule {
+    what: "took effect after a later event of the same aggregate: the effect is not in the transaction of the ticket",
+    ..WORKER_REPEATS
+};
+
+/// Explains the differences of a worker. `done` has the events of which it has said that they are done.
+pub(crate) fn findings_for_workers(differences: &Differences, done: &HashSet<String>) -> Vec<Finding> {
+    let lost = differences.lost.iter().map(|id| (if done.contains(id) { &WORKER_SKIPS } else { &WORKER_FAILS }, id));
+    let duplicated = differences.duplicated.iter().map(|id| (&WORKER_REPEATS, id));
+    grouped(lost.chain(duplicated).chain(differences.reordered.iter().map(|id| (&WORKER_OVERTAKES, id))))
+}
+
 /// Explains differences by what was done to the consumer while it worked on the events, by their sequences.
-pub fn findings(
+pub(crate) fn findings(
     differences: &Differences,
     given: &[Given],
     injected: &HashMap<u64, Injection>,
@@ -78,6 +121,7 @@ pub fn findings(
     let injected = |id: &String| sequences.get(&**id).and_then(|sequence| injected.get(sequence));
     let rule_of_lost = |id: &String| match injected(id) {
         Some(Injection::KillAfterAck) => &COMMIT_FIRST,
+        Some(fault) if left == 0 && fault.is_of_database() => &ERRORS_COUNT,
         Some(_) if left == 0 => &ONE_TRANSACTION,
         None if left == 0 => &NOTHING_SKIPPED,
         _ => &GOES_ON,
@@ -89,8 +133,13 @@ pub fn findings(
         _ => &IN_ORDER,
     };
     let reordered = differences.reordered.iter().map(|id| (rule_of_reordered(id), id));
+    grouped(lost.chain(duplicated).chain(reordered))
+}
+
+/// Makes one finding of all events that break the same rule in the same way.
+fn grouped<'a>(breaches: impl Iterator<Item = (&'static Rule, &'a String)>) -> Vec<Finding> {
     let mut broken: Vec<(&Rule, Vec<String>)> = Vec::new();
-    for (rule, id) in lost.chain(duplicated).chain(reordered) {
+    for (rule, id) in breaches {
         match broken.iter_mut().find(|(known, _)| known.what == rule.what) {
             Some((_, events)) => events.push(id.clone()),
             None => broken.push((rule, vec![id.clone()])),

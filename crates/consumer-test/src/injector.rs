@@ -1,13 +1,14 @@
 //! Injects the faults of the schedule as messages and acknowledgements pass by.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use waljet_jetstream::trial::{Answer, Delivery, Interference};
 
+use super::database::DatabaseFaults;
 use super::processes::Group;
+use super::proxy::{Answer, Delivery, Interference, TaskAnswer};
 use super::schedule::{Ack, Injection, Schedule};
 
 /// The fractional parts of its multiples are spread evenly between 0 and 1, for any number of multiples.
@@ -15,20 +16,41 @@ const GOLDEN: f64 = 0.618_033_988_749_895;
 /// The weight of the latest processing time in the average.
 const SHARE: f64 = 0.2;
 
+/// How long the consumer usually works on an event.
+#[derive(Debug, Default)]
+pub(super) struct WorkTime {
+    average: Duration,
+    /// The time of the last fault, as a fraction of the average.
+    part: f64,
+}
+
+impl WorkTime {
+    /// Adds a processing time to the average.
+    pub(super) fn learn(&mut self, took: Duration) {
+        let weight = if self.average.is_zero() { 1.0 } else { SHARE };
+        self.average = self.average.mul_f64(1.0 - weight) + took.mul_f64(weight);
+    }
+
+    /// Returns how long after the beginning of the work the next fault comes. It is another moment each time.
+    pub(super) fn next_moment(&mut self) -> Duration {
+        self.part = (self.part + GOLDEN).fract();
+        self.average.mul_f64(self.part)
+    }
+}
+
 /// Injects faults into the connection and the processes of the consumer.
 #[derive(Debug)]
 pub(super) struct Injector {
     state: Mutex<State>,
     /// Notified when a fault is due in the middle of the work.
     due: Notify,
+    database: Arc<DatabaseFaults>,
 }
 
 /// The state of the consumer.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) schedule: Schedule,
-    /// The time of the next fault, as a fraction of the usual processing time.
-    part: f64,
     /// The stream of the test.
     stream: String,
     /// The processes that a kill ends.
@@ -42,7 +64,7 @@ pub(super) struct State {
     /// The fault that happened while the consumer processed an event, by the sequence of the event.
     pub(super) injected: HashMap<u64, Injection>,
     /// How long the consumer usually processes an event at its first delivery.
-    work: Duration,
+    work: WorkTime,
     /// How many messages were delivered.
     pub(super) delivered: u64,
     /// How many times it was killed.
@@ -51,30 +73,37 @@ pub(super) struct State {
     pub(super) last: Instant,
     /// Another stream that it wanted to read.
     pub(super) refused: Option<String>,
+    /// The subject at which it has asked for events, if it is a worker.
+    pub(super) work_subject: Option<String>,
 }
 
 impl Injector {
-    pub(super) fn new(schedule: Schedule, part: f64, stream: &str) -> Self {
+    pub(super) fn new(schedule: Schedule, part: f64, stream: &str, database: Arc<DatabaseFaults>) -> Self {
         let state = State {
             schedule,
-            part,
             stream: stream.to_owned(),
             groups: Vec::new(),
             next: None,
             open: HashMap::new(),
             abandoned: Vec::new(),
             injected: HashMap::new(),
-            work: Duration::ZERO,
+            work: WorkTime { part, ..WorkTime::default() },
             delivered: 0,
             killed: 0,
             last: Instant::now(),
             refused: None,
+            work_subject: None,
         };
-        Self { state: Mutex::new(state), due: Notify::new() }
+        Self { state: Mutex::new(state), due: Notify::new(), database }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the database fail.
+    pub(super) fn fail_database(&self, how: Injection) {
+        if how == Injection::Outage { self.database.begin_outage() } else { self.database.fail_next_commit() }
     }
 
     /// Waits for a fault that comes in the middle of the work, and returns it.
@@ -106,8 +135,7 @@ impl State {
         self.groups.drain(..).for_each(Group::kill);
         self.killed += 1;
         self.hit(how);
-        self.abandoned.extend(self.open.drain().map(|(delivery, _)| delivery));
-        self.next = None;
+        self.abandon();
         // Data that it had already sent may still arrive. It must not cause a fault for the next process.
         self.schedule.paused = true;
     }
@@ -119,9 +147,10 @@ impl State {
         }
     }
 
-    /// Adds a processing time to the average.
-    fn learn(&mut self, took: Duration) {
-        self.work = if self.work.is_zero() { took } else { self.work.mul_f64(1.0 - SHARE) + took.mul_f64(SHARE) };
+    /// Notes that no process works on the delivered events any more.
+    pub(super) fn abandon(&mut self) {
+        self.abandoned.extend(self.open.drain().map(|(delivery, _)| delivery));
+        self.next = None;
     }
 }
 
@@ -132,11 +161,18 @@ impl Interference for Injector {
         state.delivered += 1;
         state.last = now;
         state.open.insert(delivery.clone(), now);
-        if state.next.is_none()
-            && let Some(fault) = state.schedule.delivered(&delivery.consumer, delivery.sequence)
-        {
-            state.part = (state.part + GOLDEN).fract();
-            state.next = Some((now + state.work.mul_f64(state.part), fault));
+        if self.database.is_down() {
+            return state.hit(Injection::Outage);
+        }
+        if state.next.is_some() {
+            return;
+        }
+        let Some(fault) = state.schedule.delivered(&delivery.consumer, delivery.sequence) else { return };
+        if fault.is_of_database() {
+            self.fail_database(fault);
+            state.hit(fault);
+        } else {
+            state.next = Some((now + state.work.next_moment(), fault));
             self.due.notify_one();
         }
     }
@@ -144,10 +180,16 @@ impl Interference for Injector {
     fn acknowledged(&self, delivery: &Delivery) -> Answer {
         let mut state = self.state();
         state.last = Instant::now();
-        let ack = state.schedule.acknowledged(&delivery.consumer, delivery.sequence);
+        let ack = if state.injected.get(&delivery.sequence).is_some_and(|fault| fault.is_of_database()) {
+            // A second delivery would repair the loss of an event that was acknowledged after an error.
+            self.database.end_outage();
+            state.schedule.pass(&delivery.consumer, delivery.sequence)
+        } else {
+            state.schedule.acknowledged(&delivery.consumer, delivery.sequence)
+        };
         if let Some(begun) = state.open.get(delivery).filter(|_| ack != Ack::Pass) {
             let took = begun.elapsed();
-            state.learn(took);
+            state.work.learn(took);
         }
         match ack {
             Ack::Inject(Injection::KillAfterAck) => {
@@ -175,5 +217,10 @@ impl Interference for Injector {
             state.refused = Some(stream.to_owned());
         }
         allowed
+    }
+
+    fn requested(&self, subject: &str, _: &[TaskAnswer]) -> Answer {
+        self.state().work_subject = Some(subject.to_owned());
+        Answer::Pass
     }
 }

@@ -1,71 +1,155 @@
-//! `waljet test-consumer`: a consumer is killed and stopped while it works, and its effects are compared with the events.
+//! `waljet test-consumer`: a consumer is killed and stopped while it works, its database fails, and its effects are
+//! compared with the events.
 //!
 //! ```text
-//! events ─▶ stream of the test ─▶ proxy ─▶ consumer ─▶ database
-//!                                   │          ▲           │
-//!                                   ▼          │           ▼
-//!                      Injector, Schedule ── kill, stop   Differences ─▶ findings
+//! events ─▶ stream of the test ─▶ proxy ─▶ consumer ─▶ proxy ─▶ database
+//!                                   │          ▲         ▲         │
+//!                                   ▼          │         │         ▼
+//!                       injector, schedule ── kill, stop, cut   differences ─▶ findings
 //! ```
+//!
+//! The test begins with one process, and sees from its requests what it is: a consumer that acknowledges messages, one
+//! that keeps its own position, or a worker. Workers are tested in several replicas, behind a dispatcher.
+//!
+//! The operations and the admin endpoint must not see this crate, because it starts programs.
 
+mod database;
 mod effects;
 pub mod error;
 mod events;
 mod findings;
 mod injector;
+mod listener;
 mod processes;
+mod proxy;
+mod report;
 mod run;
 mod schedule;
+mod workers;
 
 use std::ffi::OsString;
 use std::time::Duration;
 
+use waljet_fault::Fault;
 use waljet_jetstream::trial::TrialStream;
-use waljet_job::Reporter;
-use waljet_pipeline::OutboundMessage;
-use waljet_postgres::SqlSession;
+use waljet_job::error::ABORTED;
+use waljet_job::{Failure, Job, Reporter, Shutdown, halt};
+use waljet_postgres::{ConnectOptions, SqlSession};
+use waljet_relay::RelayOptions;
 
-pub use self::effects::{Differences, Given};
-pub use self::events::{Events, Kind};
-pub use self::findings::{Finding, findings};
+use self::database::DatabaseProxy;
+use self::error::CONSUMER_TEST;
+use self::events::Events;
+use self::run::Outcome;
 
-/// What is tested.
-#[derive(Debug)]
-pub struct Test<'a> {
+pub use self::effects::Differences;
+pub use self::events::Kind;
+pub use self::findings::Finding;
+pub use self::report::{FaultCounts, Report};
+
+/// How long the effects have to stay the same at the end.
+const SETTLED: Duration = Duration::from_secs(1);
+/// How long the consumer may do nothing, besides what the broker waits before it delivers again.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// What to test, and how hard.
+#[derive(Clone, Debug)]
+pub struct Request {
     /// The command of the consumer.
-    pub command: &'a [OsString],
-    /// The environment variables with which it finds its database.
-    pub environment: Vec<(String, String)>,
-    /// The stream, which exists for this test.
-    pub stream: &'a TrialStream,
-    /// The events in order.
-    pub messages: &'a [OutboundMessage],
-    /// What the effects are compared with.
-    pub given: &'a [Given],
-    /// The consumer's database.
-    pub database: &'a SqlSession,
+    pub command: Vec<OsString>,
+    /// The command `waljet dispatch`, with the configuration of this process. It is needed for workers.
+    pub dispatcher: Vec<OsString>,
+    /// The database of the consumer.
+    pub database: ConnectOptions,
     /// A query that returns the id of the event of each effect, in order.
-    pub effects: &'a str,
-    /// How often it is killed in each way.
+    pub effects: String,
+    /// What the events are about.
+    pub kind: Kind,
+    /// How many events there are.
+    pub events: u32,
+    /// How many aggregates they belong to.
+    pub keys: u32,
+    /// How often each kind of kill happens, and about how often the database fails.
     pub kills: u32,
-    /// The same seed makes the same schedule.
-    pub seed: u64,
-    /// Who is told how far the test is.
-    pub reporter: &'a dyn Reporter,
+    /// How many processes of a worker run.
+    pub replicas: u32,
+    /// The same seed gives the same faults; `None` for a random one.
+    pub seed: Option<u64>,
 }
 
-/// The result of a test.
-#[derive(Debug)]
-pub struct Report {
-    /// What is wrong.
-    pub differences: Differences,
-    /// The rules that the consumer breaks.
-    pub findings: Vec<Finding>,
-    /// How many messages were delivered.
-    pub delivered: u64,
-    /// How often it was killed.
-    pub killed: u64,
-    /// For how long it was stopped.
-    pub stopped: Option<Duration>,
-    /// How many messages it did not process before it stopped working; 0 if it processed all.
-    pub left: u64,
+/// Runs the consumer until it has processed all events, or stops working. Removes the stream of the test in any case.
+///
+/// # Errors
+///
+/// The consumer cannot be tested: it does not start or does not read the stream, or a server does not answer.
+pub fn test_consumer<'a>(
+    relay: &'a RelayOptions,
+    request: &'a Request,
+    reporter: &'a dyn Reporter,
+    mut shutdown: Shutdown,
+) -> Job<'a, Report> {
+    Box::pin(async move {
+        let Request { keys, events, .. } = *request;
+        if keys > events {
+            let what = format!("--keys {keys}: expected at most as many as --events, which is {events}");
+            return Err(Failure::usage([halt(CONSUMER_TEST, what)]));
+        }
+        let seed = request.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
+        let events = Events::new(&relay.making(), &request.kind, events, keys, &mut fastrand::Rng::with_seed(seed))?;
+        let session = SqlSession::read_only(&request.database).await?;
+        // An invalid query must be reported before anything starts.
+        session.first_column("run the query of --effects", &request.effects).await?;
+        let database = DatabaseProxy::start(&request.database).await?;
+        let stream = TrialStream::create(&relay.nats, &relay.stream.stream, &relay.stream.subject_space).await?;
+        let test = Test { request, seed, events, session, database, stream, reporter };
+        let report = test.run(&mut shutdown).await;
+        let name = test.stream.name().to_owned();
+        if let Err(fault) = test.stream.remove().await {
+            reporter.remark(&format!("warning: stream {name:?} of this test is still there: {}", fault.summary()));
+        }
+        Ok(report?)
+    })
+}
+
+/// What a test has for as long as it runs.
+struct Test<'a> {
+    request: &'a Request,
+    seed: u64,
+    events: Events,
+    /// Reads the consumer's database directly.
+    session: SqlSession,
+    database: DatabaseProxy,
+    stream: TrialStream,
+    reporter: &'a dyn Reporter,
+}
+
+impl Test<'_> {
+    async fn run(&self, shutdown: &mut Shutdown) -> Result<Report, Fault> {
+        let report = match until_signal(run::test(self), shutdown).await? {
+            Outcome::Report(report) => report,
+            Outcome::Worker { subject } => workers::test(self, &subject, shutdown).await?,
+        };
+        if report.faults.database_failures == 0 && self.request.kills > 0 {
+            self.reporter.remark(
+                "warning: no failure of the database was tested; for that, the consumer has to connect to PGHOST and \
+                 PGPORT, or to DATABASE_URL, and sslmode must not require TLS",
+            );
+        }
+        Ok(report)
+    }
+
+    /// Returns the variables of a process that reaches the broker through the proxy at this port.
+    fn environment(&self, port: u16) -> Vec<(String, String)> {
+        let nats = [("NATS_URL", self.stream.url_at(port)), ("NATS_STREAM", self.stream.name().to_owned())];
+        let nats = nats.map(|(name, value)| (name.to_owned(), value));
+        self.database.environment().iter().cloned().chain(nats).collect()
+    }
+}
+
+/// Does the work, unless a signal comes first.
+async fn until_signal<T>(work: impl Future<Output = Result<T, Fault>>, shutdown: &mut Shutdown) -> Result<T, Fault> {
+    tokio::select! {
+        outcome = work => outcome,
+        () = shutdown.draining() => Err(halt(ABORTED, "a signal ended the test")),
+    }
 }

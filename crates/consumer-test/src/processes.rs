@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
@@ -11,6 +12,11 @@ use waljet_fault::Fault;
 
 use crate::error::CONSUMER_TEST;
 use waljet_job::halt;
+
+/// How often the consumer may end by itself without any event in between.
+const OWN_ENDS: u32 = 5;
+/// The pause before it is started again after it ended by itself.
+const AGAIN: Duration = Duration::from_millis(500);
 
 /// A process of the consumer, with all processes that it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +49,8 @@ impl Group {
 pub(super) struct Processes {
     running: JoinSet<(Group, io::Result<ExitStatus>)>,
     groups: Vec<Group>,
+    /// How often one ended by itself, and how many events had been delivered then.
+    own_ends: (u32, u64),
 }
 
 impl Processes {
@@ -82,6 +90,18 @@ impl Processes {
         group.kill();
         self.groups.retain(|other| *other != group);
         (group, how)
+    }
+
+    /// Waits a moment after a process has ended by itself. Fails if that happens again and again.
+    pub(super) async fn pause_after_own_end(&mut self, delivered: u64, how: &str) -> Result<(), Fault> {
+        let times = if self.own_ends.1 == delivered { self.own_ends.0 + 1 } else { 1 };
+        self.own_ends = (times, delivered);
+        if times >= OWN_ENDS {
+            let what = format!("the consumer ended by itself {times} times without having been given an event: {how}");
+            return Err(halt(CONSUMER_TEST, what).hint("read what it printed; it has to run until it is killed"));
+        }
+        tokio::time::sleep(AGAIN).await;
+        Ok(())
     }
 
     /// How many run.

@@ -9,35 +9,37 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::{interval, sleep, sleep_until};
 use waljet_fault::Fault;
-use waljet_jetstream::trial::Proxy;
-
-use super::injector::Injector;
-use super::processes::{Group, Processes};
-use super::schedule::{Injection, Schedule};
-use super::{Differences, Report, Test, findings};
-use crate::error::CONSUMER_TEST;
-use waljet_job::Progress;
 use waljet_job::halt;
+
+use crate::effects::{Differences, Effects};
+use crate::error::CONSUMER_TEST;
+use crate::findings::findings;
+use crate::injector::Injector;
+use crate::processes::{Group, Processes};
+use crate::report::{FaultCounts, Report};
+use crate::schedule::{Injection, Schedule};
+use crate::{PATIENCE, SETTLED, Test, proxy};
 
 /// How often the progress of the consumer is checked.
 const LOOK: Duration = Duration::from_millis(250);
-/// How long the effects have to stay the same at the end.
-const SETTLED: Duration = Duration::from_secs(1);
-/// How long the consumer may do nothing, besides what the broker waits before it delivers again.
-const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a process is stopped after the broker has given its message to another one.
 const OVERSLEPT: Duration = Duration::from_secs(2);
 /// How long a process is stopped if it never acknowledges. It may have a lease of its own.
 const LEASE: Duration = Duration::from_secs(20);
-/// How often it may end by itself without any message in between.
-const OWN_ENDS: u32 = 5;
-/// The pause before it is started again after it ended by itself.
-const AGAIN: Duration = Duration::from_millis(500);
 /// How long the broker may take to notice that the connection of a killed process is closed.
 const CLOSED: Duration = Duration::from_millis(50);
 
 /// What a consumer has to do to be tested.
 const READS: &str = "let it connect to the address in NATS_URL and read the stream that NATS_STREAM names";
+
+/// How the test of one process ends.
+pub(crate) enum Outcome {
+    Report(Report),
+    /// The program is a worker, which asks for events at this subject. Nothing was tested.
+    Worker {
+        subject: String,
+    },
+}
 
 /// A test under way.
 struct Run<'a> {
@@ -50,59 +52,49 @@ struct Run<'a> {
     stopped: Option<Duration>,
     /// Notified when the second part of the events may come.
     go_on: Arc<Notify>,
-    /// How often it ended by itself, and how many messages had been delivered then.
-    own_ends: (u32, u64),
-    /// The effects at the last check, and the time of the last change.
-    effects: Vec<String>,
+    effects: Effects<'a>,
+    /// When the consumer was last at work, or its effects changed.
     since: Instant,
-    progress: Box<dyn Progress>,
 }
 
-impl Test<'_> {
-    /// Runs the consumer until it has processed all events, or stops working.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be tested: it does not start or does not read the stream, or a server does not answer.
-    pub async fn run(&self) -> Result<Report, Fault> {
-        let mut random = fastrand::Rng::with_seed(self.seed);
-        let schedule = Schedule::new(self.messages.len() as u64, self.kills, &mut random);
-        let injector = Arc::new(Injector::new(schedule, random.f64(), self.stream.name()));
-        let proxy = Proxy::start(self.stream.address().to_owned(), injector.clone()).await?;
-        let mut environment = self.environment.clone();
-        environment.push(("NATS_URL".to_owned(), self.stream.url_at(proxy.port())));
-        environment.push(("NATS_STREAM".to_owned(), self.stream.name().to_owned()));
-        let mut run = Run {
-            test: self,
-            environment,
-            injector,
-            processes: Processes::default(),
-            sleeper: None,
-            stopped: None,
-            go_on: Arc::new(Notify::new()),
-            own_ends: (0, 0),
-            effects: Vec::new(),
-            since: Instant::now(),
-            progress: self.reporter.begin("test-consumer"),
-        };
-        run.start()?;
-        run.await_reader().await?;
-        let (given, left) = if self.stream.progress().await?.acknowledges {
-            (self.given, run.until_idle().await?)
-        } else {
-            (&self.given[..run.in_parts().await?], 0)
-        };
-        let differences = Differences::between(given, &run.effects);
-        let state = run.injector.state();
-        let findings = findings(&differences, given, &state.injected, left);
-        let (delivered, killed) = (state.delivered, state.killed);
-        Ok(Report { differences, findings, delivered, killed, stopped: run.stopped, left })
+/// Runs the consumer until it has processed all events, or stops working.
+pub(crate) async fn test(test: &Test<'_>) -> Result<Outcome, Fault> {
+    let mut random = fastrand::Rng::with_seed(test.seed);
+    let schedule = Schedule::new(test.request.events.into(), test.request.kills, &mut random);
+    let injector = Arc::new(Injector::new(schedule, random.f64(), test.stream.name(), test.database.faults().clone()));
+    let proxy = proxy::start(test.stream.address(), injector.clone()).await?;
+    let mut run = Run {
+        test,
+        environment: test.environment(proxy.port()),
+        injector,
+        processes: Processes::default(),
+        sleeper: None,
+        stopped: None,
+        go_on: Arc::new(Notify::new()),
+        effects: Effects::new(test),
+        since: Instant::now(),
+    };
+    run.start()?;
+    if let Some(subject) = run.await_reader().await? {
+        return Ok(Outcome::Worker { subject });
     }
+    let (given, unprocessed) = if test.stream.progress().await?.acknowledges {
+        (&test.events.given[..], run.until_idle().await?)
+    } else {
+        (&test.events.given[..run.in_parts().await?], 0)
+    };
+    let differences = Differences::between(given, run.effects.ids());
+    let state = run.injector.state();
+    let findings = findings(&differences, given, &state.injected, unprocessed);
+    let stopped_seconds = run.stopped.map(|time| time.as_secs());
+    let faults =
+        FaultCounts { delivered: state.delivered, killed: state.killed, stopped_seconds, database_failures: 0 };
+    Ok(Outcome::Report(Report { unprocessed, ..Report::new(test, faults, differences, findings) }))
 }
 
 impl Run<'_> {
     fn start(&mut self) -> Result<(), Fault> {
-        let group = self.processes.start(self.test.command, &self.environment)?;
+        let group = self.processes.start(&self.test.request.command, &self.environment)?;
         let mut state = self.injector.state();
         state.groups.push(group);
         state.schedule.paused = self.sleeper.is_some();
@@ -111,10 +103,14 @@ impl Run<'_> {
     }
 
     /// Waits until the consumer reads the stream. A consumer that reads only new events would miss earlier ones.
-    async fn await_reader(&mut self) -> Result<(), Fault> {
+    /// Returns the subject of its requests if it is a worker.
+    async fn await_reader(&mut self) -> Result<Option<String>, Fault> {
         let end = Instant::now() + PATIENCE;
         while self.test.stream.progress().await?.consumers == 0 {
             self.check_refusal()?;
+            if let Some(subject) = self.injector.state().work_subject.take() {
+                return Ok(Some(subject));
+            }
             if Instant::now() > end {
                 let name = self.test.stream.name();
                 let what = format!("the consumer has not begun to read stream {name:?} within {PATIENCE:?}");
@@ -125,12 +121,12 @@ impl Run<'_> {
                 () = sleep(LOOK / 5) => {}
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Publishes the events, and returns how many messages are left when the consumer does nothing any more.
     async fn until_idle(&mut self) -> Result<u64, Fault> {
-        let (stream, messages) = (self.test.stream, self.test.messages);
+        let (stream, messages) = (&self.test.stream, &self.test.events.messages);
         let (injector, go_on) = (self.injector.clone(), self.go_on.clone());
         let (first, second) = messages.split_at(injector.state().schedule.first_part().min(messages.len()));
         let mut publishing = pin!(async {
@@ -199,25 +195,20 @@ impl Run<'_> {
             (before > state.groups.len(), state.delivered)
         };
         if own {
-            let times = if self.own_ends.1 == delivered { self.own_ends.0 + 1 } else { 1 };
-            self.own_ends = (times, delivered);
-            if times >= OWN_ENDS {
-                let what =
-                    format!("the consumer ended by itself {times} times without having been given an event: {how}");
-                let hint = "read what it printed; it has to run until it is killed";
-                return Err(halt(CONSUMER_TEST, what).hint(hint));
-            }
-            sleep(AGAIN).await;
+            self.processes.pause_after_own_end(delivered, &how).await?;
         }
         if self.processes.count() > 0 {
             return Ok(());
         }
+        // To end is a right answer to an outage. The next process must be able to start.
+        self.test.database.faults().end_outage();
+        self.injector.state().abandon();
         self.release().await?;
         self.start()
     }
 
-    /// Asks the broker to deliver the messages of killed processes again at once. This saves time, and only happens if each consumer has one
-    /// message at a time: then no other message can overtake while the broker waits for the acknowledgement.
+    /// Asks the broker to deliver the messages of ended processes again at once. This saves time, and only happens if
+    /// each consumer has one message at a time: then no other message can overtake meanwhile.
     async fn release(&mut self) -> Result<(), Fault> {
         let abandoned = std::mem::take(&mut self.injector.state().abandoned);
         if abandoned.is_empty() || !self.test.stream.progress().await?.one_at_a_time {
@@ -225,15 +216,15 @@ impl Run<'_> {
         }
         sleep(CLOSED).await;
         for delivery in &abandoned {
-            self.test.stream.deliver_again(delivery).await?;
+            self.test.stream.deliver_again(&delivery.subject).await?;
         }
         Ok(())
     }
 
-    /// Checks the progress of the consumer. Returns the number of unprocessed messages if the consumer has stopped working.
+    /// Checks the progress of the consumer. Returns how many messages are left if it has stopped working.
     async fn look(&mut self, published: bool) -> Result<Option<u64>, Fault> {
         let progress = self.test.stream.progress().await?;
-        let all = self.test.messages.len() as u64;
+        let all = self.test.request.events.into();
         let (acknowledged, last) = {
             let state = self.injector.state();
             (state.schedule.done(), state.last)
@@ -245,14 +236,14 @@ impl Run<'_> {
             self.go_on.notify_one();
         }
         let is_idle = is_done && published || self.sleeper.is_none() && last.elapsed() > patience;
-        self.progress.show(acknowledged.min(all), all);
+        self.effects.progress.show(acknowledged.min(all), all);
         if !is_idle {
             self.since = Instant::now();
             return Ok(None);
         }
-        let effects = self.test.database.first_column("read the effects", self.test.effects).await?;
-        if effects != self.effects {
-            self.effects = effects;
+        let before = self.effects.ids().len();
+        self.effects.read().await?;
+        if self.effects.ids().len() != before {
             self.since = Instant::now();
         }
         Ok((self.since.elapsed() >= SETTLED).then_some(progress.open))

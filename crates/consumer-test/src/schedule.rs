@@ -4,7 +4,7 @@ use std::collections::{HashSet, VecDeque};
 
 /// What is done to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Injection {
+pub(crate) enum Injection {
     /// Killed while it works on an event.
     KillAtWork,
     /// Killed when it acknowledges an event, and the broker does not learn of it.
@@ -13,6 +13,21 @@ pub enum Injection {
     KillAfterAck,
     /// Stopped while it works on an event, for longer than the broker waits for the acknowledgement.
     Stop,
+    /// Its database is unavailable when it gets an event.
+    Outage,
+    /// It loses the connection to its database when it commits.
+    FailedCommit,
+}
+
+impl Injection {
+    /// Whether the database fails, and the process is left alone.
+    pub(crate) fn is_of_database(self) -> bool {
+        matches!(self, Self::Outage | Self::FailedCommit)
+    }
+
+    fn needs_ack(self) -> bool {
+        matches!(self, Self::KillBeforeAck | Self::KillAfterAck)
+    }
 }
 
 /// The ways to kill it.
@@ -44,9 +59,10 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Distributes this number of kills of each kind, and one stop, over the events.
+    /// Distributes this number of kills of each kind, about as many failures of the database, and one stop.
     pub(crate) fn new(events: u64, kills: u32, random: &mut fastrand::Rng) -> Self {
-        let mut faults: Vec<Injection> = KILLS.into_iter().flat_map(|kill| (0..kills).map(move |_| kill)).collect();
+        let mut faults = KILLS.repeat(kills as usize);
+        faults.extend([Injection::Outage, Injection::FailedCommit].repeat(kills.div_ceil(2) as usize));
         random.shuffle(&mut faults);
         // In the middle, so that there is something left to do for the process that wakes up.
         faults.insert(faults.len() / 2, Injection::Stop);
@@ -61,7 +77,7 @@ impl Schedule {
         if self.acknowledged.contains(&(consumer.to_owned(), sequence)) {
             return None;
         }
-        self.take(sequence, |fault| matches!(fault, Injection::KillAtWork | Injection::Stop))
+        self.take(sequence, |fault| !fault.needs_ack())
     }
 
     /// Returns what to do with an acknowledgement.
@@ -69,15 +85,23 @@ impl Schedule {
         if !self.acknowledged.insert((consumer.to_owned(), sequence)) {
             return Ack::Pass;
         }
-        let fault = self.take(sequence, |fault| matches!(fault, Injection::KillBeforeAck | Injection::KillAfterAck));
+        let fault = self.take(sequence, Injection::needs_ack);
         fault.map_or(Ack::Again, Ack::Inject)
     }
 
-    /// Takes all faults for a consumer that never acknowledges: one for each part of the events. The part after the stop has none, nor has the last.
+    /// Records an acknowledgement that passes in any case.
+    pub(crate) fn pass(&mut self, consumer: &str, sequence: u64) -> Ack {
+        self.acknowledged.insert((consumer.to_owned(), sequence));
+        Ack::Pass
+    }
+
+    /// Takes all faults for a consumer that never acknowledges: one for each part of the events. The part after the
+    /// stop has none, nor has the last.
     pub(crate) fn take_for_parts(&mut self) -> Vec<Option<Injection>> {
-        let parts = |(_, fault)| match fault {
+        let parts = |(_, fault): (u64, Injection)| match fault {
             Injection::Stop => vec![Some(fault), None],
-            _ => vec![Some(Injection::KillAtWork)],
+            _ if fault.needs_ack() => vec![Some(Injection::KillAtWork)],
+            _ => vec![Some(fault)],
         };
         self.due.drain(..).flat_map(parts).chain([None]).collect()
     }
@@ -113,7 +137,7 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(seed);
             let (events, kills) = (random.u64(100..1000), random.u32(0..10));
             let mut schedule = Schedule::new(events, kills, &mut random);
-            assert_eq!(schedule.due.len(), 3 * kills as usize + 1);
+            assert_eq!(schedule.due.len(), (3 * kills + 2 * kills.div_ceil(2) + 1) as usize);
             assert!(schedule.first_part() > FOR_SUCCESSOR);
             let (mut seen, mut twice) = (Vec::new(), 0);
             for sequence in 1..=events {

@@ -34,6 +34,7 @@ async fn python_consumers_that_are_wrong_on_purpose_are_found() -> Result<()> {
     try_join!(
         breaks(&rig, &run, ("acknowledges_first", 2), "lost", "commit-before-acknowledge"),
         breaks(&rig, &run, ("marks_apart", 5), "lost", "one-transaction"),
+        breaks(&rig, &run, ("logs_errors", 1), "lost", "no-acknowledgement-after-error"),
         breaks(&rig, &run, ("forgets_position", 0), "duplicated", "first-time-only"),
         breaks(&rig, &run, ("several_at_once", 0), "reordered", "one-after-the-other")
     )?;

@@ -1,16 +1,15 @@
-//! Tests a consumer that keeps its position in the database and never acknowledges, as the crate `waljet-consumer` does.
+//! Tests a consumer that keeps its position in the database and never acknowledges, as `waljet-consumer` does.
 //!
-//! Such a consumer reads far ahead, so messages do not show what it works on. It gets the events in parts instead, and each fault comes
-//! with the first effect of a part.
+//! Such a consumer reads far ahead, so messages do not show what it works on. It gets the events in parts instead, and
+//! each fault comes with the first effect of a part.
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use waljet_fault::Fault;
 
-use super::{PATIENCE, Run, SETTLED};
-use crate::schedule::Injection;
+use super::Run;
+use crate::{PATIENCE, SETTLED};
 
 /// The pause between two queries of the effects. A part must not be finished within it.
 const POLL: Duration = Duration::from_millis(2);
@@ -20,7 +19,7 @@ const SLOW_POLL: Duration = Duration::from_millis(100);
 impl Run<'_> {
     /// Returns how many events were published: all, unless the effects of some did not appear.
     pub(super) async fn in_parts(&mut self) -> Result<usize, Fault> {
-        let (stream, messages) = (self.test.stream, self.test.messages);
+        let (stream, messages) = (&self.test.stream, &self.test.events.messages);
         let faults = self.injector.state().schedule.take_for_parts();
         let mut published = 0;
         for (number, fault) in faults.iter().enumerate() {
@@ -28,10 +27,12 @@ impl Run<'_> {
             let is_working = async {
                 let Some(fault) = *fault else { return Ok(true) };
                 let is_working = self.await_effects(end.min(published + 1), POLL).await?;
-                self.inject(fault).await?;
-                if fault != Injection::Stop {
-                    self.await_restart().await?;
+                if fault.is_of_database() {
+                    self.injector.fail_database(fault);
+                } else {
+                    self.inject(fault).await?;
                 }
+                self.await_restart().await?;
                 Ok(is_working)
             };
             let ((), is_working) = tokio::try_join!(stream.publish(&messages[published..end]), is_working)?;
@@ -53,14 +54,10 @@ impl Run<'_> {
 
     /// Waits until so many events of the test have an effect. Returns false if the consumer makes no more progress.
     async fn await_effects(&mut self, expected: usize, pause: Duration) -> Result<bool, Fault> {
-        let given = self.test.given;
         let (mut most, mut since) = (0, Instant::now());
         loop {
             self.check_refusal()?;
-            self.effects = self.test.database.first_column("read the effects", self.test.effects).await?;
-            let effects: HashSet<&String> = self.effects.iter().collect();
-            let count = given.iter().filter(|event| effects.contains(&event.id)).count();
-            self.progress.show(count as u64, given.len() as u64);
+            let count = self.effects.read().await?;
             if count > most || self.sleeper.is_some() {
                 (most, since) = (count, Instant::now());
             }
@@ -71,9 +68,9 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until the killed processes have ended, and a new one is started.
+    /// Waits until the killed processes have ended, a new one is started, and the database is back.
     async fn await_restart(&mut self) -> Result<(), Fault> {
-        while self.injector.state().groups.is_empty() {
+        while self.injector.state().groups.is_empty() || self.test.database.faults().is_down() {
             self.supervise(POLL).await?;
         }
         Ok(())

@@ -29,7 +29,7 @@ pub(super) struct NotNats;
 impl Frames {
     /// Returns the next frame, if it is complete.
     pub(super) fn next(&mut self) -> Result<Option<Frame>, NotNats> {
-        let Some(end) = memchr::memchr(b'\n', &self.buffer) else {
+        let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') else {
             return if self.buffer.len() > LONGEST_LINE { Err(NotNats) } else { Ok(None) };
         };
         let line = self.buffer[..end].trim_ascii_end();
@@ -60,14 +60,10 @@ fn payload(line: &str) -> Result<Option<usize>, NotNats> {
 }
 
 impl Frame {
-    /// Returns what a client publishes: its subject, and the payload if the message has no headers.
+    /// Returns what a client publishes: its subject and its payload.
     pub(super) fn published(&self) -> Option<(&str, &[u8])> {
         let (operation, mut words) = self.words()?;
-        match operation {
-            "PUB" => Some((words.next()?, self.payload())),
-            "HPUB" => Some((words.next()?, &[])),
-            _ => None,
-        }
+        operation.ends_with("PUB").then_some((words.next()?, self.payload()?))
     }
 
     /// Returns the reply subject of a message that a client publishes.
@@ -107,9 +103,13 @@ impl Frame {
         Some((known, words))
     }
 
-    fn payload(&self) -> &[u8] {
-        let start = memchr::memchr(b'\n', &self.bytes).map_or(self.bytes.len(), |end| end + 1);
-        self.bytes.get(start..self.bytes.len().saturating_sub(2)).unwrap_or_default()
+    /// Returns the payload of a message, without its headers.
+    pub(super) fn payload(&self) -> Option<&[u8]> {
+        let (operation, mut words) = self.words()?;
+        let total: usize = words.next_back()?.parse().ok()?;
+        let headers = if operation.starts_with('H') { words.next_back()?.parse().ok()? } else { 0 };
+        let end = self.bytes.len().checked_sub(2)?;
+        self.bytes.get(end.checked_sub(total.checked_sub(headers)?)?..end)
     }
 }
 
@@ -126,7 +126,8 @@ mod tests {
     use super::*;
 
     const TALK: &str = "INFO {\"a\": 1}\r\nCONNECT {}\r\nPING\r\npub a.b 2\r\n\r\n\r\nPUB $JS.ACK.x inbox 4\r\n+ACK\r\n\
-                        HPUB c 12 14\r\nNATS/1.0\r\n\r\nhi\r\nMSG s 1 2\r\nhi\r\nMSG s 1 r 0\r\n\r\nHMSG s 1 r.2 12 12\r\nNATS/1.0\r\n\r\n\r\n";
+                        HPUB c 12 14\r\nNATS/1.0\r\n\r\nhi\r\nMSG s 1 2\r\nhi\r\n\
+                        MSG s 1 r 0\r\n\r\nHMSG s 1 r.2 12 12\r\nNATS/1.0\r\n\r\n\r\n";
 
     fn frames(pieces: impl IntoIterator<Item = Vec<u8>>) -> Vec<Frame> {
         let mut frames = Frames::default();
@@ -145,7 +146,7 @@ mod tests {
     fn each_frame_says_what_it_is_about() {
         let found = frames([TALK.as_bytes().to_vec()]);
         let published: Vec<_> = found.iter().filter_map(Frame::published).collect();
-        assert_eq!(published, [("a.b", &b"\r\n"[..]), ("$JS.ACK.x", b"+ACK"), ("c", b"")]);
+        assert_eq!(published, [("a.b", &b"\r\n"[..]), ("$JS.ACK.x", b"+ACK"), ("c", b"hi")]);
         assert_eq!(found.iter().filter_map(Frame::reply).collect::<Vec<_>>(), ["r", "r.2"]);
         assert_eq!(found.iter().filter_map(Frame::info).collect::<Vec<_>>(), ["{\"a\": 1}"]);
         assert_eq!(frames([publish("a", "-NAK").to_vec()])[0].published(), Some(("a", &b"-NAK"[..])));

@@ -1,25 +1,32 @@
-//! Forwards all data between a consumer and the broker, except acknowledgements: an [`Interference`] decides about them.
+//! Forwards all data between a consumer and the broker. An [`Interference`] sees events pass, and decides about
+//! acknowledgements and the answers of workers.
+
+mod frames;
+mod subjects;
+mod tasks;
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use waljet_fault::Fault;
 
-use crate::error;
-use crate::trial::frames::{Frame, Frames, NotNats, publish};
-use crate::trial::place::{Delivery, read_stream};
+use self::frames::{Frame, Frames, NotNats, publish};
+use self::subjects::read_stream;
+use crate::listener::Listener;
+
+pub(crate) use self::subjects::Delivery;
+pub(crate) use self::tasks::{Task, TaskAnswer};
 
 /// Asks the broker to deliver a message again.
 const AGAIN: &str = "-NAK";
 
 /// The decision about an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub(crate) enum Answer {
     /// It is forwarded.
     Pass,
     /// The broker is asked to deliver the message once more.
@@ -29,60 +36,33 @@ pub enum Answer {
 }
 
 /// Decides about messages that pass the proxy. It must return at once, because the connection waits for it.
-pub trait Interference: Send + Sync + 'static {
-    /// Called when a message is delivered to a consumer.
-    fn delivered(&self, delivery: &Delivery);
+pub(crate) trait Interference: Send + Sync + 'static {
+    /// Called before a consumer gets a message of the stream.
+    fn delivered(&self, _: &Delivery) {}
     /// Decides about an acknowledgement.
-    fn acknowledged(&self, delivery: &Delivery) -> Answer;
+    fn acknowledged(&self, _: &Delivery) -> Answer {
+        Answer::Pass
+    }
     /// Whether a consumer may read this stream; if not, its connection is closed.
-    fn may_read(&self, stream: &str) -> bool;
+    fn may_read(&self, _stream: &str) -> bool {
+        true
+    }
+    /// Called before a worker gets tasks.
+    fn assigned(&self, _: Vec<Task>) {}
+    /// Decides about the request of a worker.
+    fn requested(&self, _subject: &str, _: &[TaskAnswer]) -> Answer {
+        Answer::Pass
+    }
 }
 
-/// A proxy on a free port of this machine. When it is dropped, the port and all connections are closed.
-#[derive(Debug)]
-pub struct Proxy {
-    port: u16,
-    _accepting: JoinSet<()>,
-}
-
-impl Proxy {
-    /// Listens on a free port of this machine, and connects each client to the broker at `upstream` (`host:port`).
-    ///
-    /// # Errors
-    ///
-    /// No port is free.
-    pub async fn start(upstream: String, interference: Arc<dyn Interference>) -> Result<Self, Fault> {
-        let failed =
-            |cause| Fault::new(error::OPTIONS, "listen on a port of this machine for the consumer").cause(cause);
-        let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(failed)?;
-        let port = listener.local_addr().map_err(failed)?.port();
-        let mut accepting = JoinSet::new();
-        accepting.spawn(async move {
-            let mut connections = JoinSet::new();
-            loop {
-                tokio::select! {
-                    accepted = listener.accept() => {
-                        // An error means that the client has disconnected again, or that the process has no free file descriptor.
-                        let Ok((client, _)) = accepted else { continue };
-                        let (upstream, interference) = (upstream.clone(), Arc::clone(&interference));
-                        connections.spawn(async move {
-                            if let Err(error) = serve(client, &upstream, &*interference).await {
-                                tracing::debug!(%error, "connection of the consumer ended");
-                            }
-                        });
-                    }
-                    Some(_) = connections.join_next() => {}
-                }
-            }
-        });
-        Ok(Self { port, _accepting: accepting })
-    }
-
-    /// Returns the port to connect to.
-    #[must_use]
-    pub fn port(&self) -> u16 {
-        self.port
-    }
+/// Listens on a free port of this machine, and connects each client to the broker at `upstream` (`host:port`).
+pub(crate) async fn start(upstream: &str, interference: Arc<dyn Interference>) -> Result<Listener, Fault> {
+    let upstream = upstream.to_owned();
+    Listener::start(move |client| {
+        let (upstream, interference) = (upstream.clone(), interference.clone());
+        async move { serve(client, &upstream, &*interference).await }
+    })
+    .await
 }
 
 /// Serves one client until either side closes the connection.
@@ -123,7 +103,11 @@ fn from_consumer(frame: Frame, interference: &dyn Interference) -> Option<Bytes>
             Answer::Withhold => None,
         };
     }
-    let allowed = read_stream(subject).is_none_or(|stream| interference.may_read(stream));
+    let allowed = if subject.starts_with(tasks::WORK_SUBJECTS) {
+        interference.requested(subject, &tasks::answers(payload)) != Answer::Withhold
+    } else {
+        read_stream(subject).is_none_or(|stream| interference.may_read(stream))
+    };
     allowed.then_some(frame.bytes)
 }
 
@@ -140,6 +124,8 @@ fn from_broker(frame: Frame, interference: &dyn Interference) -> Bytes {
         interference.delivered(&delivery);
     } else if let Some(info) = frame.info().and_then(alone) {
         return info;
+    } else if let Some(tasks) = frame.payload().map(tasks::tasks).filter(|tasks| !tasks.is_empty()) {
+        interference.assigned(tasks);
     }
     frame.bytes
 }
@@ -159,7 +145,6 @@ mod tests {
     struct Fixed(Answer);
 
     impl Interference for Fixed {
-        fn delivered(&self, _: &Delivery) {}
         fn acknowledged(&self, delivery: &Delivery) -> Answer {
             assert_eq!(delivery.sequence, 7);
             self.0

@@ -2,15 +2,15 @@
 
 /// The delivery of a message to a consumer, parsed from the reply subject.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Delivery {
+pub(crate) struct Delivery {
     /// The stream.
-    pub stream: String,
+    pub(crate) stream: String,
     /// The broker's consumer.
-    pub consumer: String,
+    pub(crate) consumer: String,
     /// Its sequence in the stream.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// The subject on which it is acknowledged. Each delivery of the message has a different one.
-    pub subject: String,
+    pub(crate) subject: String,
 }
 
 impl Delivery {

@@ -1,0 +1,236 @@
+//! A proxy between the consumer and its database, which makes the database fail for this consumer only.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
+use waljet_fault::Fault;
+use waljet_postgres::ConnectOptions;
+
+use crate::listener::Listener;
+
+/// How long an outage lasts at most. It outlasts a few quick retries.
+const OUTAGE: Duration = Duration::from_secs(2);
+/// The calls that mark an event. A connection that has sent one has the transactions that count.
+const MARKS: [&[u8]; 3] = [b"waljet.first_time", b"waljet.claim", b"waljet.begin_event"];
+/// The values of `sslmode` with which clients may compare the host's name with the certificate.
+const VERIFYING: [&str; 3] = ["require", "verify-ca", "verify-full"];
+/// The characters that need no encoding in a part of a URL.
+const PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// The variables of libpq, by name.
+type Variables = BTreeMap<&'static str, String>;
+
+/// The consumer's way to its database.
+#[derive(Debug)]
+pub(crate) struct DatabaseProxy {
+    environment: Vec<(String, String)>,
+    faults: Arc<DatabaseFaults>,
+    /// `None` if the consumer has to connect directly.
+    _listener: Option<Listener>,
+}
+
+impl DatabaseProxy {
+    /// Listens on a free port of this machine.
+    pub(crate) async fn start(database: &ConnectOptions) -> Result<Self, Fault> {
+        let mut variables: Variables = database.environment()?.into_iter().collect();
+        let faults = Arc::new(DatabaseFaults::default());
+        let variable = |name| variables.get(name).cloned().unwrap_or_default();
+        let mut listener = None;
+        if !VERIFYING.contains(&&*variable("PGSSLMODE")) {
+            let (host, port, faults) = (variable("PGHOST"), variable("PGPORT"), faults.clone());
+            let serve = move |client| serve(client, (host.clone(), port.clone()), faults.clone());
+            let port = listener.insert(Listener::start(serve).await?).port();
+            variables.extend([("PGHOST", "127.0.0.1".to_owned()), ("PGPORT", port.to_string())]);
+        }
+        Ok(Self { environment: with_url(variables), faults, _listener: listener })
+    }
+
+    /// Returns the variables by which the consumer finds its database.
+    pub(crate) fn environment(&self) -> &[(String, String)] {
+        &self.environment
+    }
+
+    pub(crate) fn faults(&self) -> &Arc<DatabaseFaults> {
+        &self.faults
+    }
+}
+
+/// Adds `DATABASE_URL`, for clients that take a URL.
+pub(crate) fn with_url(mut variables: Variables) -> Vec<(String, String)> {
+    let part = |name| utf8_percent_encode(variables.get(name).map_or("", String::as_str), PART).to_string();
+    let [user, password, host, port, database] = ["PGUSER", "PGPASSWORD", "PGHOST", "PGPORT", "PGDATABASE"].map(part);
+    let password = if password.is_empty() { password } else { format!(":{password}") };
+    variables.insert("DATABASE_URL", format!("postgres://{user}{password}@{host}:{port}/{database}"));
+    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// The switches of the proxy.
+#[derive(Debug, Default)]
+pub(crate) struct DatabaseFaults {
+    state: Mutex<State>,
+    /// Each change closes all connections.
+    outages: watch::Sender<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    outage_ends: Option<Instant>,
+    /// Whether the last outage has closed or refused a connection.
+    outage_was_noticed: bool,
+    fails_commit: bool,
+    count: u64,
+}
+
+impl DatabaseFaults {
+    /// Closes all connections, and refuses new ones for a while.
+    pub(crate) fn begin_outage(&self) {
+        let mut state = self.state();
+        (state.outage_ends, state.outage_was_noticed) = (Some(Instant::now() + OUTAGE), false);
+        self.outages.send_replace(());
+    }
+
+    /// Accepts connections again.
+    pub(crate) fn end_outage(&self) {
+        self.state().outage_ends = None;
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        self.state().outage_ends.is_some_and(|end| end > Instant::now())
+    }
+
+    /// Closes the next connection that commits a marked event, before the server gets the `COMMIT`. The proxy does not
+    /// see one inside of TLS.
+    pub(crate) fn fail_next_commit(&self) {
+        self.state().fails_commit = true;
+    }
+
+    /// Returns how many failures have reached the consumer.
+    pub(crate) fn count(&self) -> u64 {
+        self.state().count
+    }
+
+    fn count_outage(&self) {
+        let mut state = self.state();
+        state.count += u64::from(!std::mem::replace(&mut state.outage_was_noticed, true));
+    }
+
+    fn takes_commit(&self) -> bool {
+        let mut state = self.state();
+        let fails = std::mem::take(&mut state.fails_commit);
+        state.count += u64::from(fails);
+        fails
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Serves one client until either side closes the connection, or a fault does.
+async fn serve(client: TcpStream, (host, port): (String, String), faults: Arc<DatabaseFaults>) -> io::Result<()> {
+    let mut outages = faults.outages.subscribe();
+    let connection = async {
+        client.set_nodelay(true)?;
+        if host.starts_with('/') {
+            return forward(client, UnixStream::connect(format!("{host}/.s.PGSQL.{port}")).await?, &faults).await;
+        }
+        let server = TcpStream::connect((&*host, port.parse().map_err(io::Error::other)?)).await?;
+        server.set_nodelay(true)?;
+        forward(client, server, &faults).await
+    };
+    if !faults.is_down() {
+        tokio::select! {
+            // Nothing passes after an outage has begun.
+            biased;
+            _ = outages.changed() => {}
+            ended = connection => return ended,
+        }
+    }
+    faults.count_outage();
+    Ok(())
+}
+
+async fn forward(client: TcpStream, server: impl AsyncRead + AsyncWrite, faults: &DatabaseFaults) -> io::Result<()> {
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_server, mut to_server) = tokio::io::split(server);
+    let requests = async {
+        let (mut bytes, mut marks_events) = (Vec::with_capacity(16 << 10), false);
+        while from_client.read_buf(&mut bytes).await? > 0 {
+            marks_events = marks_events || MARKS.iter().any(|mark| contains(&bytes, mark));
+            if marks_events && commits(&bytes) && faults.takes_commit() {
+                break;
+            }
+            to_server.write_all(&bytes).await?;
+            bytes.clear();
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = requests => ended,
+        ended = tokio::io::copy(&mut from_server, &mut to_client) => ended.map(drop),
+    }
+}
+
+/// Whether the bytes have the statement `COMMIT`. A wrong answer only moves a fault to another moment.
+fn commits(bytes: &[u8]) -> bool {
+    contains(bytes, b"commit\0") || contains(bytes, b"commit;")
+}
+
+fn contains(bytes: &[u8], text: &[u8]) -> bool {
+    bytes.windows(text.len()).any(|window| window.eq_ignore_ascii_case(text))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    fn variable<'a>(environment: &'a [(String, String)], name: &str) -> &'a str {
+        &environment.iter().find(|(known, _)| known == name).unwrap().1
+    }
+
+    #[tokio::test]
+    async fn a_client_that_may_verify_the_certificate_connects_directly() {
+        let url = "postgres://us%40er:p%2Fw@db.example:5433/my%20shop";
+        let proxy = DatabaseProxy::start(&ConnectOptions::parse(&format!("{url}?sslmode=verify-full")).unwrap()).await;
+        assert_eq!(variable(proxy.unwrap().environment(), "DATABASE_URL"), url);
+    }
+
+    /// Returns whether the text comes back.
+    async fn echoes(client: &mut TcpStream, text: &str) -> bool {
+        let mut answer = vec![0; text.len()];
+        client.write_all(text.as_bytes()).await.is_ok() && client.read_exact(&mut answer).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn an_outage_closes_all_connections_and_a_failed_commit_only_that_of_the_event() {
+        let echo = |mut client: TcpStream| async move {
+            let (mut from, mut to) = client.split();
+            tokio::io::copy(&mut from, &mut to).await.map(drop)
+        };
+        let server = Listener::start(echo).await.unwrap();
+        let database = ConnectOptions::parse(&format!("postgres://a:b@127.0.0.1:{}/c", server.port())).unwrap();
+        let proxy = DatabaseProxy::start(&database).await.unwrap();
+        let address = format!("127.0.0.1:{}", variable(proxy.environment(), "PGPORT"));
+        let connect = async || TcpStream::connect(&address).await.unwrap();
+        let (mut marking, mut other, faults) = (connect().await, connect().await, proxy.faults());
+
+        faults.fail_next_commit();
+        assert!(echoes(&mut other, "COMMIT\0").await);
+        assert!(echoes(&mut marking, "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT waljet.claim('1')\0").await);
+        assert!(!echoes(&mut marking, "CLOSE waljet_guard; COMMIT\0").await);
+        assert!(echoes(&mut other, "SELECT 1\0").await);
+
+        faults.begin_outage();
+        assert!(!echoes(&mut other, "SELECT 1\0").await);
+        faults.end_outage();
+        assert!(echoes(&mut connect().await, "SELECT waljet.first_time('a', 'b'); COMMIT\0").await);
+        assert_eq!(faults.count(), 2);
+    }
+}

@@ -1,0 +1,183 @@
+//! Tests a worker in several replicas, behind a dispatcher.
+//!
+//! The events come in parts, each with one fault. So a fault meets all replicas at work, however long they take to
+//! start.
+
+mod dispatcher;
+mod replicas;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use waljet_fault::Fault;
+use waljet_job::{Shutdown, halt};
+
+use self::dispatcher::Dispatcher;
+use self::replicas::{Replicas, WorkerFault, plan};
+use crate::effects::{Differences, Effects};
+use crate::error::CONSUMER_TEST;
+use crate::findings::findings_for_workers;
+use crate::listener::Listener;
+use crate::processes::Processes;
+use crate::report::{FaultCounts, Report};
+use crate::{PATIENCE, SETTLED, Test, proxy, until_signal};
+
+/// How often the test looks at the workers and their effects.
+const LOOK: Duration = Duration::from_millis(50);
+/// How long a worker is stopped at least. After 6 s, the dispatcher gives its events to others.
+const STOP: Duration = Duration::from_secs(7);
+
+/// Tests the worker that sends its requests to this subject. Removes its consumer in any case.
+pub(crate) async fn test(test: &Test<'_>, subject: &str, shutdown: &mut Shutdown) -> Result<Report, Fault> {
+    let mut dispatcher = Dispatcher::start(test, subject).await?;
+    let report =
+        until_signal(async { Run::start(test, &mut dispatcher).await?.through_faults().await }, shutdown).await;
+    if let Err(fault) = dispatcher.remove_consumers().await {
+        test.reporter.remark(&format!("warning: the consumer of this test is still there: {}", fault.summary()));
+    }
+    report
+}
+
+/// A test under way.
+struct Run<'a> {
+    test: &'a Test<'a>,
+    dispatcher: &'a mut Dispatcher,
+    replicas: Arc<Replicas>,
+    /// Each replica has its own proxy, which tells its tasks from those of the others.
+    proxies: Vec<Listener>,
+    processes: Processes,
+    effects: Effects<'a>,
+    /// How many events are in the stream.
+    published: usize,
+    stopped: Option<Duration>,
+}
+
+impl<'a> Run<'a> {
+    async fn start(test: &'a Test<'a>, dispatcher: &'a mut Dispatcher) -> Result<Self, Fault> {
+        let count = test.request.replicas as usize;
+        let mut run = Self {
+            test,
+            dispatcher,
+            replicas: Arc::new(Replicas::new(count, test.database.faults().clone())),
+            proxies: Vec::new(),
+            processes: Processes::default(),
+            effects: Effects::new(test),
+            published: 0,
+            stopped: None,
+        };
+        for number in 0..count {
+            run.proxies.push(proxy::start(test.stream.address(), run.replicas.observer(number)).await?);
+            run.start_replica(number)?;
+        }
+        Ok(run)
+    }
+
+    fn start_replica(&mut self, number: usize) -> Result<(), Fault> {
+        let environment = self.test.environment(self.proxies[number].port());
+        self.replicas.state().started(number, self.processes.start(&self.test.request.command, &environment)?);
+        Ok(())
+    }
+
+    async fn through_faults(mut self) -> Result<Report, Fault> {
+        let messages = &self.test.events.messages;
+        let faults = plan(self.test.request.kills, &mut fastrand::Rng::with_seed(self.test.seed));
+        // The last part has no fault: it shows that the workers continue.
+        let parts: Vec<Option<WorkerFault>> = faults.into_iter().map(Some).chain([None]).collect();
+        for (number, fault) in parts.iter().enumerate() {
+            self.await_replicas().await?;
+            self.replicas.state().arm(*fault);
+            let end = (messages.len() * (number + 1)).div_ceil(parts.len());
+            self.test.stream.publish(&messages[self.published..end]).await?;
+            self.published = end;
+            let has_fired = |run: &Self| fault.is_some() && run.replicas.state().has_fired();
+            if !self.await_effects(has_fired).await? || !self.wake_stopped().await? {
+                break;
+            }
+        }
+        // A second effect may still come.
+        self.supervise(SETTLED).await?;
+        self.effects.read().await?;
+        self.report()
+    }
+
+    /// Waits until each replica asks for events.
+    async fn await_replicas(&mut self) -> Result<(), Fault> {
+        let end = Instant::now() + PATIENCE;
+        while !self.replicas.state().all_ask() || self.test.database.faults().is_down() {
+            if Instant::now() > end {
+                let what = format!("a replica of the worker has not asked for events within {PATIENCE:?}");
+                let hint = "read what it printed; several replicas have to run on this machine at once";
+                return Err(halt(CONSUMER_TEST, what).hint(hint));
+            }
+            self.supervise(LOOK).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all published events have an effect, or `is_enough` holds. Returns false if the workers make no more
+    /// progress.
+    async fn await_effects(&mut self, is_enough: impl Fn(&Self) -> bool) -> Result<bool, Fault> {
+        let (mut most, mut since) = (0, Instant::now());
+        loop {
+            let count = self.effects.read().await?;
+            if count > most {
+                (most, since) = (count, Instant::now());
+            }
+            let is_done = count >= self.published || is_enough(self);
+            if is_done || since.elapsed() > PATIENCE {
+                return Ok(is_done);
+            }
+            self.supervise(LOOK).await?;
+        }
+    }
+
+    /// Continues a stopped replica when the others have done its work, so that it has old tickets. Returns false if
+    /// they make no more progress.
+    async fn wake_stopped(&mut self) -> Result<bool, Fault> {
+        let Some(since) = self.replicas.state().disarm() else { return Ok(true) };
+        let is_working = self.await_effects(|_| false).await?;
+        self.supervise(STOP.saturating_sub(since.elapsed()).max(SETTLED)).await?;
+        self.stopped = self.stopped.max(Some(since.elapsed()));
+        self.replicas.state().wake();
+        // It gets the time to do harm before a fault can kill it.
+        self.await_replicas().await?;
+        self.supervise(SETTLED).await?;
+        Ok(is_working)
+    }
+
+    /// Lets time pass, injects the faults that are due, and starts replicas again that have ended.
+    async fn supervise(&mut self, time: Duration) -> Result<(), Fault> {
+        let mut over = std::pin::pin!(sleep(time));
+        loop {
+            tokio::select! {
+                fault = self.dispatcher.ended() => return Err(fault),
+                (group, how) = self.processes.ended() => {
+                    let Some(end) = self.replicas.state().ended(group) else { continue };
+                    if !end.was_killed {
+                        let delivered = self.replicas.state().counts.delivered;
+                        self.processes.pause_after_own_end(delivered, &how).await?;
+                    }
+                    self.start_replica(end.replica)?;
+                }
+                () = self.replicas.inject_at_work() => {}
+                () = &mut over => return Ok(()),
+            }
+        }
+    }
+
+    fn report(&self) -> Result<Report, Fault> {
+        let (state, request) = (self.replicas.state(), self.test.request);
+        if state.counts.delivered == 0 {
+            let kind = format!("{}.{}", request.kind.aggregate_type, request.kind.event_type);
+            let what = format!("the worker has got no event of type {kind:?} within {PATIENCE:?}");
+            return Err(halt(CONSUMER_TEST, what).hint("name a type that it handles: --aggregate-type, --event-type"));
+        }
+        let differences = Differences::between(&self.test.events.given[..self.published], self.effects.ids());
+        let findings = findings_for_workers(&differences, &state.done);
+        let unprocessed = differences.lost.iter().filter(|id| !state.done.contains(*id)).count() as u64;
+        let faults = FaultCounts { stopped_seconds: self.stopped.map(|time| time.as_secs()), ..state.counts };
+        let report = Report::new(self.test, faults, differences, findings);
+        Ok(Report { replicas: Some(request.replicas), unprocessed, ..report })
+    }
+}

@@ -1,0 +1,85 @@
+//! The dispatcher of a test. It is a process of this program, as in production.
+
+use waljet_fault::{Fault, shell_word};
+use waljet_job::halt;
+use waljet_postgres::{ConnectOptions, SqlSession};
+
+use crate::Test;
+use crate::database::with_url;
+use crate::error::CONSUMER_TEST;
+use crate::processes::Processes;
+
+/// A running dispatcher. It is killed when this is dropped.
+#[derive(Debug)]
+pub(super) struct Dispatcher {
+    process: Processes,
+    database: ConnectOptions,
+    /// The condition in SQL for the consumers that it has given a position in the stream of the test.
+    new_consumers: String,
+}
+
+impl Dispatcher {
+    /// Starts it for the stream of the test. `subject` is where the worker asks.
+    pub(super) async fn start(test: &Test<'_>, subject: &str) -> Result<Self, Fault> {
+        refuse_used_consumer(&test.session, subject).await?;
+        let earlier = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
+        // The name of a stream has no backslash.
+        let stream = test.stream.name().replace('\'', "''");
+        let new_consumers = format!("stream = '{stream}' AND id <> ALL ('{{{}}}')", earlier.join(","));
+
+        let database = test.request.database.clone();
+        let mut environment = with_url(database.environment()?.into_iter().collect());
+        let url = environment.iter().find(|(name, _)| name == "DATABASE_URL").map(|(_, url)| url.clone());
+        let settings = [
+            ("WALJET_DISPATCH__DATABASES", url.unwrap_or_default()),
+            ("WALJET_DISPATCH__LISTEN", "off".to_owned()),
+            ("WALJET_NATS__STREAM", test.stream.name().to_owned()),
+            // It would warn of each fault.
+            ("WALJET_LOG__LEVEL", "error".to_owned()),
+        ];
+        environment.extend(settings.map(|(name, value)| (name.to_owned(), value)));
+        let mut process = Processes::default();
+        process.start(&test.request.dispatcher, &environment)?;
+        Ok(Self { process, database, new_consumers })
+    }
+
+    /// Waits until it ends, which it should not do.
+    ///
+    /// # Cancel safety
+    ///
+    /// May be cancelled.
+    pub(super) async fn ended(&mut self) -> Fault {
+        let (_, how) = self.process.ended().await;
+        halt(CONSUMER_TEST, format!("the dispatcher of the test has ended: {how}")).hint("read what it printed")
+    }
+
+    /// Kills it, and removes the consumers that it has begun. Their positions would be a gap in any other stream.
+    pub(super) async fn remove_consumers(self) -> Result<(), Fault> {
+        drop(self.process);
+        let sql = format!(
+            "WITH removed AS (DELETE FROM waljet.consumer WHERE {} RETURNING id)
+             DELETE FROM waljet.consumer_done WHERE consumer IN (TABLE removed)",
+            self.new_consumers
+        );
+        SqlSession::connect(&self.database).await?.first_column("remove the consumer", &sql).await.map(drop)
+    }
+}
+
+/// Fails if the worker's consumer has a position, which is one in another stream, or if it is in another database.
+async fn refuse_used_consumer(session: &SqlSession, subject: &str) -> Result<(), Fault> {
+    // Only such characters are in a subject that the database has made.
+    let subject: String = subject.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.')).collect();
+    let declared = format!("FROM waljet.consumer_declaration d WHERE waljet.work_subject(identity) = '{subject}'");
+    let context = "read the consumer of the worker";
+    let Some(name) = session.first_column(context, &format!("SELECT name {declared}")).await?.pop() else {
+        let what = "the worker has declared its consumer in another database than that of this test";
+        return Err(halt(CONSUMER_TEST, what).hint("let it connect to DATABASE_URL, or name its database: --database"));
+    };
+    let used = format!("SELECT name {declared} AND EXISTS (SELECT FROM waljet.consumer c WHERE c.name = d.name)");
+    if session.first_column(context, &used).await?.is_empty() {
+        return Ok(());
+    }
+    let what = format!("consumer {name:?} has a position in another stream, and a test needs a new consumer");
+    let remove = format!("waljet consumers remove {} --yes", shell_word(&name));
+    Err(halt(CONSUMER_TEST, what).hint(format!("name an unused database with --database, or run: {remove}")))
+}
