@@ -1,10 +1,12 @@
-// Writes one invoice for each event, and those of one order in the order of its events.
+// Writes one invoice for each new order, in the order of the events.
 //
-// `java Billing.java` reads all events, one after the other. Where the subjects end in {partition:4}, `java Billing.java 0 1 2 3`
-// reads the partitions side by side. An error ends the program; when it is started again, it gets the same event once more.
+// `java Billing.java` processes one event after the other. Where the subjects end in {partition:4},
+// `java Billing.java 0 1 2 3` reads the partitions side by side. An error ends the program; when it is
+// started again, it gets the same event once more.
 
-import io.nats.client.Nats;
+import io.nats.client.*;
 import io.nats.client.api.ConsumerConfiguration;
+import io.nats.client.impl.Headers;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
@@ -13,46 +15,88 @@ import java.util.Map;
 
 public class Billing {
     static final Map<String, String> ENV = System.getenv();
+    static final String BILLED = "outbox\\.order\\.(created|placed)(\\..*)?";
 
     /** The effect. Use {@code db} for all that it writes. */
-    static void bill(Connection db, String eventId, String orderId) throws SQLException {
-        try (var insert = db.prepareStatement("INSERT INTO invoice (event_id, order_id) VALUES (?, ?)")) {
-            insert.setString(1, eventId);
-            insert.setString(2, orderId);
-            insert.executeUpdate();
+    static void bill(Connection db, String eventId, String orderId, byte[] payload) throws SQLException {
+        run(db, "INSERT INTO invoice (event_id, order_id) VALUES (?, ?)", eventId, orderId);
+    }
+
+    /** Runs a statement, and returns whether it gave a row. */
+    static boolean run(Connection db, String sql, String... values) throws SQLException {
+        try (var statement = db.prepareStatement(sql)) {
+            for (int n = 0; n < values.length; n++) statement.setString(n + 1, values[n]);
+            return statement.execute() && statement.getResultSet().next();
         }
     }
 
-    static void consume(io.nats.client.Connection nats, String durable, String subject) {
-        var address = "jdbc:postgresql://" + ENV.get("PGHOST") + ":" + ENV.getOrDefault("PGPORT", "5432") + "/" + ENV.get("PGDATABASE");
-        try (var db = DriverManager.getConnection(address, ENV.get("PGUSER"), ENV.get("PGPASSWORD"));
-             var firstTime = db.prepareStatement("SELECT waljet.first_time_exact('billing', ?)")) {
+    static void process(Connection db, Message message) throws SQLException {
+        if (!message.getSubject().matches(BILLED)) return;
+        var headers = message.hasHeaders() ? message.getHeaders() : new Headers();
+        var id = headers.getFirst(headers.containsKey("Waljet-Replay-Id") ? "Waljet-Replay-Id" : "Nats-Msg-Id");
+        if (id == null || id.isEmpty() || !headers.containsKey("Aggregate-Id")) {
+            System.err.println("skipped message " + message.metaData().streamSequence() + ": it is not an event");
+            return;
+        }
+        if (run(db, "SELECT WHERE waljet.first_time_exact('billing', ?)", id)) {
+            bill(db, id, headers.getFirst("Aggregate-Id"), message.getData());
+            // If bill has caught an error of SQL, COMMIT rolls back without an error. This fails instead.
+            run(db, "SELECT waljet.check_marked('billing', ?)", id);
+        }
+        db.commit();
+    }
+
+    /** Creates the durable consumer, or checks it. One that {@code waljet seek} has moved stays where it is. */
+    static ConsumerContext prepare(StreamContext stream, Connection db, String durable, String subject)
+            throws Exception {
+        if (!stream.getConsumerNames().contains(durable)) {
+            run(db, "SELECT waljet.check_start('billing')"); // fails if old events would take effect again
+            db.commit();
+            var config = ConsumerConfiguration.builder().durable(durable).filterSubject(subject);
+            stream.createOrUpdateConsumer(config.maxAckPending(1).ackWait(Duration.ofSeconds(5)).build());
+        }
+        var info = stream.getConsumerInfo(durable);
+        if (info.getDelivered().getStreamSequence() > stream.getStreamInfo().getStreamState().getLastSequence()) {
+            stream.deleteConsumer(durable); // The stream has lost its end, so this one would skip new events.
+            return prepare(stream, db, durable, subject);
+        }
+        var config = info.getConsumerConfiguration();
+        if (config.getMaxAckPending() != 1 || config.getMaxDeliver() != -1) {
+            throw new Exception("durable consumer " + durable + " needs max_ack_pending 1 and max_deliver -1");
+        }
+        return stream.getConsumerContext(durable);
+    }
+
+    static void consume(StreamContext stream, String durable, String subject) {
+        // Without prepared statements on the server, it works behind every pooler.
+        var address = "jdbc:postgresql://%s:%s/%s?prepareThreshold=0"
+                .formatted(ENV.get("PGHOST"), ENV.getOrDefault("PGPORT", "5432"), ENV.get("PGDATABASE"));
+        try (var db = DriverManager.getConnection(address, ENV.get("PGUSER"), ENV.get("PGPASSWORD"))) {
             db.setAutoCommit(false);
-            // With several events under way, one that is delivered again would be overtaken by later ones.
-            var config = ConsumerConfiguration.builder().durable(durable).filterSubject(subject).ackWait(Duration.ofSeconds(5)).maxAckPending(1);
-            var events = nats.getStreamContext(ENV.getOrDefault("NATS_STREAM", "OUTBOX")).createOrUpdateConsumer(config.build());
             while (true) {
-                var message = events.next(Duration.ofMinutes(1));
-                if (message == null) continue;
-                var id = java.util.Objects.requireNonNullElse(message.getHeaders().getFirst("Waljet-Replay-Id"),
-                        message.getHeaders().getFirst("Nats-Msg-Id"));
-                firstTime.setString(1, id);
-                var answer = firstTime.executeQuery();
-                answer.next();
-                // An error has to end this transaction. If the effect alone is rolled back, to a savepoint, the event counts as processed and is lost.
-                if (answer.getBoolean(1)) bill(db, id, message.getHeaders().getFirst("Aggregate-Id"));
-                db.commit();
-                message.ack(); // only after the commit
+                var events = prepare(stream, db, durable, subject); // again after each pause: the stream may be new
+                for (Message message; (message = events.next(Duration.ofSeconds(5))) != null; ) {
+                    process(db, message);
+                    message.ack(); // only after the commit
+                }
             }
         } catch (Exception error) {
-            error.printStackTrace();
-            System.exit(1);
+            throw new IllegalStateException(error);
         }
     }
 
     public static void main(String[] partitions) throws Exception {
+        Thread.setDefaultUncaughtExceptionHandler((thread, error) -> {
+            error.printStackTrace();
+            System.exit(1);
+        });
         var nats = Nats.connect(ENV.getOrDefault("NATS_URL", "nats://localhost"));
-        for (var n : partitions) new Thread(() -> consume(nats, "billing-" + n, "outbox.*.*." + n)).start();
-        if (partitions.length == 0) consume(nats, "billing", "outbox.>");
+        var stream = nats.getStreamContext(ENV.getOrDefault("NATS_STREAM", "OUTBOX"));
+        if (partitions.length == 0) {
+            consume(stream, "billing", "outbox.>");
+        } else if (stream.getConsumerNames().contains("billing")) {
+            throw new Exception("let durable consumer billing finish the events without a partition, then remove it");
+        }
+        for (var n : partitions) new Thread(() -> consume(stream, "billing-" + n, "outbox.*.*." + n)).start();
     }
 }

@@ -1,54 +1,96 @@
-//! Writes one invoice for each event, and those of one order in the order of its events.
+//! Writes one invoice for each new order, in the order of the events.
 //!
-//! Without arguments it reads all events, one after the other. Where the subjects end in `{partition:4}`, the arguments `0 1 2 3` read the
-//! partitions side by side. An error ends the program; when it is started again, it gets the same event once more.
+//! Without arguments it processes one event after the other. Where the subjects end in `{partition:4}`, the arguments
+//! `0 1 2 3` read the partitions side by side. An error ends the program; when it is started again, it gets the same
+//! event once more.
+
+#![allow(clippy::print_stderr, reason = "standard error is the log of this program")]
 
 use std::env::{args, var};
 use std::time::Duration;
 
-use async_nats::jetstream::{self, Context, consumer::pull::Config};
+use async_nats::jetstream::consumer::{Info, PullConsumer, pull::Config};
+use async_nats::jetstream::{self, Message, context::ConsumerInfoErrorKind, stream::Stream};
 use futures_util::{StreamExt, future::try_join_all};
-use tokio_postgres::{NoTls, Transaction};
+use tokio_postgres::{Client, NoTls, Transaction, types::Type};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The effect. Use `tx` for all that it writes.
-async fn bill(tx: &Transaction<'_>, event_id: &str, order_id: &str) -> Result<()> {
-    tx.execute("INSERT INTO invoice (event_id, order_id) VALUES ($1, $2)", &[&event_id, &order_id]).await?;
+/// The effect. Use `tx` for all that it writes. The `typed` methods prepare nothing, so they work behind every pooler.
+async fn bill(tx: &Transaction<'_>, event_id: &str, order_id: &str, _payload: &[u8]) -> Result<()> {
+    let insert = "INSERT INTO invoice (event_id, order_id) VALUES ($1, $2)";
+    tx.execute_typed(insert, &[(&event_id, Type::TEXT), (&order_id, Type::TEXT)]).await?;
     Ok(())
 }
 
-async fn consume(js: &Context, durable: String, filter_subject: String) -> Result<()> {
-    let stream = js.get_stream(var("NATS_STREAM").unwrap_or("OUTBOX".into())).await?;
-    // With several events under way, one that is delivered again would be overtaken by later ones.
-    let config = Config { filter_subject, ack_wait: Duration::from_secs(5), max_ack_pending: 1, ..Config::default() };
-    let events =
-        stream.get_or_create_consumer(&durable, Config { durable_name: Some(durable.clone()), ..config }).await?;
+async fn process(db: &mut Client, message: &Message) -> Result<()> {
+    let [_, "order", "created" | "placed", ..] = message.subject.split('.').collect::<Vec<_>>()[..] else {
+        return Ok(());
+    };
+    let header = |name| Some(message.headers.as_ref()?.get(name)?.as_str());
+    let id = header("Waljet-Replay-Id").or(header("Nats-Msg-Id")).filter(|id| !id.is_empty());
+    let Some((id, order_id)) = id.zip(header("Aggregate-Id")) else {
+        eprintln!("skipped message {}: it is not an event", message.info()?.stream_sequence);
+        return Ok(());
+    };
+    let tx = db.transaction().await?;
+    if tx.query_typed_one("SELECT waljet.first_time_exact('billing', $1)", &[(&id, Type::TEXT)]).await?.get(0) {
+        bill(&tx, id, order_id, &message.payload).await?;
+        // If `bill` has ignored an error of SQL, COMMIT rolls back without an error. This fails instead.
+        tx.execute_typed("SELECT waljet.check_marked('billing', $1)", &[(&id, Type::TEXT)]).await?;
+    }
+    Ok(tx.commit().await?)
+}
+
+async fn find(stream: &Stream, durable: &str) -> Result<Option<Info>> {
+    match stream.consumer_info(durable).await {
+        Err(error) if error.kind() == ConsumerInfoErrorKind::NotFound => Ok(None),
+        info => Ok(Some(info?)),
+    }
+}
+
+/// Creates the durable consumer, or checks it. One that `waljet seek` has moved stays where it is.
+async fn prepare(stream: &Stream, db: &Client, durable: &str, subject: &str) -> Result<PullConsumer> {
+    let mut info = find(stream, durable).await?;
+    let last = stream.get_info().await?.state.last_sequence;
+    if info.take_if(|info| info.delivered.stream_sequence > last).is_some() {
+        stream.delete_consumer(durable).await?; // The stream has lost its end, so this one would skip new events.
+    }
+    if info.is_none() {
+        db.batch_execute("SELECT waljet.check_start('billing')").await?; // fails if old events would take effect again
+        let config = Config { max_ack_pending: 1, ack_wait: Duration::from_secs(5), ..Config::default() };
+        let config = Config { durable_name: Some(durable.into()), filter_subject: subject.into(), ..config };
+        stream.create_consumer(config).await?;
+    }
+    let events: PullConsumer = stream.get_consumer(durable).await?;
+    if (events.cached_info().config.max_ack_pending, events.cached_info().config.max_deliver) != (1, -1) {
+        return Err(format!("durable consumer {durable} needs max_ack_pending 1 and max_deliver -1").into());
+    }
+    Ok(events)
+}
+
+async fn consume(stream: &Stream, durable: String, subject: String) -> Result<()> {
     let (mut db, connection) = tokio_postgres::connect(&var("DATABASE_URL")?, NoTls).await?;
     tokio::spawn(connection);
-    let mut messages = events.stream().max_messages_per_batch(1).messages().await?;
-    while let Some(message) = messages.next().await.transpose()? {
-        let header = |name| Some(message.headers.as_ref()?.get(name)?.as_str());
-        let event_id = header("Waljet-Replay-Id").or(header("Nats-Msg-Id")).ok_or("a message without an id")?;
-        let tx = db.transaction().await?;
-        if tx.query_one("SELECT waljet.first_time_exact('billing', $1)", &[&event_id]).await?.get(0) {
-            // An error has to end `tx`. If the effect alone is rolled back, to a savepoint (`tx.transaction()`), the event counts as
-            // processed and is lost.
-            bill(&tx, event_id, header("Aggregate-Id").ok_or("an event of nothing")?).await?;
+    loop {
+        let events = prepare(stream, &db, &durable, &subject).await?; // again after each pause: the stream may be new
+        let next = || events.batch().max_messages(1).expires(Duration::from_secs(5)).messages();
+        while let Some(message) = next().await?.next().await.transpose()? {
+            process(&mut db, &message).await?;
+            message.ack().await?; // only after the commit
         }
-        tx.commit().await?;
-        message.ack().await?; // only after the commit
     }
-    Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let js = jetstream::new(async_nats::connect(var("NATS_URL").unwrap_or("localhost".into())).await?);
-    let partitions: Vec<String> = args().skip(1).collect();
-    if partitions.is_empty() {
-        return consume(&js, "billing".into(), "outbox.>".into()).await;
+    let stream = js.get_stream(var("NATS_STREAM").unwrap_or("OUTBOX".into())).await?;
+    if args().len() == 1 {
+        return consume(&stream, "billing".into(), "outbox.>".into()).await;
+    } else if find(&stream, "billing").await?.is_some() {
+        return Err("let durable consumer billing finish the events without a partition, then remove it".into());
     }
-    let each = |n: &String| consume(&js, format!("billing-{n}"), format!("outbox.*.*.{n}"));
-    try_join_all(partitions.iter().map(each)).await.map(drop)
+    let partitions = args().skip(1).map(|n| consume(&stream, format!("billing-{n}"), format!("outbox.*.*.{n}")));
+    try_join_all(partitions).await.map(drop)
 }

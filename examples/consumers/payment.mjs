@@ -1,46 +1,64 @@
-// Has a payment provider charge each paid order once. An error ends the program; start it again, and it tries the same event once more.
-import { AckPolicy, jetstream, jetstreamManager } from "@nats-io/jetstream";
+// Has a payment provider charge each new order once.
+//
+// An error ends the program; when it is started again, it gets the same event once more.
+import { AckPolicy, JetStreamApiCodes, jetstreamManager } from "@nats-io/jetstream";
 import { connect, nanos } from "@nats-io/transport-node";
 import pg from "pg";
 
-const payments = `${process.env.PROVIDER_URL}/payments`;
 const stream = process.env.NATS_STREAM ?? "OUTBOX";
+const charged = ["order.created", "order.placed"];
+const payments = `${process.env.PROVIDER_URL}/payments`;
 const keyLifetime = 24 * 3_600_000; // how long the provider remembers an idempotency key
 
 // The effect. The provider answers a repeated key as it did the first time, and charges nothing again.
 async function charge(eventId, orderId, age) {
-  // When it has forgotten the key, it would. So look for the payment first; where that is not possible, let a person decide.
-  const found = age > keyLifetime && (await fetch(`${payments}/${eventId}`, { signal: AbortSignal.timeout(5_000) }));
-  const post = { method: "POST", body: orderId, headers: { "Idempotency-Key": eventId }, signal: AbortSignal.timeout(5_000) };
-  const answer = found && found.status !== 404 ? found : await fetch(payments, post);
+  const ask = (url, request) => fetch(url, { ...request, signal: AbortSignal.timeout(5_000) });
+  // If it has forgotten the key, look for the payment first.
+  const found = age > keyLifetime && (await ask(`${payments}/${eventId}`));
+  const post = { method: "POST", body: orderId, headers: { "Idempotency-Key": eventId } };
+  const answer = found && found.status !== 404 ? found : await ask(payments, post);
   if (!answer.ok) throw new Error(`the provider answered ${answer.status}`);
   return answer.text();
 }
 
-const connection = await connect({ servers: process.env.NATS_URL ?? "localhost" });
-await (await jetstreamManager(connection)).consumers.add(stream, {
-  durable_name: "payment",
-  filter_subject: "outbox.order.>",
-  ack_policy: AckPolicy.Explicit,
-  ack_wait: nanos(12_000),
-  max_ack_pending: 1,
-});
-const events = await jetstream(connection).consumers.get(stream, "payment");
-const db = new pg.Client();
-await db.connect();
-for (;;) {
-  const message = await events.next({ expires: 60_000 });
-  if (!message) continue;
-  // A copy that waljet replay made is the same payment.
-  const eventId = message.headers.get("Waljet-Replay-Id") || message.headers.get("Nats-Msg-Id");
-  const known = await db.query("SELECT FROM payment WHERE event_id = $1", [eventId]);
-  if (known.rowCount === 0) {
+async function handle(message) {
+  if (!charged.includes(message.subject.split(".").slice(1, 3).join("."))) return;
+  const eventId = message.headers?.get("Waljet-Replay-Id") || message.headers?.get("Nats-Msg-Id");
+  if (!eventId || !message.headers.has("Aggregate-Id")) {
+    console.warn(`skipped message ${message.seq}: it is not an event`);
+  } else if ((await db.query("SELECT FROM payment WHERE event_id = $1", [eventId])).rowCount === 0) {
     // While no transaction is open: the provider may take long.
-    const age = Date.now() - message.time.getTime();
-    const answer = await charge(eventId, message.headers.get("Aggregate-Id"), age);
-    // One statement, so that no savepoint can undo the answer alone: the event would count as processed.
+    const answer = await charge(eventId, message.headers.get("Aggregate-Id"), Date.now() - message.time.getTime());
     const store = "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time_exact('payment', $1)";
     await db.query(store, [eventId, answer]);
   }
-  message.ack(); // only after the commit
+}
+
+// Creates the durable consumer, or checks it. One that `waljet seek` has moved stays where it is.
+async function prepare() {
+  let info = await manager.consumers.info(stream, "payment").catch((error) => {
+    if (error.code !== JetStreamApiCodes.ConsumerNotFound) throw error;
+  });
+  if (info && info.delivered.stream_seq > (await manager.streams.info(stream)).state.last_seq) {
+    await manager.consumers.delete(stream, "payment"); // The stream has lost its end; this one would skip new events.
+    info = undefined;
+  }
+  const settings = { ack_policy: AckPolicy.Explicit, max_ack_pending: 1, ack_wait: nanos(12_000) };
+  const config = { durable_name: "payment", filter_subject: "outbox.order.>", ...settings };
+  info ??= await manager.consumers.add(stream, config);
+  if (info.config.max_ack_pending !== 1 || info.config.max_deliver !== -1) {
+    throw new Error("durable consumer payment needs max_ack_pending 1 and max_deliver -1");
+  }
+  return manager.jetstream().consumers.get(stream, "payment");
+}
+
+const manager = await jetstreamManager(await connect({ servers: process.env.NATS_URL ?? "localhost" }));
+const db = new pg.Client();
+await db.connect();
+for (;;) {
+  const events = await prepare(); // again after each pause: the stream may have been replaced
+  for (let message; (message = await events.next({ expires: 5_000 })); ) {
+    await handle(message);
+    message.ack(); // only after the commit
+  }
 }

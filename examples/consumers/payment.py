@@ -1,24 +1,32 @@
-"""Has a payment provider charge each paid order once. An error ends the program; start it again, and it tries the same event once more."""
+"""Has a payment provider charge each new order once.
+
+An error ends the program; when it is started again, it gets the same event once more.
+"""
 
 import asyncio
+import contextlib
 import os
+import sys
 from datetime import datetime, timedelta
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import nats
 import psycopg
-from nats.aio.client import Client
+from nats.aio.msg import Msg
+from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig
+from nats.js.errors import NotFoundError
 
+STREAM = os.environ.get("NATS_STREAM", "OUTBOX")
+CHARGED = {"order.created", "order.placed"}
 PAYMENTS = os.environ["PROVIDER_URL"] + "/payments"
 KEY_LIFETIME = timedelta(hours=24)  # how long the provider remembers an idempotency key
 
 
 def charge(event_id: str, order_id: str, age: timedelta) -> str:
     """The effect. The provider answers a repeated key as it did the first time, and charges nothing again."""
-    # When it has forgotten the key, it would. So look for the payment first; where that is not possible, let a person decide.
-    if age > KEY_LIFETIME:
+    if age > KEY_LIFETIME:  # It has forgotten the key, so look for the payment first.
         try:
             return str(urlopen(f"{PAYMENTS}/{event_id}", timeout=5).read(), "utf-8")
         except HTTPError as error:
@@ -28,32 +36,49 @@ def charge(event_id: str, order_id: str, age: timedelta) -> str:
     return str(urlopen(request, timeout=5).read(), "utf-8")
 
 
-async def consume(connection: Client, db: psycopg.AsyncConnection) -> None:
-    config = ConsumerConfig(max_ack_pending=1, ack_wait=12)
-    stream = os.environ.get("NATS_STREAM", "OUTBOX")
-    events = await connection.jetstream().pull_subscribe("outbox.order.>", "payment", stream, config)
-    while True:
-        try:
-            [message] = await events.fetch(1, timeout=60)
-        except nats.errors.TimeoutError:
-            continue
-        headers = message.headers or {}
-        # A copy that waljet replay made is the same payment.
-        event_id = headers.get("Waljet-Replay-Id") or headers["Nats-Msg-Id"]
-        known = await db.execute("SELECT FROM payment WHERE event_id = %s", [event_id])
-        if known.rowcount == 0:
-            age = datetime.now(message.metadata.timestamp.tzinfo) - message.metadata.timestamp
-            # While no transaction is open: the provider may take long.
-            answer = await asyncio.to_thread(charge, event_id, headers["Aggregate-Id"], age)
-            # One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-            store = "INSERT INTO payment (event_id, answer) SELECT %(id)s, %(answer)s WHERE waljet.first_time_exact('payment', %(id)s)"
-            await db.execute(store, {"id": event_id, "answer": answer})
-        await message.ack()  # only after the commit
+async def process(db: psycopg.AsyncConnection, message: Msg) -> None:
+    if ".".join(message.subject.split(".")[1:3]) not in CHARGED:
+        return
+    headers = message.headers or {}
+    event_id = headers.get("Waljet-Replay-Id") or headers.get("Nats-Msg-Id")
+    if not event_id or "Aggregate-Id" not in headers:
+        print(f"skipped message {message.metadata.sequence.stream}: it is not an event", file=sys.stderr)
+    elif (await db.execute("SELECT FROM payment WHERE event_id = %s", [event_id])).rowcount == 0:
+        age = datetime.now(message.metadata.timestamp.tzinfo) - message.metadata.timestamp
+        # While no transaction is open: the provider may take long.
+        answer = await asyncio.to_thread(charge, event_id, headers["Aggregate-Id"], age)
+        store = "INSERT INTO payment (event_id, answer) SELECT %s, %s WHERE waljet.first_time_exact('payment', %s)"
+        await db.execute(store, [event_id, answer, event_id])
+
+
+async def prepare(js: JetStreamContext) -> None:
+    """Creates the durable consumer, or checks it. One that `waljet seek` has moved stays where it is."""
+    info = None
+    with contextlib.suppress(NotFoundError):
+        info = await js.consumer_info(STREAM, "payment")
+    if info and info.delivered and info.delivered.stream_seq > (await js.stream_info(STREAM)).state.last_seq:
+        await js.delete_consumer(STREAM, "payment")  # The stream has lost its end, so this one would skip new events.
+        info = None
+    config = ConsumerConfig(durable_name="payment", filter_subject="outbox.order.>", max_ack_pending=1, ack_wait=12)
+    info = info or await js.add_consumer(STREAM, config)
+    if (info.config.max_ack_pending, info.config.max_deliver) != (1, -1):
+        raise RuntimeError("durable consumer payment needs max_ack_pending 1 and max_deliver -1")
 
 
 async def main() -> None:
-    async with await psycopg.AsyncConnection.connect(autocommit=True) as db:
-        await consume(await nats.connect(os.environ.get("NATS_URL", "nats://localhost")), db)
+    js = (await nats.connect(os.environ.get("NATS_URL", "nats://localhost"))).jetstream()
+    # Without prepared statements, it works behind every pooler.
+    async with await psycopg.AsyncConnection.connect(autocommit=True, prepare_threshold=None) as db:
+        await prepare(js)
+        events = await js.pull_subscribe_bind("payment", STREAM)
+        while True:
+            try:
+                [message] = await events.fetch(1, timeout=5)
+            except nats.errors.TimeoutError:
+                await prepare(js)  # The stream may have been replaced.
+                continue
+            await process(db, message)
+            await message.ack()  # only after the commit
 
 
 asyncio.run(main())

@@ -1,12 +1,17 @@
-//! Has a payment provider charge each paid order once. An error ends the program; start it again, and it tries the same event once more.
+//! Has a payment provider charge each new order once.
+//!
+//! An error ends the program; when it is started again, it gets the same event once more.
+
+#![allow(clippy::print_stderr, reason = "standard error is the log of this program")]
 
 use std::env::var;
 use std::time::{Duration, SystemTime};
 
-use async_nats::jetstream::{self, consumer::pull::Config};
+use async_nats::jetstream::consumer::{PullConsumer, pull::Config};
+use async_nats::jetstream::{self, Message, stream::Stream};
 use futures_util::StreamExt;
-use reqwest::{Client, StatusCode};
-use tokio_postgres::NoTls;
+use reqwest::StatusCode;
+use tokio_postgres::{Client, NoTls, types::Type};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -15,9 +20,9 @@ const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The effect. The provider answers a repeated key as it did the first time, and charges nothing again.
 async fn charge(event_id: &str, order_id: String, age: Duration) -> Result<String> {
-    let provider = Client::builder().timeout(Duration::from_secs(5)).build()?;
+    let provider = reqwest::Client::builder().timeout(Duration::from_secs(5)).build()?;
     let payments = var("PROVIDER_URL")? + "/payments";
-    // When it has forgotten the key, it would. So look for the payment first; where that is not possible, let a person decide.
+    // If it has forgotten the key, look for the payment first.
     if age > KEY_LIFETIME {
         let found = provider.get(format!("{payments}/{event_id}")).send().await?;
         if found.status() != StatusCode::NOT_FOUND {
@@ -28,31 +33,54 @@ async fn charge(event_id: &str, order_id: String, age: Duration) -> Result<Strin
     Ok(request.send().await?.error_for_status()?.text().await?)
 }
 
+async fn process(db: &Client, message: &Message) -> Result<()> {
+    let [_, "order", "created" | "placed", ..] = message.subject.split('.').collect::<Vec<_>>()[..] else {
+        return Ok(());
+    };
+    let header = |name| Some(message.headers.as_ref()?.get(name)?.as_str());
+    let id = header("Waljet-Replay-Id").or(header("Nats-Msg-Id")).filter(|id| !id.is_empty());
+    let Some((id, order_id)) = id.zip(header("Aggregate-Id")) else {
+        eprintln!("skipped message {}: it is not an event", message.info()?.stream_sequence);
+        return Ok(());
+    };
+    // The `typed` methods prepare nothing, so they work behind every pooler.
+    if db.query_typed_opt("SELECT FROM payment WHERE event_id = $1", &[(&id, Type::TEXT)]).await?.is_none() {
+        // While no transaction is open: the provider may take long.
+        let age = SystemTime::now().duration_since(message.info()?.published.into()).unwrap_or_default();
+        let answer = charge(id, order_id.to_owned(), age).await?;
+        let store = "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time_exact('payment', $1)";
+        db.execute_typed(store, &[(&id, Type::TEXT), (&answer, Type::TEXT)]).await?;
+    }
+    Ok(())
+}
+
+/// Creates the durable consumer, or checks it. One that `waljet seek` has moved stays where it is.
+async fn prepare(stream: &Stream) -> Result<PullConsumer> {
+    let config = Config { max_ack_pending: 1, ack_wait: Duration::from_secs(12), ..Config::default() };
+    let config = Config { durable_name: Some("payment".into()), filter_subject: "outbox.order.>".into(), ..config };
+    let mut events = stream.get_or_create_consumer("payment", config.clone()).await?;
+    if events.cached_info().delivered.stream_sequence > stream.get_info().await?.state.last_sequence {
+        stream.delete_consumer("payment").await?; // The stream has lost its end, so this one would skip new events.
+        events = stream.create_consumer(config).await?;
+    }
+    if (events.cached_info().config.max_ack_pending, events.cached_info().config.max_deliver) != (1, -1) {
+        return Err("durable consumer payment needs max_ack_pending 1 and max_deliver -1".into());
+    }
+    Ok(events)
+}
+
 #[tokio::main]
 async fn main() -> Result<()> {
     let (db, connection) = tokio_postgres::connect(&var("DATABASE_URL")?, NoTls).await?;
     tokio::spawn(connection);
     let js = jetstream::new(async_nats::connect(var("NATS_URL").unwrap_or("localhost".into())).await?);
     let stream = js.get_stream(var("NATS_STREAM").unwrap_or("OUTBOX".into())).await?;
-    let config =
-        Config { durable_name: Some("payment".into()), ack_wait: Duration::from_secs(12), ..Config::default() };
-    let config = Config { filter_subject: "outbox.order.>".into(), max_ack_pending: 1, ..config };
-    let events = stream.get_or_create_consumer("payment", config).await?;
-    let mut messages = events.stream().max_messages_per_batch(1).messages().await?;
-    while let Some(message) = messages.next().await.transpose()? {
-        let header = |name| Some(message.headers.as_ref()?.get(name)?.as_str());
-        // A copy that waljet replay made is the same payment.
-        let event_id = header("Waljet-Replay-Id").or(header("Nats-Msg-Id")).ok_or("a message without an id")?;
-        if db.query_opt("SELECT FROM payment WHERE event_id = $1", &[&event_id]).await?.is_none() {
-            // While no transaction is open: the provider may take long.
-            let age = SystemTime::now().duration_since(message.info()?.published.into()).unwrap_or_default();
-            let answer = charge(event_id, header("Aggregate-Id").unwrap_or_default().to_owned(), age).await?;
-            // One statement, so that no savepoint can undo the answer alone: the event would count as processed.
-            let store =
-                "INSERT INTO payment (event_id, answer) SELECT $1, $2 WHERE waljet.first_time_exact('payment', $1)";
-            db.execute(store, &[&event_id, &answer]).await?;
+    loop {
+        let events = prepare(&stream).await?; // again after each pause: the stream may have been replaced
+        let next = || events.batch().max_messages(1).expires(Duration::from_secs(5)).messages();
+        while let Some(message) = next().await?.next().await.transpose()? {
+            process(&db, &message).await?;
+            message.ack().await?; // only after the commit
         }
-        message.ack().await?; // only after the commit
     }
-    Ok(())
 }

@@ -4,6 +4,7 @@ mod command;
 mod first_time;
 mod provider;
 mod recipes;
+mod service;
 
 use anyhow::{Context, Result, ensure};
 use waljet_testbed::{Rig, connect};

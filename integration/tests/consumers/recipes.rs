@@ -9,14 +9,15 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio::try_join;
-use waljet_integration::{LIMIT, broker, insert, newest};
+use waljet_integration::{LIMIT, broker, newest, sql_on};
 use waljet_testbed::{Program, ProgramOptions, Rig, STREAM, connect, wait_for};
 
 use super::consumer_database;
 use super::provider::Provider;
+use super::service::survives;
 
 /// What the recipes write to.
-const TABLES: &str = "
+pub(super) const TABLES: &str = "
     CREATE TABLE invoice (n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_id text NOT NULL, order_id text NOT NULL);
     CREATE TABLE payment (n bigint GENERATED ALWAYS AS IDENTITY, event_id text PRIMARY KEY, answer text NOT NULL);";
 
@@ -93,7 +94,9 @@ async fn passes(rig: &Rig, recipe: &str, effects: &str, env: &[(&str, &str)], co
     }
     let at_least = |member: &str, number: u32| report[member].as_u64() >= Some(number.into());
     ensure!(at_least("killed", size.kills * 3 - 2) && at_least("stopped_seconds", 5), "{command:?}: {report:#}");
-    ensure!(at_least("delivered", size.events * 2 - size.kills * 2), "{command:?}: {report:#}");
+    // An event at which the database fails may come only once, in each of three partitions.
+    ensure!(at_least("delivered", size.events * 2 - size.kills * 8), "{command:?}: {report:#}");
+    ensure!(at_least("database_failures", 1), "{command:?}: {report:#}");
     println!(
         "{}: {} events, {} deliveries, {} kills, one stop of {} s: 0 lost, 0 duplicated, 0 reordered, in {} s",
         command.iter().filter_map(|word| word.rsplit('/').next()).collect::<Vec<_>>().join(" "),
@@ -106,7 +109,7 @@ async fn passes(rig: &Rig, recipe: &str, effects: &str, env: &[(&str, &str)], co
     Ok(())
 }
 
-/// Tests both recipes of a language at once, and billing also with a durable consumer for each partition.
+/// Tests both recipes of a language at once; billing also with partitions, and as a service.
 async fn both_pass(billing: &[&str], payment: &[&str]) -> Result<()> {
     let rig = newest().await?;
     let provider = Provider::default();
@@ -117,7 +120,8 @@ async fn both_pass(billing: &[&str], payment: &[&str]) -> Result<()> {
     try_join!(
         passes(&rig, "billing", INVOICES, &[], billing),
         passes(&rig, "partitions", INVOICES, &partitioned, &partitions),
-        passes(&rig, "payment", PAYMENTS, &env, payment)
+        passes(&rig, "payment", PAYMENTS, &env, payment),
+        Box::pin(survives(billing))
     )?;
     let (paid, events) = (provider.payments(), Size::chosen().events);
     ensure!(paid == events as usize, "{paid} payments for {events} events");
@@ -179,7 +183,8 @@ async fn python_looks_for_a_payment_if_the_provider_may_have_forgotten_its_key()
         [database, login, others].concat().into_iter().map(|(name, value)| (name.into(), value.into())).collect();
     // The second time, the service has lost its record of the first event, which is paid.
     for events in [1, 2] {
-        insert(&rig, events..=events).await?;
+        sql_on(&rig, "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created')")
+            .await?;
         let program = Program::start(ProgramOptions {
             program: script("python")?.into(),
             args: vec!["python".into(), file.clone().into()],
