@@ -242,7 +242,7 @@ pub const KEYS: &[Key] = &[
         "Sends `Aggregate-Type`. `auto`: if neither the row's headers nor `headers.columns` have this name. `true`: always, in place of the row's.",
     ),
     key("headers.event_type", Kind::BoolOrAuto, "auto", "Sends `Event-Type`, in the same way."),
-    key("headers.schema_version", Kind::BoolOrAuto, "false", "Sends `Schema-Version`, in the same way."),
+    key("headers.schema_version", Kind::BoolOrAuto, "auto", "Sends `Schema-Version`, in the same way."),
     key("headers.tenant_id", Kind::BoolOrAuto, "auto", "Sends `Tenant-Id` if the event has a tenant, in the same way."),
     unset("headers.content_type", Kind::Text, "Sends `Content-Type` with this value if the row's headers have none."),
     unset(

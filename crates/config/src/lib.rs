@@ -187,8 +187,13 @@ mod tests {
         assert_eq!(config.relay.window, WindowOptions::default());
         assert_eq!(config.relay.retry, RetryOptions::default());
         let sent = FromColumn::Unclaimed;
-        let headers =
-            HeaderOptions { aggregate_type: sent, event_type: sent, tenant_id: sent, ..HeaderOptions::default() };
+        let headers = HeaderOptions {
+            aggregate_type: sent,
+            event_type: sent,
+            schema_version: sent,
+            tenant_id: sent,
+            ..HeaderOptions::default()
+        };
         assert_eq!(config.relay.headers, headers);
         assert_eq!(config.relay.drain_timeout, waljet_pipeline::DEFAULT_DRAIN_TIMEOUT);
         assert_eq!(config.relay.route.subject_space(), "outbox.>");

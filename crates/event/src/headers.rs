@@ -37,5 +37,11 @@ pub const EVENT_TYPE: &str = "Event-Type";
 pub const SCHEMA_VERSION: &str = "Schema-Version";
 /// The tenant.
 pub const TENANT_ID: &str = "Tenant-Id";
+/// The tenant column, if the table has one; empty for NULL. Unlike [`TENANT_ID`], no header of a row can set it.
+pub const OWN_TENANT_ID: &str = "Waljet-Tenant-Id";
+/// When the row was written, if the event was read from the table: RFC 3339, UTC, microseconds.
+pub const ROW_TIME: &str = "Waljet-Row-Time";
+/// The transaction that wrote this row.
+pub const ROW_XID: &str = "Waljet-Row-Xid";
 /// The media type of the payload.
 pub const CONTENT_TYPE: &str = "Content-Type";

@@ -89,7 +89,7 @@ async fn messages_state_their_type_unless_the_row_does() -> Result<()> {
     let messages = events(&rig, 2).await?;
     let named = |message: usize, name: &str| header(&messages[message], name);
     assert_eq!((named(0, "Aggregate-Type"), named(0, "Tenant-Id")), (Some("order"), Some("acme")));
-    assert_eq!((named(0, "Event-Type"), named(0, "Schema-Version")), (Some("paid"), None));
+    assert_eq!((named(0, "Event-Type"), named(0, "Schema-Version")), (Some("paid"), Some("1")));
     assert_eq!((named(1, "event-type"), named(1, "Event-Type")), (Some("OrderPaid"), None));
     assert_eq!(named(1, "Aggregate-Type"), Some("order"));
     Ok(())

@@ -45,6 +45,7 @@ impl Head {
     fn other_headers(&self) -> Value {
         let is_field = |name: &str| {
             [headers::MSG_ID, headers::REPLAY_ID, headers::AGGREGATE_TYPE, headers::AGGREGATE_ID].contains(&name)
+                || name == headers::OWN_TENANT_ID
                 || EDITABLE.iter().any(|(_, header)| *header == name)
         };
         let others = self.headers.iter().filter(|(name, _)| !is_field(name));
@@ -94,7 +95,10 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
             return Err(halt(DEAD_LETTER, format!("expected a value without control characters for field {field}")));
         }
         entry.changes.push(Change { field: field.clone(), before: head.header(header), after: value.clone() });
-        head.headers.retain(|(name, _)| name != header);
+        // The column's value would have priority over the edited tenant.
+        let is_outdated =
+            |name: &str| name == *header || name == headers::OWN_TENANT_ID && *header == headers::TENANT_ID;
+        head.headers.retain(|(name, _)| !is_outdated(name));
         head.headers.extend(value.iter().map(|value| ((*header).to_owned(), headers::encoded(value).into_owned())));
     }
     if let Some(subject) = &edit.subject {

@@ -206,6 +206,9 @@ impl Assembler {
             mapping: Mapping::new(origin, layout),
             moves: layout.moves,
         });
+        if let Some(Known { origin, mapping: Ok(mapping), .. }) = &known {
+            self.composer.origins[*origin].has_tenant = mapping.has_tenant();
+        }
         self.tables.insert(layout.table, known);
     }
 
@@ -261,6 +264,12 @@ impl Assembler {
         }
         self.known.has_events(position.commit_lsn, commit_time);
         let row = match &known.mapping {
+            // Its position and its time are those of the catch-up, so only the row can say how old it is.
+            Ok(mapping) if position.is_from_table() => {
+                let (mut packed, error) = mapping.pack(origin, row);
+                packed.age = mapping.age(row);
+                (packed, error)
+            }
             Ok(mapping) => mapping.pack(origin, row),
             Err(error) => {
                 let event = RawEvent { context: origin.context.clone(), ..RawEvent::default() };

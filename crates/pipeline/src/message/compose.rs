@@ -194,6 +194,19 @@ impl Composer {
         };
         write(text, headers::MSG_ID, event.id);
         let mut lines = 1 + stamp.write(&position, time, text);
+        // No header of a row has one of these names, so they are not among those that it is compared with.
+        if origin.has_tenant {
+            write(text, headers::OWN_TENANT_ID, event.tenant_id.unwrap_or_default());
+            lines += 1;
+        }
+        if let Some(age) = &row.age {
+            for (name, value) in
+                [(headers::ROW_TIME, &age.time)].into_iter().chain(age.xid.iter().map(|xid| (headers::ROW_XID, xid)))
+            {
+                write(text, name, value);
+                lines += 1;
+            }
+        }
         for (name, value) in own() {
             write(text, name, value);
             lines += 1;

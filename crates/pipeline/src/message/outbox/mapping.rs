@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use waljet_event::headers;
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 
+use super::packed::RowAge;
 use super::{EventError, EventOrigin, PackedRow, RawEvent};
 use crate::message::binary;
 use crate::message::options::constant;
@@ -39,6 +41,7 @@ pub(crate) struct Mapping {
     further: Vec<(String, FieldSource)>,
     /// The column with the transaction that wrote the row.
     xid: Option<usize>,
+    created_at: Option<usize>,
 }
 
 /// Who wrote a row that was inserted into a partitioned table.
@@ -92,6 +95,10 @@ impl Mapping {
             Some(found) => Some(Ok((name.clone(), found))),
             None => unclear(name).then(|| Err(missing(None, name))),
         };
+        let index = |name: &Option<String>| match name.as_deref().and_then(find) {
+            Some(FieldSource::Column(index, _)) => Some(index),
+            _ => None,
+        };
         Ok(Self {
             id: required("id", &names.id)?,
             aggregate_type: required("aggregate_type", &names.aggregate_type)?,
@@ -102,12 +109,23 @@ impl Mapping {
             tenant_id: optional("tenant_id", &names.tenant_id)?,
             schema_version: optional("schema_version", &names.schema_version)?,
             further: names.further.iter().filter_map(further).collect::<Result<_, _>>()?,
-            xid: match names.xid.as_deref().and_then(find) {
-                Some(FieldSource::Column(index, _)) => Some(index),
-                _ => None,
-            },
+            xid: index(&names.xid),
+            created_at: index(&names.created_at),
             names: names.clone(),
         })
+    }
+
+    pub(crate) fn has_tenant(&self) -> bool {
+        self.tenant_id.is_some()
+    }
+
+    /// Returns when a row was written, if it has a time with a zone.
+    #[cold]
+    pub(crate) fn age(&self, row: &Tuple) -> Option<Box<RowAge>> {
+        let text = |index: Option<usize>| std::str::from_utf8(row.get(index?)?.as_text()?).ok();
+        let time = headers::commit_time(headers::parse_commit_time(text(self.created_at)?)?)?;
+        let xid = text(self.xid).filter(|xid| xid.parse::<u64>().is_ok()).map(str::to_owned);
+        Some(Box::new(RowAge { time, xid }))
     }
 
     /// Returns whether a row has the same id as a deleted one, of which only the replica identity is known; `None` if that does not

@@ -15,6 +15,8 @@ pub(crate) struct EventOrigin {
     /// The context of its events if there are several origins: see [`RawEvent::context`].
     pub(crate) context: Option<Bytes>,
     pub(crate) columns: Columns,
+    /// Whether it has a tenant column. A preset names one that the table may lack: its layout shows that.
+    pub(crate) has_tenant: bool,
     pub(crate) json_only: bool,
     /// How its row ids become event ids.
     pub(crate) ids: EventIds,
@@ -28,6 +30,7 @@ impl EventOrigin {
             shown: format!("table {table}"),
             context: None,
             columns: table.columns.clone(),
+            has_tenant: table.columns.tenant_id.is_some(),
             json_only: table.json_only,
             ids: options.event_ids(table),
         };
@@ -36,6 +39,7 @@ impl EventOrigin {
             shown: format!("a message of prefix {prefix:?}"),
             context: None,
             columns: Columns { further: options.message_members.clone(), ..Columns::waljet() },
+            has_tenant: true,
             json_only: false,
             ids: if options.tables.is_empty() {
                 EventIds::Plain

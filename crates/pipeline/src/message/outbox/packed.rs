@@ -18,6 +18,15 @@ pub struct PackedRow {
     /// In the order of [`TEXT_FIELDS`](crate::dead_letter::TEXT_FIELDS).
     texts: [Option<TextRange>; 8],
     payload: Option<Bytes>,
+    /// More headers, for a row that was read from its table. A dead letter does not keep them.
+    pub(crate) age: Option<Box<RowAge>>,
+}
+
+/// When a row was written, as values of headers.
+#[derive(Clone)]
+pub(crate) struct RowAge {
+    pub(crate) time: String,
+    pub(crate) xid: Option<String>,
 }
 
 /// The range of a text in the data.
@@ -50,7 +59,7 @@ impl PackedRow {
             Cow::Owned(made) => made.into(),
         });
         let texts = [id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context];
-        let mut row = Self { data: data.clone(), texts: [None; 8], payload };
+        let mut row = Self { data: data.clone(), texts: [None; 8], payload, age: None };
         for (text, place) in texts.iter().zip(&mut row.texts) {
             let Some(text) = text else { continue };
             *place = TextRange::within(data, text);
