@@ -19,6 +19,9 @@ const LATE: Duration = Duration::from_secs(3);
 const CHECK: Duration = Duration::from_millis(250);
 /// The answers to a request that found nothing in its time.
 const NOTHING_YET: [u16; 2] = [404, 408];
+/// How a request ends that limits its bytes.
+const COMPLETED: &str = "Batch Completed";
+const TOO_LARGE: &str = "Message Size Exceeds MaxBytes";
 
 #[derive(Deserialize)]
 struct Description {
@@ -46,6 +49,8 @@ pub struct Cursor {
     inbox: String,
     answers: Subscriber,
     batch: u64,
+    /// The most bytes of a request; 0 for any number.
+    max_bytes: u64,
     /// How many messages of the last request may still come.
     left: u64,
     delivered: u64,
@@ -84,11 +89,17 @@ impl Cursor {
             from: selection.from,
             inbox,
             batch: if config.max_batch > 0 { batch.min(config.max_batch) } else { batch }.max(1),
+            max_bytes: 0,
             left: 0,
             delivered: 0,
             pending: num_pending,
             connects,
         })
+    }
+
+    /// Lets at most this many bytes be on their way at a time, or one message if that has more.
+    pub(crate) fn limit_bytes(&mut self, bytes: u64) {
+        self.max_bytes = bytes;
     }
 
     /// Returns how many more messages the consumer's replica had at its last answer.
@@ -106,7 +117,8 @@ impl Cursor {
         loop {
             if self.left == 0 {
                 let subject = format!("{}.CONSUMER.MSG.NEXT.{}", self.requests.prefix, self.name);
-                let body = json!({ "batch": self.batch, "expires": EXPIRES.as_nanos() as u64 }).to_string();
+                let expires = EXPIRES.as_nanos() as u64;
+                let body = json!({ "batch": self.batch, "max_bytes": self.max_bytes, "expires": expires }).to_string();
                 let sent = self.requests.client.publish_with_reply(subject, self.inbox.clone(), body.into());
                 sent.await.map_err(Refused::failed)?;
                 self.left = self.batch;
@@ -118,7 +130,14 @@ impl Cursor {
                     self.left = 0;
                     return Ok(None);
                 }
-                return Err(Refused::failed(format!("the consumer ended with {status} {}", text.unwrap_or_default())));
+                match text.unwrap_or_default().as_str() {
+                    // It is about a request whose messages have all arrived.
+                    COMPLETED => {}
+                    TOO_LARGE if self.left == self.batch => (self.max_bytes, self.left) = (2 * self.max_bytes, 0),
+                    TOO_LARGE => self.left = 0,
+                    text => return Err(Refused::failed(format!("the consumer ended with {status} {text}"))),
+                }
+                continue;
             };
             (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, receipt.pending);
             check(receipt, self.delivered, self.from)?;

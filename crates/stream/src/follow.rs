@@ -9,9 +9,11 @@ use tokio::time::sleep;
 use crate::gap::{Gap, same_stream};
 use crate::{Broker, Cursor, Message, Part, Refused, StreamPosition};
 
-/// Messages that are asked for at once, and their bytes, as large as those of the stream are on average.
+/// Messages that are asked for at once, and their bytes.
 const BATCH: u64 = 500;
-const BATCH_BYTES: u64 = 8 << 20;
+const BATCH_BYTES: u64 = 4 << 20;
+/// A message waits until the channel has fewer messages than it would take of its size to fill these bytes.
+const CHANNEL_BYTES: usize = 2 << 20;
 /// The pauses between two tries to read.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
@@ -74,10 +76,10 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
         if self.check().await?.is_break() {
             return Ok(Break(()));
         }
-        let batch = (BATCH_BYTES / self.broker.average_size().await?).clamp(1, BATCH);
         let selection = self.broker.selection(self.after + 1, Part::Whole);
-        match Cursor::open(&self.broker.requests, selection, batch).await {
+        match Cursor::open(&self.broker.requests, selection, BATCH).await {
             Ok(mut cursor) => {
+                cursor.limit_bytes(BATCH_BYTES);
                 let followed = self.follow(&mut cursor).await;
                 cursor.close().await;
                 if let Err(refused) = followed {
@@ -141,9 +143,13 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
     async fn send(&mut self, message: Message) -> ControlFlow<()> {
         let position = message.position;
         self.obstacle = None;
-        if self.messages.send(Ok((self.convert)(message))).await.is_err() {
+        let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let may_wait = CHANNEL_BYTES / (1 + headers + message.payload.len());
+        let free = self.messages.max_capacity().saturating_sub(may_wait).max(1);
+        let Some(place) = self.messages.reserve_many(free).await.ok().and_then(|mut places| places.next()) else {
             return Break(());
-        }
+        };
+        place.send(Ok((self.convert)(message)));
         self.after = position.sequence;
         self.last = if position.sequence > self.last.sequence { position } else { self.last };
         Continue(())
