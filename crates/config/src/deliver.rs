@@ -98,6 +98,7 @@ pub(super) fn build(effective: &Effective) -> Deliver {
             requests: values.size("deliver.max_requests"),
             first_pause: values.duration("deliver.retry_initial"),
             longest_pause: values.duration("deliver.retry_max"),
+            retry_for: values.duration("deliver.retry_for"),
             longest_outage: values.duration("deliver.max_outage"),
             // `halt` would let one customer stop the deliveries to all others.
             after_dead_letter: if values.text("dead_letter.order") == "pass" {
@@ -126,6 +127,8 @@ fn target(values: &Values<'_>, number: usize) -> ConfiguredTarget {
         url: values.exposed(&path("url")),
         events: values.list(&path("events")),
         tenant_id: values.text_if(&path("tenant_id")),
+        schema_versions: numbers(values, &path("schema_versions")),
+        final_statuses: numbers(values, &path("final_statuses")),
         order: if is("order", "none") { Ordering::None } else { Ordering::Aggregate },
         rate: values.text_if(&path("rate")).and_then(|rate| rate.parse().ok()),
         concurrency: values.number(&path("concurrency")) as u32,
@@ -163,6 +166,11 @@ fn target_access(values: &Values<'_>, path: &dyn Fn(&str) -> String) -> Access {
             Vec::new()
         },
     }
+}
+
+fn numbers<T: std::str::FromStr>(values: &Values<'_>, path: &str) -> Option<Vec<T>> {
+    let numbers: Vec<T> = values.list(path).iter().filter_map(|text| text.parse().ok()).collect();
+    (!numbers.is_empty()).then_some(numbers)
 }
 
 fn networks(values: &Values<'_>, path: &str) -> Vec<IpNet> {

@@ -67,6 +67,11 @@ pub enum Kind {
     List,
     /// Port numbers: one, or as many as there are hosts.
     Ports,
+    /// Whole numbers.
+    Numbers {
+        /// Which are allowed.
+        allowed: &'static [(u32, u32)],
+    },
     /// URLs that may hold a password.
     Urls,
     /// One URL or connection string that may hold a password.
@@ -116,6 +121,10 @@ impl Kind {
             }
             Self::List => "a list of texts".to_owned(),
             Self::Ports => "a port number, or a list of them".to_owned(),
+            Self::Numbers { allowed } => {
+                let ranges: Vec<_> = allowed.iter().map(|(min, max)| format!("{min} to {max}")).collect();
+                format!("a list of whole numbers: {}", ranges.join(", "))
+            }
             Self::Urls => "a URL or a list of URLs".to_owned(),
             Self::Url => "a URL".to_owned(),
             Self::Path => "the path of a file".to_owned(),

@@ -515,6 +515,13 @@ pub const KEYS: &[Key] = &[
     ),
     key("deliver.retry_max", Kind::Duration { min: "10ms", max: "6h" }, "5m", "The longest of these pauses."),
     key(
+        "deliver.retry_for",
+        Kind::Duration { min: "100ms", max: "3650d" },
+        "3d",
+        "An event that has failed for this long is a dead letter. The time does not run while its target is paused \
+         or unhealthy.",
+    ),
+    key(
         "deliver.max_outage",
         Kind::Duration { min: "1s", max: "3650d" },
         "7d",
@@ -548,6 +555,16 @@ pub const KEYS: &[Key] = &[
     unset("targets.*.url", Kind::Secret, "Where its events are sent."),
     key("targets.*.events", Kind::List, "*", "The types of its events, such as `order.*`."),
     unset("targets.*.tenant_id", Kind::Text, "The tenant of its events. All tenants if it is not set."),
+    unset(
+        "targets.*.schema_versions",
+        Kind::Numbers { allowed: &[(0, 1_000_000_000)] },
+        "The schema versions of its events. All if it is not set.",
+    ),
+    unset(
+        "targets.*.final_statuses",
+        Kind::Numbers { allowed: &[(400, 409), (411, 428), (430, 599)] },
+        "The statuses that make an event a dead letter at once.",
+    ),
     key(
         "targets.*.order",
         choice(&["aggregate", "none"]),

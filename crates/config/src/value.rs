@@ -179,6 +179,10 @@ impl Value {
                 let valid = |item: &String| item.parse::<u16>().is_ok_and(|port| port > 0);
                 items.iter().all(valid).then_some(Self::List(items))
             }
+            Kind::Numbers { allowed } => {
+                let is_allowed = |number| allowed.iter().any(|(min, max)| (*min..=*max).contains(&number));
+                raw.items().filter(|items| items.iter().all(|item| item.parse().is_ok_and(is_allowed))).map(Self::List)
+            }
             Kind::Urls => raw.items().map(Self::Urls),
             Kind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
             Kind::Listen => {

@@ -60,6 +60,15 @@ impl Stream {
         Ok(if found.sequence < first { Position { sequence: first - 1, stored_at } } else { found })
     }
 
+    /// Returns the position of the last message that the stream ever had.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn last(&self) -> Result<Position, Fault> {
+        Ok(self.broker.look(Position::default()).await.map_err(not_seen)?.last)
+    }
+
     /// Reads one event. `None` if the stream does not have it any more.
     ///
     /// # Errors

@@ -113,7 +113,7 @@ impl Endpoint {
         for signer in [&self.signer].into_iter().chain(previous) {
             signer.sign([message.id.as_bytes(), timestamp.as_bytes(), &body], &mut signature);
         }
-        let mut headers = HeaderMap::with_capacity(10);
+        let mut headers = HeaderMap::with_capacity(14);
         headers.insert(HOST, host.clone());
         headers.insert(USER_AGENT, const { HeaderValue::from_static(concat!("waljet/", env!("CARGO_PKG_VERSION"))) });
         headers.insert(CONTENT_TYPE, content_type);
@@ -125,6 +125,9 @@ impl Endpoint {
             signature.try_into().expect("it is visible ASCII"),
         );
         headers.insert(const { HeaderName::from_static("idempotency-key") }, message.id.clone());
+        for (name, value) in message.headers() {
+            headers.insert(name, value);
+        }
         for (name, value) in [
             ("traceparent", traceparent.or_else(|| message.traceparent.clone())),
             ("tracestate", message.tracestate.clone()),
@@ -154,10 +157,6 @@ impl Endpoint {
 }
 
 impl TargetRow {
-    pub(crate) fn wants_type(&self, event_type: &str) -> bool {
-        self.options.events.iter().any(|pattern| waljet_pipeline::fits(pattern, event_type))
-    }
-
     /// Returns the only part of its URL that may be shown.
     #[must_use]
     pub fn host(&self) -> Option<String> {

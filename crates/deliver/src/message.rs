@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
 use waljet_consumer::{Event, reader};
@@ -19,6 +19,8 @@ use crate::rules::{Sequence, Summary, Time};
 const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
 /// The most bytes of an id or a type in the database and in the log of attempts.
 const LONGEST_TEXT: usize = 200;
+/// A longer value is not sent as a header: servers refuse requests with large headers.
+const LONGEST_HEADER: usize = 1000;
 /// The memory of a message besides its body, roughly.
 const OVERHEAD: usize = 512;
 const JSON: &str = "application/json";
@@ -39,6 +41,9 @@ pub(crate) struct Message {
     pub(crate) id: HeaderValue,
     pub(crate) traceparent: Option<HeaderValue>,
     pub(crate) tracestate: Option<HeaderValue>,
+    aggregate_id: Option<HeaderValue>,
+    tenant_id: Option<HeaderValue>,
+    schema_version: Option<HeaderValue>,
     envelope: Bytes,
     payload: Bytes,
     payload_type: HeaderValue,
@@ -58,6 +63,19 @@ pub(crate) fn type_of(event: &Event) -> Cow<'_, str> {
     }
 }
 
+/// Returns the tenant by which targets select an event. A row's headers may come from anybody, so its column decides.
+pub(crate) fn tenant_of(event: &Event) -> Option<Cow<'_, str>> {
+    match event.header(headers::OWN_TENANT_ID) {
+        Some(column) => Some(column).filter(|tenant| !tenant.is_empty()),
+        None => event.header(headers::TENANT_ID),
+    }
+}
+
+/// Returns the version of an event's schema.
+pub(crate) fn version_of(event: &Event) -> Cow<'_, str> {
+    event.header(headers::SCHEMA_VERSION).unwrap_or(Cow::Borrowed("1"))
+}
+
 impl Message {
     pub(crate) fn new(event: &Event, (sequence, stored_at): (Sequence, Time), memory: &Memory) -> Self {
         let id = event.original_id();
@@ -65,7 +83,12 @@ impl Message {
         let time = event.header(headers::COMMIT_TIME).unwrap_or_else(|| stored_at.to_string().into());
         let (envelope, payload, found_type) = envelope(&event_type, &time, event.payload());
         let header = |name| HeaderValue::from_str(&event.header(name)?).ok();
-        let size = OVERHEAD + envelope.len() + if found_type == JSON { 0 } else { payload.len() };
+        let (traceparent, tracestate) = (header("traceparent"), header("tracestate"));
+        let payload_type = header(headers::CONTENT_TYPE).unwrap_or(HeaderValue::from_static(found_type));
+        let of_headers: usize =
+            traceparent.iter().chain(&tracestate).chain([&payload_type]).map(HeaderValue::len).sum();
+        let of_body = envelope.len() + if found_type == JSON { 0 } else { payload.len() };
+        let size = OVERHEAD + id.len() + of_headers + of_body;
         memory.0.fetch_add(size, Ordering::Relaxed);
         Self {
             summary: Arc::new(Summary {
@@ -74,15 +97,29 @@ impl Message {
                 event_id: short(id),
                 event_type: short(&event_type),
                 key: reader::key(event),
+                bytes: size.try_into().unwrap_or(u32::MAX),
             }),
             id: HeaderValue::from_str(&Cow::from(utf8_percent_encode(id, NOT_IN_ID))).expect("it is visible ASCII"),
-            traceparent: header("traceparent"),
-            tracestate: header("tracestate"),
+            traceparent,
+            tracestate,
+            aggregate_id: event.aggregate_id().and_then(|id| header_value(&id)),
+            tenant_id: tenant_of(event).and_then(|id| header_value(&id)),
+            schema_version: header_value(&version_of(event)),
             envelope,
             payload,
-            payload_type: header(headers::CONTENT_TYPE).unwrap_or(HeaderValue::from_static(found_type)),
+            payload_type,
             memory: (memory.clone(), size),
         }
+    }
+
+    /// Returns the headers that say what the event is about.
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+        let all = [
+            (const { HeaderName::from_static("waljet-aggregate-id") }, &self.aggregate_id),
+            (const { HeaderName::from_static("waljet-tenant-id") }, &self.tenant_id),
+            (const { HeaderName::from_static("waljet-schema-version") }, &self.schema_version),
+        ];
+        all.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)))
     }
 
     /// Returns the body with its media type.
@@ -99,6 +136,11 @@ impl Drop for Message {
         let (Memory(used), size) = &self.memory;
         used.fetch_sub(*size, Ordering::Relaxed);
     }
+}
+
+/// Writes a text in ASCII, as the message in the stream has it.
+fn header_value(text: &str) -> Option<HeaderValue> {
+    HeaderValue::from_str(&headers::encoded(text)).ok().filter(|value| value.len() <= LONGEST_HEADER)
 }
 
 fn short(text: &str) -> Box<str> {
@@ -135,6 +177,9 @@ fn envelope(event_type: &str, time: &str, payload: &[u8]) -> (Bytes, Bytes, &'st
     };
     let end = json.len();
     json.push(b'}');
+    if media_type != JSON {
+        json.shrink_to_fit();
+    }
     let json = Bytes::from(json);
     let payload =
         if media_type == JSON { json.slice(end - payload.len()..end) } else { Bytes::copy_from_slice(payload) };
@@ -174,6 +219,19 @@ mod tests {
             ["order.paid", "order.paid", "order.ordered", "order.item.added"]
         );
         assert_eq!(type_of(&event("1", &[])), "user.left");
+    }
+
+    #[test]
+    fn headers_name_aggregate_tenant_and_version_unless_a_value_is_too_long() {
+        let sent = |headers: &[(&str, &str)]| -> Vec<String> {
+            let message = Message::new(&event("1", headers), (1, Time(0)), &Memory::default());
+            message.headers().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect()
+        };
+        assert_eq!(
+            sent(&[("Aggregate-Id", "Zo\u{eb}"), ("Waljet-Tenant-Id", "acme"), ("Schema-Version", "2")]),
+            ["waljet-aggregate-id: =?UTF-8?Q?Zo=C3=AB?=", "waljet-tenant-id: acme", "waljet-schema-version: 2"]
+        );
+        assert_eq!(sent(&[("Aggregate-Id", &"x".repeat(1001))]), ["waljet-schema-version: 1"]);
     }
 
     #[test]

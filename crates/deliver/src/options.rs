@@ -71,6 +71,10 @@ pub struct TargetOptions {
     pub events: Vec<String>,
     /// Their tenant; `None` for all.
     pub tenant_id: Option<String>,
+    /// The versions of their schema; `None` for all.
+    pub schema_versions: Option<Vec<i32>>,
+    /// The statuses that make an event a dead letter at once.
+    pub final_statuses: Option<Vec<u16>>,
     /// Which of them wait for each other.
     pub order: Ordering,
     /// The most requests in a time.

@@ -1,5 +1,8 @@
 //! The targets, from their rows and the configuration, and which of them want an event.
 
+mod audience;
+mod filter;
+
 use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,12 +10,14 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use waljet_consumer::Event;
-use waljet_event::{Position, headers};
+use waljet_event::headers;
 use waljet_fault::Fault;
 
+use self::audience::Audience;
+use self::filter::Commit;
 use crate::endpoint::Endpoint;
 use crate::http::{Client, Resolver, TlsSettings};
-use crate::message::type_of;
+use crate::message::{tenant_of, type_of};
 use crate::options::{Options, Rate};
 use crate::rules::{Policy, TargetId, Time};
 use crate::signing::MasterKey;
@@ -63,15 +68,20 @@ impl Prepared {
         self.key.for_receiver(row.options.signature, &row.name, row.secret_version)
     }
 
-    fn policy(&self, TargetRow { options, configured, paused, .. }: &TargetRow) -> Policy {
+    fn policy(&self, TargetRow { name, options, configured, paused, .. }: &TargetRow) -> Policy {
         let (max_concurrency, max_rate) =
             if *configured { (u32::MAX, None) } else { (self.options.max_concurrency, self.options.max_rate) };
-        let filter =
-            digest(&SHA256, json!([options.events, options.tenant_id, self.options.replays]).to_string().as_bytes());
+        let client = self.of_configured.get(name).filter(|_| *configured).unwrap_or(&self.of_rows);
+        // The versions are left out if there are none, so that the digests that are stored stay valid.
+        let mut conditions = vec![json!(options.events), json!(options.tenant_id), json!(self.options.replays)];
+        conditions.extend(options.schema_versions.iter().map(|versions| json!(versions)));
+        let filter = digest(&SHA256, json!(conditions).to_string().as_bytes());
         Policy {
             ordering: options.order,
             concurrency: options.concurrency.clamp(1, max_concurrency),
             interval: options.rate.into_iter().chain(max_rate).map(Rate::interval).max().unwrap_or_default(),
+            timeout: client.access.timeout,
+            final_statuses: options.final_statuses.iter().flatten().copied().collect(),
             // If a target is missing in this process's configuration, its events wait in the stream for a process that knows it.
             paused: *paused || options.url.is_none(),
             filter: filter.as_ref().first_chunk().copied().map_or(0, i64::from_be_bytes),
@@ -79,16 +89,12 @@ impl Prepared {
     }
 }
 
-type Endpoints = Vec<Arc<Endpoint>>;
-
 #[derive(Debug)]
 pub(crate) struct Registry {
     pub(crate) prepared: Arc<Prepared>,
     by_id: HashMap<TargetId, Arc<Endpoint>>,
-    by_tenant: HashMap<String, Endpoints>,
-    of_all_tenants: Endpoints,
-    /// Those of `of_all_tenants` that want a type, so that an event is not compared with thousands of patterns.
-    by_type: HashMap<String, Endpoints>,
+    by_tenant: HashMap<String, Audience>,
+    of_all_tenants: Audience,
     remembered_bytes: usize,
     /// Whether it was logged that a replay is ignored.
     has_ignored: bool,
@@ -96,8 +102,8 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) fn new(prepared: Arc<Prepared>) -> Self {
-        let (by_id, by_tenant, of_all_tenants, by_type) = Default::default();
-        Self { prepared, by_id, by_tenant, of_all_tenants, by_type, remembered_bytes: 0, has_ignored: false }
+        let (by_id, by_tenant, of_all_tenants) = Default::default();
+        Self { prepared, by_id, by_tenant, of_all_tenants, remembered_bytes: 0, has_ignored: false }
     }
 
     pub(crate) fn get(&self, id: TargetId) -> Option<&Arc<Endpoint>> {
@@ -113,8 +119,8 @@ impl Registry {
         self.remove(row.id);
         let endpoint = Arc::new(self.prepared.endpoint(row));
         match &endpoint.row.options.tenant_id {
-            Some(tenant) => self.by_tenant.entry(tenant.clone()).or_default().push(endpoint.clone()),
-            None => self.of_all_tenants.push(endpoint.clone()),
+            Some(tenant) => self.by_tenant.entry(tenant.clone()).or_default().add(endpoint.clone()),
+            None => self.of_all_tenants.add(endpoint.clone()),
         }
         let policy = self.prepared.policy(&endpoint.row);
         self.by_id.insert(endpoint.row.id, endpoint);
@@ -122,19 +128,13 @@ impl Registry {
     }
 
     pub(crate) fn remove(&mut self, id: TargetId) {
-        self.forget_types();
         let Some(removed) = self.by_id.remove(&id) else { return };
-        let stays = |other: &Arc<Endpoint>| !Arc::ptr_eq(other, &removed);
-        let Some(tenant) = &removed.row.options.tenant_id else { return self.of_all_tenants.retain(stays) };
-        let others: Endpoints = self.by_tenant.remove(tenant).into_iter().flatten().filter(stays).collect();
-        if !others.is_empty() {
-            self.by_tenant.insert(tenant.clone(), others);
+        let Some(tenant) = &removed.row.options.tenant_id else { return self.of_all_tenants.remove(&removed) };
+        let Some(audience) = self.by_tenant.get_mut(tenant) else { return };
+        audience.remove(&removed);
+        if audience.is_empty() {
+            self.by_tenant.remove(tenant);
         }
-    }
-
-    fn forget_types(&mut self) {
-        self.by_type.clear();
-        self.remembered_bytes = 0;
     }
 
     /// Returns the targets that want an event.
@@ -153,34 +153,20 @@ impl Registry {
         if event.header(headers::MARKER_REASON).is_some() {
             return Vec::new();
         }
-        let event_type = type_of(event);
-        let wants = |endpoint: &&Arc<Endpoint>| endpoint.row.wants_type(&event_type);
-        if !self.by_type.contains_key(&*event_type) {
-            if self.remembered_bytes > REMEMBERED_BYTES {
-                self.forget_types();
-            }
-            let found: Endpoints = self.of_all_tenants.iter().filter(wants).cloned().collect();
-            self.remembered_bytes += size_of::<(String, Endpoints)>() + event_type.len() + size_of_val(&*found);
-            self.by_type.insert(event_type.to_string(), found);
+        if self.remembered_bytes > REMEMBERED_BYTES {
+            self.by_tenant.values_mut().chain([&mut self.of_all_tenants]).for_each(Audience::forget_types);
+            self.remembered_bytes = 0;
         }
-        let of_tenant =
-            event.tenant_id().and_then(|tenant| self.by_tenant.get(&*tenant)).into_iter().flatten().filter(wants);
-        let position = if replay.is_some() { headers::REPLAY_POSITION } else { headers::POSITION };
-        let lsn = LazyCell::new(|| Some(event.header(position)?.parse::<Position>().ok()?.commit_lsn));
-        let time =
-            LazyCell::new(|| event.header(headers::COMMIT_TIME).and_then(|text| headers::parse_commit_time(&text)));
-        // An event is older than a target only if both say so. A clock can be set back, and a restored database has lower LSNs.
-        let is_later = |endpoint: &&Arc<Endpoint>| {
-            lsn.is_some_and(|lsn| lsn.0 >= endpoint.row.created_lsn)
-                || time.map_or(stored_at, |time| Time(time.0)) >= endpoint.row.created_at
-        };
-        self.by_type
-            .get(&*event_type)
-            .into_iter()
-            .flatten()
-            .chain(of_tenant)
-            .filter(is_later)
-            .map(|endpoint| endpoint.row.id)
-            .collect()
+        let (event_type, commit) = (type_of(event), LazyCell::new(|| Commit::of(event, stored_at)));
+        let of_tenant = tenant_of(event).and_then(|tenant| self.by_tenant.get_mut(&*tenant));
+        let mut targets = Vec::new();
+        for audience in [&mut self.of_all_tenants].into_iter().chain(of_tenant) {
+            self.remembered_bytes += audience.wanting(&event_type, |endpoint| {
+                if endpoint.row.wants_version(event) && endpoint.row.precedes(&commit) {
+                    targets.push(endpoint.row.id);
+                }
+            });
+        }
+        targets
     }
 }

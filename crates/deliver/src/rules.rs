@@ -12,19 +12,23 @@
 //! 2. In a lane: it is being sent, waits for its next try, waits for an earlier event of its aggregate, or is a dead letter. It has a row.
 //! 3. Nowhere: it was delivered.
 //!
-//! `health` decides whether the event or the target is at fault, and `permits` which target is next. The simulation runs all of it.
+//! `health` decides whether a target is up, and `tries` when an event is a dead letter. `pace` and `concurrency` find
+//! out how much a target takes, and `permits` which one is next. The simulation runs all of it.
 
 mod backlog;
+mod concurrency;
 mod dispatcher;
 mod health;
 mod lanes;
 mod outcome;
+mod pace;
 mod permits;
 mod policy;
 #[cfg(test)]
 mod simulation;
 mod target;
 mod time;
+mod tries;
 
 pub(crate) use backlog::{Arrival, Matched, Summary};
 pub(crate) use dispatcher::{Changes, Dispatcher, Handover, Instruction};

@@ -1,15 +1,17 @@
 //! The process: it stands by until it gets the lease, and then delivers until it is stopped or loses the lease.
 
-mod chores;
+mod maintenance;
 mod notices;
 mod observer;
 mod saver;
 mod sender;
 mod session;
+mod witness;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -19,6 +21,7 @@ use waljet_postgres::ConnectOptions;
 
 pub use self::observer::{Ended, Observer, State};
 use self::session::{End, Session};
+use self::witness::Witness;
 use crate::registry::Prepared;
 use crate::rules::Time;
 use crate::store::{Database, Lease};
@@ -29,7 +32,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 /// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
 const CLOCKS_MAY_DIFFER: Duration = Duration::from_secs(3600);
 
-/// What happens if the stream has lost events that were not read.
+/// What happens if the stream has lost events that were not read, or the database was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnGap {
     /// The deliverer ends.
@@ -64,7 +67,11 @@ impl Deliverer {
     /// # Errors
     ///
     /// A fault that an operator has to fix. Servers that are unavailable are tried again without limit.
-    pub async fn run(mut self) -> Result<(), Fault> {
+    pub fn run(self) -> BoxFuture<'static, Result<(), Fault>> {
+        Box::pin(self.serve())
+    }
+
+    async fn serve(mut self) -> Result<(), Fault> {
         let (database, mut stop) = (Database::new(&self.database), self.stop.clone());
         let mut logged = None;
         loop {
@@ -107,7 +114,14 @@ impl Deliverer {
         // This process may have stood by for long.
         database.check_policies_again().await;
         let session = async {
+            let witness = Witness::new(&self.source, &lease);
+            if let Some(fault) = witness.restore(&stream, database, &lease).await {
+                self.accept(fault, "rotations of secrets and deletions of targets may be undone")?;
+            }
             self.find_position(&stream, database, &mut lease).await?;
+            if self.on_gap == OnGap::Accept {
+                witness.write(lease.progress()).await;
+            }
             Session::load(self, database, stream, (lease.clone(), taken)).await
         };
         let session = session.await;
@@ -121,17 +135,22 @@ impl Deliverer {
         session.map(Some)
     }
 
+    /// Returns a gap as the error, unless the operator has accepted it.
+    fn accept(&self, gap: Fault, consequence: &str) -> Result<(), Fault> {
+        if self.on_gap == OnGap::Stop {
+            return Err(gap);
+        }
+        warn!(code = %gap.code, error = gap.message, "continuing because of --accept-gap; {consequence}");
+        Ok(())
+    }
+
     /// Proves that the stream continues where the last owner has stopped, or sets a new position.
     async fn find_position(&self, stream: &Stream, database: &Database, lease: &mut Lease) -> Result<(), Fault> {
         let since = match lease.stream_created {
             None => lease.first_target_at.unwrap_or(lease.now).before(CLOCKS_MAY_DIFFER),
             Some(created) => {
                 let Some(gap) = stream.gap(created.0, lease.head()).await.map_err(stream_fault)? else { return Ok(()) };
-                let fault = self.source.gap_fault(gap);
-                if self.on_gap == OnGap::Stop {
-                    return Err(fault);
-                }
-                warn!(code = %fault.code, error = fault.message, "continuing because of --accept-gap");
+                self.accept(self.source.gap_fault(gap), "targets may miss events")?;
                 Time(lease.head().stored_at)
             }
         };

@@ -1,4 +1,4 @@
-//! The tables of `migrations/0008_deliver.up.sql`.
+//! The tables of `migrations/0008_deliver.up.sql`, with the columns of later migrations if they exist.
 //!
 //! Each change is one statement in one message. So a process that freezes never holds a lock that its successor needs.
 
@@ -11,9 +11,9 @@ mod save;
 mod targets;
 
 pub(crate) use database::Database;
-pub(crate) use lease::{LEASE, Lease};
+pub(crate) use lease::{LEASE, Lease, Progress};
 pub(crate) use recent::Recent;
 pub use rows::TargetRow;
-pub(crate) use rows::{Change, PAGE};
+pub(crate) use rows::{Change, NewChanges, PAGE};
 pub(crate) use save::{Next, Save};
 pub use targets::{Overview, TargetStatus, Targets};

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, Context};
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::time::Instant;
 use waljet_consumer::reader::{Gap, Page, Pages, Position, Requests, Stream};
@@ -56,8 +57,8 @@ impl Source {
     /// # Errors
     ///
     /// It cannot.
-    pub async fn check(&self) -> Result<(), Fault> {
-        self.open().await.map(drop)
+    pub fn check(&self) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async { self.open().await.map(drop) })
     }
 
     /// Returns how long the stream keeps a message, if that is limited. If it is nearly full, this is the age of its oldest message.
@@ -65,7 +66,11 @@ impl Source {
     /// # Errors
     ///
     /// Any fault of the request.
-    pub async fn keeps_for(&self) -> Result<Option<Duration>, Fault> {
+    pub fn keeps_for(&self) -> BoxFuture<'_, Result<Option<Duration>, Fault>> {
+        Box::pin(self.read_limits())
+    }
+
+    async fn read_limits(&self) -> Result<Option<Duration>, Fault> {
         let failed =
             |error| Fault::new(STREAM, format!("could not read the limits of stream {:?}", self.stream)).cause(error);
         let stream = self.context.get_stream(&self.stream).await.map_err(failed)?;

@@ -39,6 +39,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
 pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0008_deliver",
     "0014_target_guard",
+    "0015_target_rules",
 ]};
 
 /// All parts.

@@ -1,6 +1,7 @@
 //! Processes that are killed, stopped or frozen, and servers that lose data.
 
 use anyhow::Result;
+use async_nats::jetstream::stream::Config;
 use waljet_integration::{broker, change_creation_time, keep_database, oldest, take_database_back};
 use waljet_testbed::{Reply, STREAM, wait_for};
 
@@ -12,9 +13,9 @@ const STANDBY: &[(&str, &str)] = &[("WALJET_DELIVER__LISTEN", "off")];
 async fn hd08_hd20_tries_are_counted_across_crashes_and_other_targets_get_nothing_again() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a", "b"]).await?;
     world.update("tenant_id = NULL").await?;
-    world.reply(|request| if request.path() == "a" && request.number("n") == 1 { Reply::Status(500) } else { OK });
+    world.reply(|request| if request.path() == "a" && request.number("n") == 1 { Reply::Status(400) } else { OK });
     world.commit("a", 1..=1, "n").await?;
-    for tries in 1..=5 {
+    for tries in 1..=4 {
         world.has("a", &format!("failed_attempts = {tries}")).await?;
         world.commit("a", tries + 1..=tries + 1, "n").await?;
         world.has("a", &format!("delivered = {tries}")).await?;
@@ -22,8 +23,8 @@ async fn hd08_hd20_tries_are_counted_across_crashes_and_other_targets_get_nothin
         world.crash().await?;
         world.waljet("targets resume a").await?;
     }
-    world.has("a", "dead_letters = 1 AND failed_attempts = 6").await?;
-    assert_eq!(world.accepted("b"), numbers(1..=6));
+    world.has("a", "dead_letters = 1 AND failed_attempts = 5").await?;
+    assert_eq!(world.accepted("b"), numbers(1..=5));
     Ok(())
 }
 
@@ -46,7 +47,7 @@ async fn hd22_hd24_hd25_a_standby_takes_over_and_repeats_the_request_in_flight_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_that_is_in_flight_at_three_crashes_is_a_dead_letter() -> Result<()> {
+async fn an_event_that_is_alone_in_flight_at_three_crashes_is_a_dead_letter() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a"]).await?;
     world.reply(|_| Reply::Never);
     world.commit("a", 1..=1, "n").await?;
@@ -91,10 +92,17 @@ async fn a_frozen_owner_that_wakes_up_sends_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_that_loses_the_last_saves_loses_no_waiting_event() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a"]).await?;
-    world.applied().await?;
-    let kept = keep_database(&world.rig).await?;
+    world.stop()?;
     world.reply(|_| Reply::Status(500));
     world.commit("a", 1..=3, "1").await?;
+    world.rig.settle(LIMIT).await?;
+    let kept = keep_database(&world.rig).await?;
+    // Without this stream, no mark shows how long ago the lost saves were. Here they must count as the last moment.
+    let attempts = Config { name: "OTHER".into(), subjects: vec!["_WALJET_ATTEMPTS.>".into()], ..Config::default() };
+    let broker = broker(&world.rig).await?;
+    let _ = broker.delete_stream("WALJET_ATTEMPTS").await;
+    broker.create_stream(attempts).await?;
+    world.deliverer.start_again()?;
     world.has("a", "failed_attempts = 1 AND waiting = 3").await?;
     take_database_back(&world.rig, &kept).await?;
     world.has("a", "failed_attempts = 1 AND waiting = 3").await?;
@@ -102,6 +110,35 @@ async fn a_database_that_loses_the_last_saves_loses_no_waiting_event() -> Result
     world.reply(|_| OK);
     world.waljet("targets resume a").await?;
     assert_eq!(world.delivered("a", 3).await?, [1, 2, 3]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_database_is_a_gap_whether_it_lost_a_deletion_or_events() -> Result<()> {
+    let mut world = World::start(&[], &["a", "leaves"]).await?;
+    world.applied().await?;
+    world.stop()?;
+    let kept = keep_database(&world.rig).await?;
+    for (deletes, lost) in [(true, "lacks changes of targets"), (false, "deliveries up to message 0")] {
+        world.deliverer = world.rig.deliverer(&[], &[])?;
+        world.is_owner(&world.deliverer).await?;
+        if deletes {
+            world.sql("DELETE FROM waljet.target WHERE name = 'leaves'").await?;
+            world.applied().await?;
+        } else {
+            world.commit("a", 1..=3, "1").await?;
+            world.delivered("a", 3).await?;
+        }
+        world.stop()?;
+        take_database_back(&world.rig, &kept).await?;
+        let (before, (_, error)) = (world.requests("a").len(), world.ends_with(4, "deliver").await?);
+        assert!(error.contains(lost) && error.contains("waljet deliver --accept-gap"), "{error}");
+        assert_eq!(world.requests("a").len(), before);
+        world.deliverer = world.rig.deliverer(&[], &["--accept-gap"])?;
+        world.is_owner(&world.deliverer).await?;
+        world.logs("rotations of secrets and deletions of targets may be undone").await?;
+        world.stop()?;
+    }
     Ok(())
 }
 

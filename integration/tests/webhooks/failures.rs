@@ -5,7 +5,7 @@ use futures_util::TryStreamExt;
 use waljet_integration::broker;
 use waljet_testbed::{Reply, STREAM};
 
-use super::world::{NO_RETRY, OK, World, numbers};
+use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hd01_hd02_a_target_that_never_answers_delays_nobody_and_its_events_stay_in_the_stream() -> Result<()> {
@@ -59,13 +59,35 @@ async fn hd07_hd31_one_bad_event_becomes_one_dead_letter_even_without_the_log_of
     world.commit("a", 1..=1, "n").await?;
     world.attempts("a", 1).await?;
     broker(&world.rig).await?.delete_stream("WALJET_ATTEMPTS").await?;
-    world.reply(|request| if request.number("n") == 500 { Reply::Status(403) } else { OK });
+    world.reply(|request| if request.number("n") == 500 { Reply::Status(422) } else { OK });
     world.commit("a", 2..=1000, "n").await?;
     world.until_dead_letter("a").await?;
     world.has("a", "dead_letters = 1 AND waiting = 0 AND state IN ('healthy', 'failing')").await?;
-    world.until("(SELECT count(*) = 1 FROM waljet.target_event WHERE counted = 5 AND status = 403)").await?;
+    world.until("(SELECT count(*) = 1 FROM waljet.target_event WHERE counted = 5 AND status = 422)").await?;
     assert_eq!(world.accepted("a").iter().filter(|number| **number <= 1000).count(), 999);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_holds_back_nothing_else_and_a_failing_event_outlives_its_message() -> Result<()> {
+    let world = World::start(NO_RETRY, &["a"]).await?;
+    world.update("final_statuses = '{422}'").await?;
+    world.reply(|request| match request.number("n") {
+        1 => Reply::Status(500),
+        2 => Reply::Status(422),
+        3..=40 => Reply::Status(400),
+        _ => OK,
+    });
+    world.commit("a", 1..=41, "n").await?;
+    world.has("a", "delivered = 1 AND dead_letters = 1 AND failed_attempts = 40").await?;
+    world.until("(SELECT count(payload) = 40 FROM waljet.target_event)").await?;
+    world.has("a", "waiting = 39 AND waiting_since IS NOT NULL").await?;
+    world.rig.settle(LIMIT).await?;
+    broker(&world.rig).await?.get_stream(STREAM).await?.purge().keep(1).await?;
+    world.reply(|_| OK);
+    // It is not paused, so this only means "try now".
+    world.update("paused = false").await?;
+    world.has("a", "delivered = 40 AND expired = 0").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +135,14 @@ async fn hd29_hd30_hd33_status_410_pauses_at_once_is_reported_and_loses_nothing(
     world.logs("target-paused").await?;
     assert!(world.get("/metrics")?.body.contains("waljet_target_healthy{target=\"a\"} 0"));
     assert_eq!(world.requests("a").len(), 1);
+    world.reply_first([Reply::Status(410)]);
     world.update("paused = false").await?;
-    assert_eq!(world.delivered("a", 100).await?, numbers(1..=100));
+    world.has("a", "state = 'paused' AND failed_attempts = 2").await?;
+    world.update("url = url || '2'").await?;
+    world.delivered("a", 100).await?;
+    assert_eq!(world.accepted("a2"), numbers(1..=100));
+    world.update("paused = true").await?;
+    world.update("url = url || '3'").await?;
+    world.until("(SELECT paused FROM waljet.target)").await?;
     Ok(())
 }

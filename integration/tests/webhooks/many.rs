@@ -62,7 +62,7 @@ async fn every_event_arrives_waits_or_is_a_dead_letter_while_everything_is_kille
         } else {
             world.crash().await?;
         }
-        // Otherwise the same events would be in flight at three crashes in a row, and most aggregates would wait for dead letters.
+        // Otherwise the same events would be in flight at each crash, and would be sent one by one.
         world.is_owner(&world.deliverer).await?;
         sleep(Duration::from_millis(random.u64(..1500))).await;
     }

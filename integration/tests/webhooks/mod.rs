@@ -1,6 +1,7 @@
 //! `waljet deliver` between real servers and a receiver that misbehaves. `README.md` explains the numbers in the names.
 
 mod answers;
+mod changes;
 mod commands;
 mod connections;
 mod crashes;

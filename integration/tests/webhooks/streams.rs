@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{broker, edit_stream, newest, options, rig, stored};
+use waljet_integration::{broker, edit_stream, newest, oldest, options, rig, stored};
 use waljet_testbed::{JetStream, NatsCluster, NatsOptions, Operator, Pair, Rig, STREAM, wait_for};
 
 use super::world::{LIMIT, World, numbers};
@@ -28,6 +28,22 @@ async fn a_large_event_behind_a_leaf_node_stops_nobody() -> Result<()> {
     ensure!(world.delivered("acme", 2).await?.ends_with(&[1, 2]));
     world.waljet("verify --since 1h").await?;
     ensure!(!leaf.log().to_lowercase().contains("leafnode connection closed"), "{}", leaf.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_events_among_small_ones_are_read_in_parts_from_an_old_broker() -> Result<()> {
+    let mut world = World::on(oldest().await?, &[], &["acme"]).await?;
+    world.stop()?;
+    let events = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, tenant_id, payload)
+        SELECT 'order', '1', 'created', 'acme',
+            jsonb_build_object('n', n, 'pad', repeat('x', CASE WHEN n > 600 THEN 900000 ELSE 0 END))
+        FROM generate_series(1, 612) n";
+    world.sql(events).await?;
+    stored(&world.rig, 612).await?;
+    world.deliverer = world.rig.deliverer(&[("WALJET_LOG__LEVEL", "info,waljet_stream=debug")], &[])?;
+    assert_eq!(world.delivered("acme", 612).await?, numbers(1..=612));
+    ensure!(!world.deliverer.log().contains("asking the leader"), "{}", world.deliverer.log());
     Ok(())
 }
 

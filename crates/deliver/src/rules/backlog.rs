@@ -36,6 +36,8 @@ pub(crate) struct Summary {
     pub(crate) event_type: Box<str>,
     /// Aggregate type and id.
     pub(crate) key: Arc<str>,
+    /// The memory that a request needs for it.
+    pub(crate) bytes: u32,
 }
 
 /// The position of a target that does not follow the main reader.

@@ -1,13 +1,17 @@
-//! All targets together. `reading` gives them events, and `saving` describes them for the next process.
+//! All targets together. `reading` gives them events, `saving` describes them for the next process, and `crashes`
+//! finds an event that has ended the last one.
 
+mod crashes;
 mod reading;
 mod saving;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
+use self::crashes::Crashes;
+pub(crate) use self::crashes::Handover;
 use self::reading::{Demand, Reading};
+pub(crate) use self::saving::Changes;
 use self::saving::Saving;
-pub(crate) use self::saving::{Changes, Handover};
 use super::lanes::Stage;
 use super::outcome::{Notice, Outcome};
 use super::permits::{Permits, Ticket};
@@ -31,19 +35,20 @@ pub(crate) enum Instruction {
 /// Decides about all requests. `B` is the body of a request.
 #[derive(Debug)]
 pub(crate) struct Dispatcher<B> {
-    targets: HashMap<TargetId, Box<Scheduled<B>>>,
+    targets: HashMap<TargetId, Box<Slot<B>>>,
     shared: Shared,
     permits: Permits,
     timers: BTreeSet<(Time, TargetId)>,
     reading: Reading,
     saving: Saving<B>,
+    crashes: Crashes,
     /// Requests that have waited for a save.
     released: VecDeque<Request<B>>,
 }
 
 /// A target, and what it waits for.
 #[derive(Debug)]
-struct Scheduled<B> {
+struct Slot<B> {
     target: Target<B>,
     ticket: Option<Ticket>,
     timer: Option<Time>,
@@ -69,7 +74,8 @@ impl<B: Clone> Dispatcher<B> {
             permits: Permits::new(limits.requests),
             timers: BTreeSet::new(),
             reading: Reading::new(head),
-            saving: Saving::new(handover),
+            saving: Saving::new(),
+            crashes: Crashes::new(handover),
             released: VecDeque::new(),
         }
     }
@@ -84,7 +90,8 @@ impl<B: Clone> Dispatcher<B> {
 
     /// Returns when something has to be done even if nothing happens.
     pub(crate) fn wake_at(&self) -> Option<Time> {
-        self.timers.first().map(|(at, _)| *at).into_iter().chain(self.reader_waits_until()).min()
+        let timer = self.timers.first().map(|(at, _)| *at);
+        [timer, self.reader_waits_until(), self.crashes.alone_until(self.shared.now)].into_iter().flatten().min()
     }
 
     /// Changes a target, or adds one whose events are after `start_after`.
@@ -97,8 +104,8 @@ impl<B: Clone> Dispatcher<B> {
     }
 
     fn insert(&mut self, id: TargetId, target: Target<B>) {
-        let scheduled = Scheduled { target, ticket: None, timer: None, demand: Demand::default(), is_changed: false };
-        self.targets.insert(id, Box::new(scheduled));
+        let slot = Slot { target, ticket: None, timer: None, demand: Demand::default(), is_changed: false };
+        self.targets.insert(id, Box::new(slot));
     }
 
     /// Removes a target with its events.
@@ -133,24 +140,36 @@ impl<B: Clone> Dispatcher<B> {
             return Some(request);
         }
         loop {
-            let (id, class) = self.permits.next()?;
-            self.targets.get_mut(&id)?.ticket = None;
-            let Some(request) = self.update(id, |target, shared| target.start(class, shared))? else { continue };
-            self.permits.occupy(class);
-            if let Some(request) = self.saving.pass(request, self.shared.now) {
+            let request = self.start_suspect().or_else(|| self.next_request())?;
+            self.permits.occupy(request.permit);
+            if !self.crashes.needs_save(&request, self.shared.now) {
                 return Some(request);
             }
+            self.saving.unsaved.push(request);
         }
     }
 
+    fn next_request(&mut self) -> Option<Request<B>> {
+        while self.crashes.alone_until(self.shared.now).is_none() {
+            let (id, class) = self.permits.next()?;
+            self.targets.get_mut(&id)?.ticket = None;
+            let has_bytes = self.permits.has_bytes(class);
+            if let Some(request) = self.update(id, |target, shared| target.start(class, has_bytes, shared))? {
+                return Some(request);
+            }
+        }
+        None
+    }
+
     pub(crate) fn finished(&mut self, request: &Request<B>, outcome: Outcome) {
-        self.permits.free(request.class);
+        self.permits.free(request.permit);
+        self.crashes.request_ended();
         self.update(request.target, |target, shared| target.finished(request, outcome, shared));
     }
 
     /// Returns how many events a target has accepted.
     pub(crate) fn delivered(&self, id: TargetId) -> Option<u64> {
-        self.targets.get(&id).map(|scheduled| scheduled.target.health.delivered)
+        self.targets.get(&id).map(|slot| slot.target.health.delivered)
     }
 
     pub(crate) fn take_notices(&mut self) -> Vec<(TargetId, Notice)> {
@@ -159,25 +178,28 @@ impl<B: Clone> Dispatcher<B> {
 
     /// Changes a target, and then everything that depends on its state. Nothing else may change one.
     fn update<T>(&mut self, id: TargetId, change: impl FnOnce(&mut Target<B>, &mut Shared) -> T) -> Option<T> {
-        let Scheduled { target, ticket, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
+        let Slot { target, ticket, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
         let shared = &mut self.shared;
         let (ahead, in_lanes, parked) = (target.backlog.ahead.len(), target.lanes.len(), target.lanes.parked());
+        if target.is_paused() || target.health.is_unhealthy() {
+            target.up_since = shared.now;
+        }
         let result = change(target, shared);
         target.park_blocked(shared);
         shared.ahead = shared.ahead + target.backlog.ahead.len() - ahead;
         shared.in_lanes = shared.in_lanes + target.lanes.len() - in_lanes;
         shared.parked = shared.parked + target.lanes.parked() - parked;
 
-        let (class, wake) = match target.next_start(shared) {
-            Some((at, class)) if at <= shared.now => (Some(class), None),
+        let (queue, wake) = match target.next_start(shared) {
+            Some((at, queue)) if at <= shared.now => (Some(queue), None),
             Some((at, _)) => (None, Some(at)),
             // Other targets may make room.
             None => (None, target.is_blocked(shared).then_some(shared.now + shared.limits.first_pause)),
         };
-        if let Some(outdated) = ticket.take_if(|ticket| Some(ticket.class) != class) {
+        if let Some(outdated) = ticket.take_if(|ticket| Some(ticket.queue) != queue) {
             self.permits.leave(outdated);
         }
-        *ticket = ticket.or_else(|| class.map(|class| self.permits.join(id, class)));
+        *ticket = ticket.or_else(|| queue.map(|queue| self.permits.join(id, queue)));
         if *timer != wake {
             if let Some(outdated) = std::mem::replace(timer, wake) {
                 self.timers.remove(&(outdated, id));

@@ -1,28 +1,54 @@
-//! Whether the event or the target is at fault.
+//! Whether a target is up, refuses everything, or is down.
 //!
-//! A status does not say it: a deployment answers 404 for all events, and one payload can cause a 500. Only other events do. If they
-//! arrive, this one is at fault. If nothing arrives, the target is.
+//! One failure does not say it: a deployment answers 404 for all events, and one payload can cause a 500. Only other
+//! events do. If they arrive, this one is at fault. If nothing arrives, the target is.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Time;
 use super::outcome::{Failure, PauseCause, Reason};
+use super::pace::Cause;
 use super::policy::Limits;
+use super::{Sequence, Time};
 
-/// After this many failures in a row, a target is unhealthy.
-const UNHEALTHY_AFTER: u32 = 5;
-/// After this many tries that count, an event is a dead letter.
-const DEAD_AFTER: u32 = 5;
+/// After this many failures in a row, a target is down. The view `waljet.target_status` has the same number.
+const DOWN_AFTER: u32 = 5;
+/// The same for a target of which only a part works: it has short runs of failures all the time.
+const DOWN_AT_THE_LATEST: u32 = 100;
+/// After this many successes, one failure of such a target is forgotten.
+const FORGET_AFTER: u64 = 8;
+/// After this many refusals without a success, the events are probably not the reason.
+const REFUSING_AFTER: u32 = 100;
 /// The longest `Retry-After` that is followed.
 const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(6 * 3600);
+
+/// The last two are reported as `unhealthy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Condition {
+    Up,
+    /// It answers, but refuses every event. It may have a wrong secret.
+    Refusing,
+    Down,
+}
+
+/// A failure, and what is known about its event.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FailedTry {
+    pub(super) failure: Failure,
+    pub(super) cause: Cause,
+    pub(super) sequence: Sequence,
+    pub(super) is_first: bool,
+    /// Whether other events have arrived since its last try.
+    pub(super) others_arrive: bool,
+}
 
 /// What the requests to a target have shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Health {
     pub(super) delivered: u64,
     pub(super) failed: u64,
+    /// It stays below [`DOWN_AFTER`] while the target is up.
     pub(super) failures_in_a_row: u32,
     /// Failed probes since it became unhealthy.
     probes: u32,
@@ -40,11 +66,68 @@ pub(crate) struct Health {
     last_status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pause_cause: Option<PauseCause>,
+    #[serde(skip)]
+    run: Run,
+    /// How many failures have lately come between successes.
+    #[serde(skip)]
+    mixed: u32,
+}
+
+/// The failures since the last success.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Run {
+    /// Those since the last refusal, and the first tries among them.
+    failures: u32,
+    first_tries: u32,
+    refusals: u32,
+    last_refused: Option<Sequence>,
+    probe_at: Time,
 }
 
 impl Health {
+    /// Continues from what the last owner has saved.
+    pub(super) fn restored(mut self) -> Self {
+        if !self.has_refused() {
+            (self.run.failures, self.run.first_tries) = (self.failures_in_a_row, self.failures_in_a_row);
+        }
+        self
+    }
+
+    /// Returns what is saved. The next owner waits for the probe, too.
+    pub(super) fn to_save(mut self) -> Self {
+        if !self.takes_untried() {
+            self.wait_until(self.run.probe_at);
+        }
+        Self { run: Run::default(), mixed: 0, ..self }
+    }
+
     pub(super) fn is_unhealthy(&self) -> bool {
-        self.failures_in_a_row >= UNHEALTHY_AFTER
+        self.failures_in_a_row >= DOWN_AFTER
+    }
+
+    pub(super) fn condition(&self) -> Condition {
+        match self.is_unhealthy() {
+            false => Condition::Up,
+            true if self.has_refused() => Condition::Refusing,
+            true => Condition::Down,
+        }
+    }
+
+    fn has_refused(&self) -> bool {
+        self.last_reason.is_some_and(|reason| Failure { status: self.last_status, ..reason.into() }.is_refusal())
+    }
+
+    /// Returns whether an untried event need not wait for a probe. Retries alone do not prove that the target is down.
+    pub(super) fn takes_untried(&self) -> bool {
+        self.run.first_tries < self.tolerance()
+    }
+
+    fn tolerance(&self) -> u32 {
+        (DOWN_AFTER + self.mixed).min(DOWN_AT_THE_LATEST)
+    }
+
+    pub(super) fn probe_at(&self) -> Time {
+        self.run.probe_at
     }
 
     /// Returns whether the next request will probably wait until its deadline.
@@ -55,26 +138,65 @@ impl Health {
     pub(super) fn succeeded(&mut self, now: Time) {
         self.delivered += 1;
         self.last_success_at = Some(now);
-        (self.failures_in_a_row, self.probes, self.failing_since) = (0, 0, None);
+        let between = if self.is_unhealthy() { 0 } else { self.run.failures };
+        let forgotten = self.delivered.is_multiple_of(FORGET_AFTER).into();
+        self.mixed = (self.mixed + between).saturating_sub(forgotten).min(DOWN_AT_THE_LATEST);
+        self.end_run();
     }
 
     /// Records a failure. Returns why the target has to be paused, if it has.
-    pub(super) fn fail(&mut self, failure: Failure, now: Time, limits: &Limits) -> Option<PauseCause> {
+    pub(super) fn fail(&mut self, failed: FailedTry, now: Time, limits: &Limits) -> Option<PauseCause> {
+        let failure = failed.failure;
+        if failure.is_refusal() {
+            self.count_refusal(failed);
+        } else {
+            self.count_failure(failed);
+            self.failing_since.get_or_insert(now);
+        }
         self.failed += 1;
-        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         (self.last_failure_at, self.last_reason, self.last_status) = (Some(now), Some(failure.reason), failure.status);
         self.wait_until(now + failure.retry_after.unwrap_or_default().min(LONGEST_RETRY_AFTER));
-        let outage = now.since(*self.failing_since.get_or_insert(now));
         if failure.is_gone() {
             return Some(PauseCause::Gone);
         }
-        (self.is_unhealthy() && outage >= limits.longest_outage).then_some(PauseCause::Outage)
+        let is_too_long = self.failing_since.is_some_and(|since| now.since(since) >= limits.longest_outage);
+        (self.is_unhealthy() && is_too_long).then_some(PauseCause::Outage)
     }
 
-    /// Sets the time of the next probe.
+    /// An endpoint that refuses an event is not down.
+    fn count_refusal(&mut self, FailedTry { sequence, others_arrive, .. }: FailedTry) {
+        // One event that is refused again and again says nothing about the others. Nor does one that they have passed.
+        let is_another = self.run.last_refused != Some(sequence) && !others_arrive;
+        let known = if self.condition() == Condition::Refusing { REFUSING_AFTER } else { 0 };
+        let refusals = self.run.refusals.saturating_add(is_another.into()).max(known);
+        if refusals < REFUSING_AFTER {
+            self.end_run();
+        }
+        self.run = Run { refusals, last_refused: Some(sequence), probe_at: self.run.probe_at, ..Run::default() };
+        self.failures_in_a_row = if refusals < REFUSING_AFTER { 1 } else { refusals };
+        self.failing_since = None;
+    }
+
+    fn count_failure(&mut self, FailedTry { failure, cause, is_first, others_arrive, .. }: FailedTry) {
+        let (was_unhealthy, run) = (self.is_unhealthy(), &mut self.run);
+        if cause == Cause::Outage {
+            (run.failures, run.first_tries) = (DOWN_AT_THE_LATEST, DOWN_AT_THE_LATEST);
+        } else if was_unhealthy || cause == Cause::Other && !failure.is_throttled() {
+            run.failures = run.failures.saturating_add(1);
+            run.first_tries = run.first_tries.saturating_add(is_first.into());
+            self.mixed += u32::from(others_arrive);
+        }
+        let count = self.failures_in_a_row.saturating_add(1);
+        let is_down = was_unhealthy || self.run.failures >= self.tolerance();
+        self.failures_in_a_row = if is_down { count.max(DOWN_AFTER) } else { count.min(DOWN_AFTER - 1) };
+    }
+
+    /// Sets the time of the next probe, unless one is planned.
     pub(super) fn plan_probe(&mut self, now: Time, limits: &Limits, random: &mut fastrand::Rng) {
-        self.wait_until(now + limits.pause(2, self.probes, random));
-        self.probes = self.probes.saturating_add(1);
+        if now >= self.run.probe_at {
+            self.run.probe_at = now + limits.pause(2, self.probes, random);
+            self.probes = self.probes.saturating_add(1);
+        }
     }
 
     pub(super) fn wait_until(&mut self, time: Time) {
@@ -83,48 +205,11 @@ impl Health {
 
     /// Forgets the failures, so that the next one alone does not make the target unhealthy or pause it.
     pub(super) fn reset(&mut self) {
-        (self.failures_in_a_row, self.probes, self.failing_since) = (0, 0, None);
+        self.end_run();
         (self.not_before, self.pause_cause) = (Time::default(), None);
     }
-}
 
-/// What the tries of one event have shown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Tries {
-    /// All failed tries.
-    pub(super) attempts: u32,
-    /// Those that count against the event.
-    pub(super) counted: u32,
-    /// How many events the target had accepted at the last try.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    delivered_then: Option<u64>,
-    /// At how many crashes in a row it was being sent.
-    pub(super) crashes: u8,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) reason: Option<Reason>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) status: Option<u16>,
-    /// Whether it has been a dead letter, so that the database may have an edited copy.
-    pub(super) was_dead: bool,
-}
-
-impl Tries {
-    /// Records a failure, before `health` does. Returns whether the event is a dead letter now.
-    pub(super) fn fail(&mut self, failure: Failure, health: &Health) -> bool {
-        let others_arrive = self.delivered_then.replace(health.delivered).is_some_and(|then| then < health.delivered);
-        // With these two, the target says that the event is not the reason.
-        let is_about_target = health.is_unhealthy() || failure.is_gone() || failure.is_throttled();
-        let counts = others_arrive && !is_about_target;
-        self.counted = self.counted.saturating_add(counts.into());
-        self.attempts = self.attempts.saturating_add(1);
-        (self.crashes, self.reason, self.status) = (0, Some(failure.reason), failure.status);
-        // A dead letter that an operator has retried gets one try: it is known to be at fault.
-        self.counted >= DEAD_AFTER && !is_about_target
-    }
-
-    /// Returns the pause before the next try.
-    pub(super) fn pause(&self, limits: &Limits, random: &mut fastrand::Rng) -> Duration {
-        // Tries that do not count must not be repeated quickly for ever.
-        limits.pause(3, self.counted.saturating_sub(1).max(self.attempts.saturating_sub(2 * DEAD_AFTER)), random)
+    fn end_run(&mut self) {
+        (self.failures_in_a_row, self.probes, self.failing_since, self.run) = (0, 0, None, Run::default());
     }
 }

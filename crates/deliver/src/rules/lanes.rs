@@ -9,8 +9,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::backlog::{Arrival, Summary};
-use super::health::Tries;
 use super::policy::{AfterDeadLetter, Ordering};
+use super::tries::Tries;
 use super::{Sequence, TargetId, Time};
 
 /// What happens to an event next.
@@ -33,6 +33,7 @@ pub(crate) struct EventRecord {
     pub(super) stored_at: Time,
     pub(super) state: Stage,
     pub(super) due: Option<Time>,
+    bytes: Option<u32>,
     #[serde(flatten)]
     pub(super) tries: Tries,
     /// These three never change, so they are empty after the first save.
@@ -42,8 +43,9 @@ pub(crate) struct EventRecord {
 }
 
 impl EventRecord {
-    pub(crate) fn is_dead(&self) -> bool {
-        self.state == Stage::Dead
+    /// Returns whether it has failed, and may wait for longer than the stream keeps it.
+    pub(crate) fn needs_copy(&self) -> bool {
+        self.tries.reason.is_some()
     }
 }
 
@@ -56,6 +58,8 @@ pub(super) struct Entry<B> {
     due: Time,
     pub(super) tries: Tries,
     pub(super) body: Option<B>,
+    /// The memory that a request needs for it; `None` if its row does not say that.
+    pub(super) bytes: Option<u32>,
     /// Set until it has a row.
     summary: Option<Arc<Summary>>,
     /// Whether it has failed or waits for one that has. Then it has no body, and leaves the window to other events.
@@ -73,6 +77,7 @@ impl<B> Entry<B> {
 pub(super) enum Among {
     All,
     Untried,
+    Failed,
 }
 
 #[derive(Debug)]
@@ -113,6 +118,10 @@ impl<B> Lanes<B> {
         !self.ready.is_empty()
     }
 
+    pub(super) fn has_untried(&self) -> bool {
+        self.ready.first().is_some_and(|(has_failed, _)| !has_failed)
+    }
+
     pub(super) fn next_retry(&self) -> Option<Time> {
         self.retries.first().map(|(due, _)| *due)
     }
@@ -129,7 +138,7 @@ impl<B> Lanes<B> {
 
     /// Adds an event, unless it is here already because the target reads the stream again.
     pub(super) fn add(&mut self, Arrival { summary, body }: Arrival<B>) {
-        let (sequence, stored_at) = (summary.sequence, summary.stored_at);
+        let (sequence, stored_at, bytes) = (summary.sequence, summary.stored_at, Some(summary.bytes));
         if self.entries.contains_key(&sequence) {
             return;
         }
@@ -137,17 +146,16 @@ impl<B> Lanes<B> {
         // An event that is sent again may still have the row of its first delivery.
         let summary = self.changed.insert(sequence).then_some(summary);
         let (body, tries) = (body.filter(|_| !parked), Tries::default());
-        self.insert(
-            sequence,
-            Entry { key, stored_at, stage: Stage::Waiting, due: Time::default(), tries, body, summary, parked },
-        );
+        let (stage, due) = (Stage::Waiting, Time::default());
+        self.insert(sequence, Entry { key, stored_at, stage, due, tries, body, bytes, summary, parked });
     }
 
     /// Adds an event from its row.
     pub(super) fn restore(&mut self, record: &EventRecord, after_dead_letter: AfterDeadLetter) {
-        let EventRecord { sequence, stored_at, state: stage, due, tries, .. } = *record;
+        let EventRecord { sequence, stored_at, state: stage, due, bytes, tries, .. } = *record;
         let (key, due) = (digest(&record.key), due.unwrap_or_default());
-        self.insert(sequence, Entry { key, stored_at, stage, due, tries, body: None, summary: None, parked: true });
+        let entry = Entry { key, stored_at, stage, due, tries, body: None, bytes, summary: None, parked: true };
+        self.insert(sequence, entry);
         match stage {
             Stage::Retry => drop(self.retries.insert((due, sequence))),
             Stage::Dead if after_dead_letter == AfterDeadLetter::Pass => self.leave_lane(key, sequence),
@@ -188,15 +196,19 @@ impl<B> Lanes<B> {
         }
         loop {
             let failed = self.ready.range((true, Sequence::MIN)..).next();
-            let oldest =
-                self.ready.first().into_iter().chain(failed).filter(|(failed, _)| among == Among::All || !failed);
+            let untried = self.ready.first().filter(|(failed, _)| !failed && among != Among::Failed);
+            let oldest = untried.into_iter().chain(failed.filter(|_| among != Among::Untried));
             let (failed, sequence) = *oldest.min_by_key(|(_, sequence)| *sequence)?;
             self.ready.remove(&(failed, sequence));
-            let can_start = |entry: &Entry<B>| entry.stage == Stage::Waiting && self.is_first(entry.key, sequence);
-            if self.entries.get(&sequence).is_some_and(|entry| can_start(entry)) {
+            if self.can_start(sequence) {
                 return Some(sequence);
             }
         }
+    }
+
+    pub(super) fn can_start(&self, sequence: Sequence) -> bool {
+        let entry = self.entries.get(&sequence);
+        entry.is_some_and(|entry| entry.stage == Stage::Waiting && self.is_first(entry.key, sequence))
     }
 
     /// Returns the next event after a sequence that is the first of its aggregate, whether it is due or not.
@@ -286,7 +298,7 @@ impl<B> Lanes<B> {
         }
     }
 
-    fn mark_ready(&mut self, sequence: Sequence) {
+    pub(super) fn mark_ready(&mut self, sequence: Sequence) {
         self.ready.extend(self.entries.get(&sequence).map(|entry| (entry.has_failed(), sequence)));
     }
 
@@ -312,6 +324,7 @@ impl<B> Lanes<B> {
                 stored_at: entry.stored_at,
                 state,
                 due,
+                bytes: entry.bytes,
                 tries: entry.tries,
                 key,
                 event_id,

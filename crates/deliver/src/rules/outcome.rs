@@ -40,6 +40,18 @@ impl Failure {
     pub(super) fn is_throttled(&self) -> bool {
         self.status == Some(429)
     }
+
+    /// Returns whether a lower rate may help.
+    pub(super) fn may_be_overload(&self) -> bool {
+        matches!(self.status, Some(429 | 503))
+    }
+
+    /// Returns whether the endpoint is up, and does not take this event.
+    pub(super) fn is_refusal(&self) -> bool {
+        /// These are about the credentials, the URL or the moment, and would be the same for any event.
+        const ABOUT_TARGET: [u16; 8] = [401, 403, 404, 405, 408, 410, 425, 429];
+        self.status.is_some_and(|status| (400..500).contains(&status) && !ABOUT_TARGET.contains(&status))
+    }
 }
 
 impl From<Reason> for Failure {
@@ -101,7 +113,7 @@ impl Reason {
             Self::UrlNotAllowed => {
                 "expected an https URL without user and password, on port 443, 80 or above 1023; allow_http in the configuration allows http"
             }
-            Self::Crashes => "the event was being sent at three crashes of the deliverer in a row",
+            Self::Crashes => "the event was the only one in flight at three crashes of the deliverer in a row",
         }
     }
 

@@ -1,80 +1,118 @@
-//! Which target gets the next request. Each request needs a permit. Targets take turns, and slow ones cannot get all permits.
+//! Which target gets the next request. Each request needs a permit, and a large one also room for its body. Targets
+//! take turns, and slow ones cannot get all of either.
 
 use std::collections::VecDeque;
 
 use super::TargetId;
 
-/// The kind of a request.
+/// No large request starts while those in flight have this many bytes.
+pub(super) const LARGE_BYTES: usize = 24 << 20;
+/// A request up to this size is not large: the number of permits limits the memory of all these.
+pub(super) const SMALL: usize = 16 << 10;
+
+/// How long a request will keep its permit, and whether its target has one already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
-    /// The target has no other request in flight.
+    /// The target answers quickly, and has no other request in flight.
     First,
-    /// It will probably take long: the target does not answer, or answers slowly and has others in flight.
+    /// The target answers slowly, or not at all.
     Slow,
-    /// The target has others in flight.
     Further,
 }
 
-/// The place of a target in the queues.
+const CLASSES: [Class; 3] = [Class::First, Class::Slow, Class::Further];
+
+/// What a target waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Queue {
+    pub(super) class: Class,
+    pub(super) is_large: bool,
+}
+
+/// The place of a target in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ticket {
-    pub(super) class: Class,
+    pub(super) queue: Queue,
     number: u64,
+}
+
+/// What a request in flight occupies.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Permit {
+    pub(super) class: Class,
+    pub(super) bytes: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct Permits {
     most: usize,
     used: [usize; 3],
-    queues: [VecDeque<(u64, TargetId)>; 3],
+    bytes: usize,
+    queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
     tickets: u64,
 }
 
 impl Permits {
     pub(super) fn new(most: usize) -> Self {
-        Self { most, used: [0; 3], queues: Default::default(), tickets: 0 }
+        Self { most, used: [0; 3], bytes: 0, queues: Default::default(), tickets: 0 }
     }
 
     pub(super) fn are_all_used(&self) -> bool {
-        !self.has_room(Class::First)
+        !self.has_permit(Class::First)
     }
 
-    fn has_room(&self, class: Class) -> bool {
+    fn has_permit(&self, class: Class) -> bool {
         let used: usize = self.used.iter().sum();
+        // The last eighth is kept for targets that would otherwise get nothing.
+        let is_left = used < self.most - self.most / 8;
         match class {
             Class::First => used < self.most,
-            Class::Slow => used < self.most && self.used[class as usize] < self.most.div_ceil(2),
-            // The last eighth is kept for targets that would otherwise get nothing.
-            Class::Further => used < self.most - self.most / 8,
+            Class::Slow => is_left && self.used[class as usize] < self.most.div_ceil(2),
+            Class::Further => is_left,
         }
     }
 
-    pub(super) fn join(&mut self, target: TargetId, class: Class) -> Ticket {
+    /// Returns whether a large request may start. The last one exceeds the limit, so that every size has its turn.
+    pub(super) fn has_bytes(&self, class: Class) -> bool {
+        self.bytes < if class == Class::Slow { LARGE_BYTES / 2 } else { LARGE_BYTES }
+    }
+
+    fn waiting(&mut self, queue: Queue) -> &mut VecDeque<(u64, TargetId)> {
+        &mut self.queues[queue.class as usize][usize::from(queue.is_large)]
+    }
+
+    pub(super) fn join(&mut self, target: TargetId, queue: Queue) -> Ticket {
         self.tickets += 1;
-        self.queues[class as usize].push_back((self.tickets, target));
-        Ticket { class, number: self.tickets }
+        let number = self.tickets;
+        self.waiting(queue).push_back((number, target));
+        Ticket { queue, number }
     }
 
     pub(super) fn leave(&mut self, ticket: Ticket) {
-        let queue = &mut self.queues[ticket.class as usize];
-        if let Ok(index) = queue.binary_search_by_key(&ticket.number, |(number, _)| *number) {
-            queue.remove(index);
+        let waiting = self.waiting(ticket.queue);
+        if let Ok(index) = waiting.binary_search_by_key(&ticket.number, |(number, _)| *number) {
+            waiting.remove(index);
         }
     }
 
     /// Takes the target from its queue that has waited longest, among those for which there is room.
     pub(super) fn next(&mut self) -> Option<(TargetId, Class)> {
-        let open = [Class::First, Class::Slow, Class::Further].into_iter().filter(|class| self.has_room(*class));
-        let first = |class: Class| Some((self.queues[class as usize].front()?.0, class));
-        let (_, class) = open.filter_map(first).min_by_key(|(number, _)| *number)?;
-        self.queues[class as usize].pop_front().map(|(_, target)| (target, class))
+        let queues = CLASSES.into_iter().flat_map(|class| [false, true].map(|is_large| Queue { class, is_large }));
+        let first = |queue @ Queue { class, is_large }| {
+            let (number, _) = self.queues[class as usize][usize::from(is_large)].front()?;
+            (self.has_permit(class) && (!is_large || self.has_bytes(class))).then_some((*number, queue))
+        };
+        let (_, queue) = queues.filter_map(first).min_by_key(|(number, _)| *number)?;
+        self.waiting(queue).pop_front().map(|(_, target)| (target, queue.class))
     }
 
-    pub(super) fn occupy(&mut self, class: Class) {
-        self.used[class as usize] += 1;
+    pub(super) fn occupy(&mut self, permit: Permit) {
+        self.used[permit.class as usize] += 1;
+        self.bytes += permit.bytes;
     }
 
-    pub(super) fn free(&mut self, class: Class) {
-        self.used[class as usize] -= 1;
+    pub(super) fn free(&mut self, permit: Permit) {
+        self.used[permit.class as usize] -= 1;
+        self.bytes -= permit.bytes;
     }
 }

@@ -12,9 +12,43 @@ pub(crate) struct Policy {
     pub(crate) concurrency: u32,
     /// The average time between two requests; zero for no limit.
     pub(crate) interval: Duration,
+    /// The deadline of a request.
+    pub(crate) timeout: Duration,
+    /// The statuses that make an event a dead letter at once.
+    pub(crate) final_statuses: Statuses,
     pub(crate) paused: bool,
     /// A digest of the conditions that select its events. If it changes, the waiting events are selected and counted again.
     pub(crate) filter: i64,
+}
+
+/// A set of HTTP statuses from 400 to 655, as bits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Statuses([u64; 4]);
+
+impl Statuses {
+    pub(crate) const NONE: Self = Self([0; 4]);
+
+    pub(super) fn contains(&self, status: u16) -> bool {
+        let (word, bit) = Self::place(status);
+        self.0.get(word).is_some_and(|word| word & bit != 0)
+    }
+
+    fn place(status: u16) -> (usize, u64) {
+        let number = usize::from(status.wrapping_sub(400));
+        (number / 64, 1 << (number % 64))
+    }
+}
+
+impl FromIterator<u16> for Statuses {
+    fn from_iter<T: IntoIterator<Item = u16>>(statuses: T) -> Self {
+        let mut set = Self::NONE;
+        for (word, bit) in statuses.into_iter().map(Self::place) {
+            if let Some(word) = set.0.get_mut(word) {
+                *word |= bit;
+            }
+        }
+        set
+    }
 }
 
 /// Which events of a target wait for each other.
@@ -45,6 +79,8 @@ pub struct Limits {
     pub first_pause: Duration,
     /// The longest one.
     pub longest_pause: Duration,
+    /// An event that has failed for this long, while its target was up, is a dead letter.
+    pub retry_for: Duration,
     /// A target that has failed for this long is paused.
     pub longest_outage: Duration,
     /// What happens after a dead letter.
@@ -61,6 +97,7 @@ impl Default for Limits {
             requests: 512,
             first_pause: Duration::from_secs(5),
             longest_pause: Duration::from_secs(300),
+            retry_for: Duration::from_secs(3 * 24 * 3600),
             longest_outage: Duration::from_secs(7 * 24 * 3600),
             after_dead_letter: AfterDeadLetter::Park,
             window: 1024,

@@ -2,6 +2,9 @@
 //!
 //! `WALJET_SIM_SEEDS` sets the number of random runs, and `WALJET_SEED` repeats one.
 
+mod broken;
 mod cases;
+mod overload;
 mod random;
+mod refusals;
 mod world;

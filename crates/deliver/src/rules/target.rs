@@ -1,14 +1,18 @@
-//! One target: which of its events is next, and what follows from the answer.
+//! One target: which of its events is next, and when. `answers` decides what follows from the result.
+
+mod answers;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::backlog::{Arrival, Backlog, Behind};
-use super::health::Health;
+use super::concurrency::Concurrency;
+use super::health::{Condition, Health};
 use super::lanes::{Among, Lanes, Stage};
-use super::outcome::{Failure, Notice, Outcome};
-use super::permits::Class;
+use super::outcome::Notice;
+use super::pace::{Pace, Start};
+use super::permits::{Class, Permit, Queue, SMALL};
 use super::policy::{Limits, Policy};
 use super::{Sequence, TargetId, Time};
 
@@ -18,18 +22,21 @@ const BODY_BYTES: usize = 12 << 20;
 const SHARED_WINDOWS: usize = 40;
 /// All targets together have as many events in lanes, besides the parked ones, as this many targets may.
 const SHARED_LANES: usize = 8;
-/// A target whose last request has taken this long cannot use all permits.
+/// A target whose last request has taken this long gets none of the reserved permits, or at most half of all.
+const QUICK: Duration = Duration::from_millis(250);
 const SLOW: Duration = Duration::from_secs(2);
 /// What each target may have in memory, however much the others have.
 const LEAST: usize = 8;
 /// A target whose last success is at most this old gets the second half of the memory, which stuck ones cannot take.
 const RECENT: Duration = Duration::from_secs(2);
-/// If the only request takes this long, a second one may start: the event may be the reason.
-const SECOND_REQUEST: Duration = Duration::from_millis(500);
+/// A target that has had no answer for this long keeps no bodies of later events.
+const HANGS: Duration = Duration::from_millis(500);
 /// Requests may start this much earlier than their rate allows, since timers are not exact.
 const BURST: Duration = Duration::from_millis(50);
-/// The pause after an event could not be read.
-const READ_AGAIN: Duration = Duration::from_secs(1);
+/// The time between two untried events of an unhealthy target.
+const WHILE_UNHEALTHY: Duration = Duration::from_millis(100);
+/// The size of an event whose row does not state one. It is the broker's usual limit.
+const UNKNOWN_BYTES: u32 = 1 << 20;
 
 /// An event that has to be sent.
 #[derive(Debug)]
@@ -39,14 +46,20 @@ pub(crate) struct Request<B> {
     pub(crate) stored_at: Time,
     /// `None` if it has to be read again.
     pub(crate) body: Option<B>,
+    /// The memory of the body. Who reads it again sets this.
+    pub(crate) bytes: Option<u32>,
     /// The number of this try, from 1.
     pub(crate) attempt: u32,
     /// Whether the database may have an edited copy.
     pub(crate) was_dead: bool,
     /// Whether it was being sent at the last crash.
     pub(super) is_suspect: bool,
-    pub(super) class: Class,
-    started: Time,
+    /// Whether its last try may have come too fast.
+    was_rejected: bool,
+    pub(super) permit: Permit,
+    start: Start,
+    /// How many other requests to its target were in flight at its start.
+    others: u32,
 }
 
 /// The row with the state of a target.
@@ -86,14 +99,20 @@ pub(super) struct Target<B> {
     /// How many of its events have left the stream before they were delivered.
     expired: u64,
     in_flight: u32,
-    /// How many requests may be in flight. It begins at 1 and grows with each success, so that a target is not flooded when it comes back.
-    allowed: u32,
-    last_start: Time,
+    concurrency: Concurrency,
+    pace: Pace,
     /// When the next request is due according to the rate.
     rate_at: Time,
     /// The event of the last probe.
     probed: Sequence,
-    was_slow: bool,
+    /// How long the last request has taken.
+    latency: Duration,
+    /// The highest number of a request that the endpoint has accepted or refused.
+    last_answered: u64,
+    /// Since when it is neither paused nor unhealthy.
+    pub(super) up_since: Time,
+    /// Whether its next event is large, and has found no room.
+    needs_bytes: bool,
 }
 
 impl<B: Clone> Target<B> {
@@ -103,14 +122,17 @@ impl<B: Clone> Target<B> {
             policy,
             backlog: Backlog { ahead: [].into(), behind: record.and_then(|record| record.behind) },
             lanes: Lanes::new(policy.ordering),
-            health: record.map(|record| record.health).unwrap_or_default(),
+            health: record.map(|record| record.health.restored()).unwrap_or_default(),
             expired: record.map_or(0, |record| record.expired),
             in_flight: 0,
-            allowed: 1,
-            last_start: Time::default(),
+            concurrency: Concurrency::new(),
+            pace: Pace::new(),
             rate_at: Time::default(),
             probed: Sequence::MIN,
-            was_slow: false,
+            latency: Duration::ZERO,
+            last_answered: 0,
+            up_since: Time::default(),
+            needs_bytes: false,
         }
     }
 
@@ -122,7 +144,7 @@ impl<B: Clone> Target<B> {
             filter: self.policy.filter,
             expired: self.expired,
             blocked,
-            health: self.health,
+            health: self.health.to_save(),
         }
     }
 
@@ -147,7 +169,7 @@ impl<B: Clone> Target<B> {
     /// Adds an event to those of the backlog that are in memory.
     pub(super) fn push(&mut self, arrival: &Arrival<B>, memory: usize, shared: &Shared) {
         let is_soon = self.is_flowing(shared.now) || self.backlog.ahead.is_empty();
-        let hangs = !is_soon && self.in_flight > 0 && shared.now.since(self.last_start) >= SECOND_REQUEST;
+        let hangs = !is_soon && self.in_flight > 0 && shared.now.since(self.pace.last_start()) >= HANGS;
         let keeps_body =
             !hangs && !self.health.is_unhealthy() && memory < if is_soon { BODY_BYTES } else { BODY_BYTES / 2 };
         let body = arrival.body.as_ref().filter(|_| keeps_body).cloned();
@@ -170,13 +192,14 @@ impl<B: Clone> Target<B> {
     fn can_admit(&self, shared: &Shared) -> bool {
         let Some(next) = self.backlog.ahead.front().filter(|_| !self.is_blocked(shared)) else { return false };
         let Limits { window, failed_events, .. } = shared.limits;
-        if self.health.is_unhealthy() && self.lanes.is_blocked(&next.summary.key) {
+        if self.health.condition() == Condition::Down && self.lanes.is_blocked(&next.summary.key) {
             // It only looks for another key to probe with. Targets that work need the memory more.
             return self.lanes.parked()
                 < failed_events.div_ceil(if shared.parked >= failed_events { 1000 } else { 10 });
         }
         let is_crowded = shared.in_lanes.saturating_sub(shared.parked) >= window * SHARED_LANES;
-        self.lanes.len() - self.lanes.parked() < if is_crowded { LEAST + self.allowed as usize } else { window }
+        let most = if is_crowded { LEAST + self.concurrency.allowed() as usize } else { window };
+        self.lanes.len() - self.lanes.parked() < most
     }
 
     /// Moves the next event from the backlog to its lane. Returns false if that is not possible.
@@ -186,64 +209,100 @@ impl<B: Clone> Target<B> {
     }
 
     /// Returns when its next request can start, unless something else has to happen first.
-    pub(super) fn next_start(&self, shared: &Shared) -> Option<(Time, Class)> {
-        let is_unhealthy = self.health.is_unhealthy();
-        if self.is_paused() || self.in_flight >= self.policy.concurrency || is_unhealthy && self.in_flight > 0 {
+    pub(super) fn next_start(&self, shared: &Shared) -> Option<(Time, Queue)> {
+        if self.is_paused() || self.in_flight >= self.policy.concurrency {
             return None;
         }
-        let mut at = self.health.not_before.max(self.rate_at.before(BURST));
-        if self.in_flight >= self.allowed {
-            let may_add = self.in_flight == 1 && self.health.failures_in_a_row == 0;
-            at = at.max(may_add.then_some(self.last_start + SECOND_REQUEST)?);
-        }
-        if !self.lanes.has_ready() && !self.can_admit(shared) {
-            let due = self.lanes.next_retry()?;
-            at = if is_unhealthy { at } else { at.max(due) };
-        }
+        let ready_at = if self.health.is_unhealthy() { self.next_test(shared)? } else { self.next_turn(shared)? };
+        let at = ready_at.max(self.health.not_before).max(self.rate_at.before(BURST)).max(self.pace.next_start());
         let class = match self.in_flight {
-            _ if self.health.is_silent() => Class::Slow,
-            0 => Class::First,
-            _ if self.was_slow => Class::Slow,
+            _ if self.latency >= SLOW || self.health.is_silent() => Class::Slow,
+            0 if self.latency < QUICK => Class::First,
             _ => Class::Further,
         };
-        Some((at, class))
+        Some((at, Queue { class, is_large: self.needs_bytes }))
     }
 
-    pub(super) fn start(&mut self, class: Class, shared: &Shared) -> Option<Request<B>> {
+    /// Returns when a target that is up has an event, and may have another request in flight.
+    fn next_turn(&self, shared: &Shared) -> Option<Time> {
+        let is_ready = self.lanes.has_ready() || self.can_admit(shared);
+        let due = if is_ready { Time::default() } else { self.lanes.next_retry()? };
+        if self.in_flight < self.concurrency.allowed() {
+            return Some(due);
+        }
+        let may_add = self.in_flight == 1 && self.health.failures_in_a_row == 0;
+        may_add.then(|| due.max(self.pace.last_start() + self.concurrency.second_request_after()))
+    }
+
+    /// Returns when an unhealthy target gets an untried event, or a probe.
+    fn next_test(&self, shared: &Shared) -> Option<Time> {
+        let has_untried = self.lanes.has_untried() || self.can_admit(shared);
+        let has_room = self.in_flight == 0 || self.health.condition() == Condition::Refusing;
+        if has_untried && has_room && self.health.takes_untried() {
+            return Some(self.pace.last_start() + WHILE_UNHEALTHY);
+        }
+        let has_event = has_untried || self.lanes.has_ready() || self.lanes.next_retry().is_some();
+        (has_event && self.in_flight == 0).then_some(self.health.probe_at())
+    }
+
+    /// Starts its next event, unless that is large and there is no room for it.
+    pub(super) fn start(&mut self, class: Class, has_bytes: bool, shared: &Shared) -> Option<Request<B>> {
         let sequence = self.next_event(shared)?;
+        self.needs_bytes = !has_bytes && large_bytes(self.lanes.get_mut(sequence)?.bytes) > 0;
+        if self.needs_bytes {
+            self.lanes.mark_ready(sequence);
+            return None;
+        }
+        self.request(sequence, class, shared.now)
+    }
+
+    /// Starts this event before all others, if it can be sent now.
+    pub(super) fn start_event(&mut self, sequence: Sequence, shared: &Shared) -> Option<Request<B>> {
+        let (at, Queue { class, .. }) = self.next_start(shared)?;
+        (at <= shared.now && self.lanes.can_start(sequence)).then(|| self.request(sequence, class, shared.now))?
+    }
+
+    fn request(&mut self, sequence: Sequence, class: Class, now: Time) -> Option<Request<B>> {
         let entry = self.lanes.set_stage(sequence, Stage::Sending)?;
         self.in_flight += 1;
-        self.last_start = shared.now;
-        self.rate_at = self.rate_at.max(shared.now) + self.policy.interval;
+        self.rate_at = self.rate_at.max(now) + self.policy.interval;
         Some(Request {
             target: self.id,
             sequence,
             stored_at: entry.stored_at,
             body: entry.body.take(),
+            bytes: entry.bytes,
             attempt: entry.tries.attempts.saturating_add(1),
             was_dead: entry.tries.was_dead,
-            is_suspect: entry.tries.crashes > 0,
-            class,
-            started: shared.now,
+            is_suspect: entry.tries.suspect,
+            was_rejected: entry.tries.was_rejected(),
+            permit: Permit { class, bytes: large_bytes(entry.bytes) },
+            start: self.pace.start(now),
+            others: self.in_flight - 1,
         })
     }
 
-    /// The oldest event comes first. But after a failure, one that has not failed is preferred: only that shows who is at fault. Otherwise
-    /// a few events that always fail would make a working target unhealthy, and keep it so.
+    /// The oldest event comes first. But after a failure, one that has not failed is preferred: only that shows who is
+    /// at fault. Otherwise a few events that always fail would make a working target unhealthy, and keep it so.
     fn next_event(&mut self, shared: &Shared) -> Option<Sequence> {
+        if self.pace.wants_retry()
+            && let Some(rejected) = self.lanes.pop_ready(Among::Failed, shared.now)
+        {
+            return Some(rejected);
+        }
         let among = if self.health.failures_in_a_row > 0 { Among::Untried } else { Among::All };
         loop {
             if let Some(next) = self.lanes.pop_ready(among, shared.now) {
                 return Some(next);
             }
             if !self.admit(shared) {
-                return if self.health.is_unhealthy() {
-                    self.next_probe()
-                } else {
-                    self.lanes.pop_ready(Among::All, shared.now)
-                };
+                break;
             }
         }
+        if !self.health.is_unhealthy() {
+            return self.lanes.pop_ready(Among::All, shared.now);
+        }
+        (self.in_flight == 0 && shared.now >= self.health.probe_at()).then(|| self.next_probe())?
     }
 
     /// Takes turns among the keys that have failed.
@@ -252,73 +311,6 @@ impl<B: Clone> Target<B> {
         // If nothing can be sent, the last call removes what only seems to be ready.
         self.probed = next.or_else(|| self.lanes.pop_ready(Among::All, Time(i64::MAX)))?;
         Some(self.probed)
-    }
-
-    pub(super) fn finished(
-        &mut self,
-        &Request { sequence, started, .. }: &Request<B>,
-        outcome: Outcome,
-        shared: &mut Shared,
-    ) {
-        self.was_slow = shared.now.since(started) >= SLOW;
-        self.in_flight = self.in_flight.saturating_sub(1);
-        match outcome {
-            Outcome::Delivered => self.delivered(sequence, shared),
-            Outcome::Failed(failure) => self.failed(sequence, failure, shared),
-            Outcome::NotSent => {
-                // Later than the others, since this event alone may be unreadable.
-                self.lanes.retry_at(sequence, shared.now + 2 * READ_AGAIN);
-                self.health.wait_until(shared.now + READ_AGAIN);
-            }
-            Outcome::Unwanted => self.lanes.remove(sequence),
-            Outcome::Expired => {
-                self.lanes.remove(sequence);
-                self.expire(1, shared);
-            }
-        }
-    }
-
-    fn delivered(&mut self, sequence: Sequence, shared: &mut Shared) {
-        self.lanes.remove(sequence);
-        if self.health.is_unhealthy() {
-            shared.notices.push((self.id, Notice::Healthy));
-            // These have only failed because the target did.
-            self.lanes.release_if(|tries| tries.counted == 0);
-        }
-        self.health.succeeded(shared.now);
-        self.allowed = (self.allowed + 1).min(self.policy.concurrency);
-    }
-
-    fn failed(&mut self, sequence: Sequence, failure: Failure, shared: &mut Shared) {
-        let Shared { now, limits, random, notices, .. } = shared;
-        // An operator may have discarded it meanwhile.
-        if let Some(entry) = self.lanes.get_mut(sequence) {
-            if entry.tries.fail(failure, &self.health) {
-                self.lanes.make_dead_letter(sequence, limits.after_dead_letter);
-                notices.push((self.id, Notice::DeadLetter(sequence, failure)));
-            } else {
-                let due = *now + entry.tries.pause(limits, random);
-                self.lanes.retry_at(sequence, due);
-            }
-        }
-        if failure.is_throttled() || failure.reason.is_slow() {
-            self.allowed = self.allowed.div_ceil(2);
-        }
-        let was_unhealthy = self.health.is_unhealthy();
-        if let Some(cause) = self.health.fail(failure, *now, limits).filter(|_| !self.is_paused()) {
-            self.health.pause_cause = Some(cause);
-            notices.push((self.id, Notice::Paused(cause)));
-            self.free_memory(0);
-        }
-        if self.health.is_unhealthy() && !was_unhealthy {
-            notices.push((self.id, Notice::Unhealthy(failure)));
-            self.allowed = 1;
-            self.free_memory(LEAST);
-        }
-        // Requests that were in flight together are one failure of the target, not several probes.
-        if self.health.is_unhealthy() && self.in_flight == 0 {
-            self.health.plan_probe(*now, limits, random);
-        }
     }
 
     fn free_memory(&mut self, keep: usize) {
@@ -330,7 +322,9 @@ impl<B: Clone> Target<B> {
     /// Begins anew, after a pause or with another URL.
     pub(super) fn resume(&mut self) {
         self.health.reset();
-        self.allowed = 1;
+        self.concurrency = Concurrency::new();
+        self.pace.reset();
+        self.latency = Duration::ZERO;
         self.lanes.release_if(|_| true);
     }
 
@@ -356,4 +350,9 @@ impl<B: Clone> Target<B> {
             shared.notices.push((self.id, Notice::Expired(events)));
         }
     }
+}
+
+/// Returns how many bytes a request takes from those for large ones.
+fn large_bytes(bytes: Option<u32>) -> usize {
+    Some(bytes.unwrap_or(UNKNOWN_BYTES) as usize).filter(|bytes| *bytes > SMALL).unwrap_or(0)
 }

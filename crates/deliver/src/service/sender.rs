@@ -10,9 +10,9 @@ use waljet_fault::Fault;
 use super::observer::{Ended, Observer, State};
 use crate::attempts::Attempt;
 use crate::endpoint::{Endpoint, Try};
-use crate::message::{Memory, Message, type_of};
+use crate::message::{Memory, Message};
 use crate::rules::{Outcome, Request};
-use crate::store::{Database, TargetRow};
+use crate::store::Database;
 use crate::stream::stream_fault;
 
 /// For how long a failed read is reported. The next try has failed by then, if the fault lasts.
@@ -45,8 +45,11 @@ impl Sender {
         let message = match request.body.take() {
             Some(message) => message,
             None => match Box::pin(self.read_again(&request)).await {
-                Ok(Some(event)) if is_wanted(&endpoint.row, &event) => {
-                    Arc::new(Message::new(&event, (request.sequence, request.stored_at), &self.memory))
+                // A row may have been corrected while the event was waiting. Then it must not reach the wrong tenant.
+                Ok(Some(event)) if endpoint.row.wants(&event) => {
+                    let message = Message::new(&event, (request.sequence, request.stored_at), &self.memory);
+                    request.bytes = Some(message.summary.bytes);
+                    Arc::new(message)
                 }
                 Ok(Some(_)) => return (request, Outcome::Unwanted, None),
                 Ok(None) => return (request, Outcome::Expired, None),
@@ -66,18 +69,16 @@ impl Sender {
         (request, failure.map_or(Outcome::Delivered, Outcome::Failed), Some((attempt, endpoint)))
     }
 
+    /// The copy of a dead letter may be edited. That of any other event is only needed if the stream has removed it.
     async fn read_again(&self, request: &Request<Arc<Message>>) -> Result<Option<Event>, Fault> {
-        let Request { target, sequence, stored_at, was_dead, .. } = *request;
+        let Request { target, sequence, stored_at, attempt, was_dead, .. } = *request;
         let mut event = if was_dead { self.database.copy(target, sequence).await? } else { None };
         if let (None, Ok(sequence)) = (&event, sequence.try_into()) {
             event = self.stream.event(Position { sequence, stored_at: stored_at.0 }).await.map_err(stream_fault)?;
         }
+        if event.is_none() && attempt > 1 {
+            event = self.database.copy(target, sequence).await?;
+        }
         Ok(event)
     }
-}
-
-/// A row may have been corrected while the event was waiting. Then it must not reach the wrong tenant.
-fn is_wanted(target: &TargetRow, event: &Event) -> bool {
-    let tenant = target.options.tenant_id.as_deref();
-    (tenant.is_none() || tenant == event.tenant_id().as_deref()) && target.wants_type(&type_of(event))
 }

@@ -10,14 +10,15 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use waljet_consumer::reader::{Gap, Position, Stream};
+use waljet_consumer::reader::{Gap, Page, Position, Stream};
 use waljet_fault::Fault;
 
 use self::intake::Scanner;
-use super::chores::Chores;
+use super::maintenance::Maintenance;
 use super::observer::State;
-use super::saver::{Saved, Saver};
+use super::saver::{Reply, Saver};
 use super::sender::{Finished, Sender};
+use super::witness::Witness;
 use super::{Deliverer, notices};
 use crate::attempts::AttemptLog;
 use crate::endpoint::Endpoint;
@@ -48,6 +49,8 @@ pub(super) struct Session {
     clock: (Time, Instant),
     head: Position,
     began_after: Sequence,
+    /// The page of the main reader that waits for the changes of targets, and when it has arrived.
+    page: Option<(Page, Instant)>,
     scanner: Scanner,
     sender: Arc<Sender>,
     requests: JoinSet<Finished>,
@@ -55,7 +58,7 @@ pub(super) struct Session {
     recent: Recent,
     /// The changes of targets that the next save removes.
     applied: Vec<i64>,
-    chores: Chores,
+    maintenance: Maintenance,
     /// The last report, and when the next one is due.
     reported: (State, Instant),
 }
@@ -82,11 +85,12 @@ impl Session {
             clock: (lease.now, taken),
             head,
             began_after: lease.began_after,
+            page: None,
             scanner: Scanner::default(),
-            chores: Chores::start(sender.clone(), log, deliverer.settings.clone()),
+            maintenance: Maintenance::start(sender.clone(), log, deliverer.settings.clone()),
             sender,
             requests: JoinSet::new(),
-            saver: Saver::new(database.clone(), lease.clone()),
+            saver: Saver::new(database.clone(), lease.clone(), Witness::new(&deliverer.source, &lease)),
             recent: Recent::default(),
             applied: Vec::new(),
             reported: (State::Delivering, taken),
@@ -107,21 +111,22 @@ impl Session {
             }
             self.act(now);
             let of_rules = self.dispatcher.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
-            let wake = of_rules.into_iter().chain(self.saver.due()).fold(self.reported.1, Instant::min);
+            let times = [of_rules, self.saver.due(), self.poll_at()];
+            let wake = times.into_iter().flatten().fold(self.reported.1, Instant::min);
             if wake < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(wake);
             }
             // In random order: each of these can always be ready, and must not keep the others waiting.
             tokio::select! {
                 Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
-                Some(page) = pages.next(), if self.dispatcher.reader_waits_until().is_none() => match page {
-                    Ok(page) => self.read(&page),
+                Some(page) = pages.next(), if self.takes_page() => match page {
+                    Ok(page) => self.page = Some((page, Instant::now())),
                     Err(gap) => break End::Gap(gap),
                 },
                 page = self.scanner.page() => if let Err(gap) = self.scanned(page) {
                     break End::Gap(gap);
                 },
-                saved = self.saver.answer() => if !self.saved(saved) {
+                reply = self.saver.answer() => if !self.saved(reply) {
                     return Ok(End::LeaseLost);
                 },
                 () = &mut timer => {}
@@ -142,6 +147,7 @@ impl Session {
 
     /// Starts the requests, the scan and the save that are due.
     fn act(&mut self, now: Instant) {
+        self.read(now);
         while self.saver.may_send(now)
             && let Some(request) = self.dispatcher.start()
         {
@@ -171,7 +177,7 @@ impl Session {
                 if outcome == Outcome::Delivered {
                     self.recent.push(request.target, delivered, &attempt);
                 }
-                self.chores.attempts.push(request.target, attempt);
+                self.maintenance.attempts.push(request.target, attempt);
             }
             next = self.requests.try_join_next().and_then(Result::ok);
         }
@@ -184,12 +190,12 @@ impl Session {
     }
 
     /// Returns false if this process is not the owner any more.
-    fn saved(&mut self, saved: Saved) -> bool {
-        let Saved::Done { changes, has_dead_letters } = saved else { return matches!(saved, Saved::Failed) };
+    fn saved(&mut self, reply: Reply) -> bool {
+        let Reply::Done { changes, has_failures } = reply else { return matches!(reply, Reply::Failed) };
         self.dispatcher.saved();
         changes.into_iter().for_each(|change| self.apply(change));
-        if has_dead_letters {
-            self.chores.wake();
+        if has_failures {
+            self.maintenance.copy_events();
         }
         true
     }
@@ -214,7 +220,7 @@ impl Session {
         deliverer.observer.state(&state);
         self.reported = (state, now + REPORT_EVERY);
         notices::log(self.dispatcher.take_notices(), &self.registry);
-        self.chores.publish_attempts(now);
+        self.maintenance.publish_attempts(now);
         self.scanner.close_unused();
     }
 
@@ -227,7 +233,7 @@ impl Session {
                 tokio::select! {
                     Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
                     () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => self.save(Next::Continue),
-                    saved = self.saver.answer() => if !self.saved(saved) {
+                    reply = self.saver.answer() => if !self.saved(reply) {
                         break;
                     },
                 }
@@ -247,7 +253,7 @@ impl Session {
             self.saver.settle().await;
         };
         let saved = timeout(LAST_SAVE, saved).await;
-        self.chores.finish().await;
+        tokio::join!(self.saver.finish(), self.maintenance.finish());
         saved.map_err(|_| {
             let fault =
                 Fault::new(waljet_postgres::error::SILENT, "stopped before PostgreSQL had saved the last deliveries");

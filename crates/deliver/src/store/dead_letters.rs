@@ -16,6 +16,9 @@ use super::rows::{PAGE, TargetRow};
 use super::targets::Targets;
 use crate::rules::{Reason, Sequence, TargetId, Time};
 
+/// The condition of the index `target_event_failed`.
+const NEEDS_COPY: &str = "reason IS NOT NULL AND head IS NULL AND state <> 'discarded'";
+
 /// A row of `waljet.target_event`, without its payload.
 #[derive(Debug, Deserialize)]
 struct Row {
@@ -142,20 +145,22 @@ fn noted(entry: &HistoryEntry) -> String {
 }
 
 impl Database {
-    /// Returns number, sequence and time of a dead letter that has no copy yet.
-    pub(crate) async fn without_copy(&self) -> Result<Option<(i64, u64, Time)>, Fault> {
-        let sql = "SELECT json_build_array(number, sequence, stored_at) FROM waljet.target_event WHERE state = 'dead' AND head IS NULL LIMIT 1";
-        Ok(self.rows("look for new dead letters", sql).await?.pop())
+    /// Returns number, sequence and time of some events that have failed and have no copy yet.
+    pub(crate) async fn without_copy(&self) -> Result<Vec<(i64, u64, Time)>, Fault> {
+        let sql = format!(
+            "SELECT json_build_array(number, sequence, stored_at) FROM waljet.target_event WHERE {NEEDS_COPY} LIMIT 100"
+        );
+        self.rows("look for events that have failed", &sql).await
     }
 
-    /// Stores the copy of a dead letter. An empty head says that the stream did not have it any more.
+    /// Stores the copy of an event. An empty head says that the stream did not have it any more.
     pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
         let copy = event.map(|event| format!("{}, {}", bytes(&reader::head(event)), bytes(event.payload())));
         let copy = copy.as_deref().unwrap_or("'', NULL");
         let sql = format!(
-            "UPDATE waljet.target_event SET (head, payload) = ({copy}) WHERE number = {number} AND state = 'dead' AND head IS NULL"
+            "UPDATE waljet.target_event SET (head, payload) = ({copy}) WHERE number = {number} AND {NEEDS_COPY}"
         );
-        self.run("copy a dead letter", &sql).await.map(drop)
+        self.run("copy an event that has failed", &sql).await.map(drop)
     }
 
     pub(crate) async fn copy(&self, target: TargetId, sequence: Sequence) -> Result<Option<Event>, Fault> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
@@ -12,6 +12,23 @@ use crate::rules::{Handover, Sequence, Time};
 
 /// Another process takes over when the owner has not saved for this long.
 pub(crate) const LEASE: Duration = Duration::from_secs(5);
+
+/// How far the deliverer has come. It never decreases, unless the database or the stream goes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub(crate) head: u64,
+    pub(super) head_stored_at: Time,
+    /// The highest number of a change that was applied; `None` if the schema cannot store it.
+    pub(super) applied: Option<i64>,
+}
+
+impl Progress {
+    pub(crate) fn is_beyond(&self, other: &Self) -> bool {
+        // A stream that was replaced has lower sequences, but later times.
+        self.head > other.head && self.head_stored_at > other.head_stored_at
+            || self.applied > other.applied.max(Some(0))
+    }
+}
 
 /// The right to deliver, and where the last owner has stopped.
 #[derive(Clone, Debug, Deserialize)]
@@ -27,6 +44,7 @@ pub(crate) struct Lease {
     pub(crate) began_after: Sequence,
     head: u64,
     head_stored_at: Option<Time>,
+    applied: Option<i64>,
     /// When the oldest target was created.
     pub(crate) first_target_at: Option<Time>,
 }
@@ -57,6 +75,15 @@ impl Lease {
         Position { sequence: self.head, stored_at: self.head_stored_at.unwrap_or_default().0 }
     }
 
+    pub(crate) fn progress(&self) -> Progress {
+        Progress { head: self.head, head_stored_at: self.head_stored_at.unwrap_or_default(), applied: self.applied }
+    }
+
+    /// Returns whether the tables had the columns of version 3 at the takeover.
+    pub(super) fn has_version_3(&self) -> bool {
+        self.applied.is_some()
+    }
+
     /// Returns the condition under which the row is still this owner's.
     pub(super) fn is_mine(&self) -> String {
         format!("token = {}", quote_literal(&self.token))
@@ -81,7 +108,7 @@ impl Lease {
 
     /// Sets the position, at the first start and after a gap. The sequences after it may belong to other events now.
     ///
-    /// So their rows are deleted, except dead letters with a copy: these get sequences before all others. A changed `filter` makes each
+    /// So their rows are deleted, except those with a copy: these get sequences before all others. A changed `filter` makes each
     /// target count its waiting events again.
     pub(crate) async fn begin_at(
         &mut self,
@@ -103,6 +130,18 @@ impl Lease {
             self.is_mine()
         );
         database.run("store the position in the stream", &sql).await.map(drop)
+    }
+}
+
+impl Database {
+    /// Returns whether an event is of this cluster, and beyond the end of its WAL.
+    pub(crate) async fn ends_before(&self, event: &waljet_event::Position) -> Result<bool, Fault> {
+        let sql = format!(
+            "SELECT 1 FROM pg_control_system() WHERE system_identifier = {} AND pg_current_wal_insert_lsn() < '{}'",
+            event.history.system_id.cast_signed(),
+            event.commit_lsn
+        );
+        self.run("read the end of the WAL", &sql).await
     }
 }
 

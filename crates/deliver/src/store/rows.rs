@@ -3,7 +3,8 @@
 use serde::Deserialize;
 use waljet_fault::Fault;
 
-use super::database::{Database, json};
+use super::database::{Database, json, numbers};
+use super::lease::Lease;
 use crate::error::SETTINGS;
 use crate::options::{Options, TargetOptions};
 use crate::rules::{EventRecord, Instruction, Sequence, TargetId, TargetRecord, Time};
@@ -11,11 +12,11 @@ use crate::rules::{EventRecord, Instruction, Sequence, TargetId, TargetRecord, T
 /// How many rows are read at once.
 pub(crate) const PAGE: usize = 1000;
 
-/// The query for [`TargetRow`].
-pub(super) const TARGETS: &str = r#"
-    SELECT id, name, url, events, tenant_id, "order", rate, concurrency, body, signature, paused, configured, secret_version,
-        previous_version, rotated_at, created_at, created_lsn - '0/0' AS created_lsn, start_after
-    FROM waljet.target"#;
+/// The query for [`TargetRow`]. It names no columns, since an older schema lacks some.
+pub(super) const TARGETS: &str = "SELECT *, created_lsn - '0/0' AS created_position FROM waljet.target";
+
+/// The advisory lock that a transaction holds while it commits a change of a target.
+const COMMIT_LOCK: i64 = 6_075_997_274_842_942_538;
 
 /// A row of `waljet.target`.
 #[derive(Clone, Debug, Deserialize)]
@@ -37,7 +38,9 @@ pub struct TargetRow {
     pub(crate) rotated_at: Option<Time>,
     /// When it was inserted.
     pub created_at: Time,
+    #[serde(rename = "created_position")]
     pub(crate) created_lsn: u64,
+    pub(crate) created_xmin: Option<i64>,
     pub(crate) start_after: Sequence,
 }
 
@@ -48,7 +51,10 @@ impl TargetRow {
         if self.configured {
             self.options = match options.targets.iter().find(|target| target.name == self.name) {
                 Some(target) => target.options.clone(),
-                None => TargetOptions { url: None, events: vec!["*".to_owned()], tenant_id: None, ..self.options },
+                None => {
+                    let events = vec!["*".to_owned()];
+                    TargetOptions { url: None, events, tenant_id: None, schema_versions: None, ..self.options }
+                }
             };
         }
         self
@@ -78,6 +84,14 @@ impl Change {
     }
 }
 
+/// The changes that the owner has not applied yet.
+#[derive(Debug, Default)]
+pub(crate) struct NewChanges {
+    pub(crate) changes: Vec<Change>,
+    /// Whether another one was being committed. Its events may be in the stream already.
+    pub(crate) is_committing: bool,
+}
+
 impl Database {
     /// Reads the next targets with their state.
     pub(crate) async fn targets_after(&self, id: TargetId) -> Result<Vec<(TargetRow, Option<TargetRecord>)>, Fault> {
@@ -91,20 +105,38 @@ impl Database {
     /// Reads the next unfinished events.
     pub(crate) async fn events_after(
         &self,
+        lease: &Lease,
         (target, sequence): (TargetId, Sequence),
     ) -> Result<Vec<EventRecord>, Fault> {
+        // Without the column, any crash may be a repeated one.
+        let newer = if lease.has_version_3() { "failing_ms, suspect, bytes" } else { "state = 'sending' AS suspect" };
         let query = format!(
-            "SELECT target, sequence, stored_at, state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead, key,
-                '' AS event_id, '' AS event_type
+            "SELECT target, sequence, stored_at, state, due, attempts, counted, delivered_then, crashes, reason, status,
+                was_dead, key, '' AS event_id, '' AS event_type, {newer}
             FROM waljet.target_event WHERE state <> 'discarded' AND (target, sequence) > ({target}, {sequence})
             ORDER BY target, sequence LIMIT {PAGE}"
         );
         self.select("read the waiting events", &query).await
     }
 
-    pub(crate) async fn changes(&self) -> Result<Vec<Change>, Fault> {
+    /// Reads the changes that were committed up to now, except those with these numbers.
+    pub(crate) async fn new_changes(&self, applied: &[i64]) -> Result<NewChanges, Fault> {
+        // Two statements, so that the second one sees the commits that have released the lock.
+        let sql = format!(
+            "SELECT to_json(pg_try_advisory_xact_lock({COMMIT_LOCK}));
+            SELECT to_json(EXISTS (SELECT FROM waljet.target_change WHERE number <> ALL ({})))",
+            numbers(applied.iter().copied())
+        );
+        let answers: Vec<bool> = self.rows("look for changes of targets", &sql).await?;
+        let changes = if answers.last() == Some(&true) { self.changes(applied).await? } else { Vec::new() };
+        Ok(NewChanges { changes, is_committing: answers.first() == Some(&false) })
+    }
+
+    pub(super) async fn changes(&self, applied: &[i64]) -> Result<Vec<Change>, Fault> {
         let query = format!(
-            "SELECT c.*, (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current FROM waljet.target_change c ORDER BY number LIMIT {PAGE}"
+            "SELECT c.*, (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current
+            FROM waljet.target_change c WHERE number <> ALL ({}) ORDER BY number LIMIT {PAGE}",
+            numbers(applied.iter().copied())
         );
         let read = || self.select::<Change>("read the changes of targets", &query);
         let changes = read().await?;

@@ -5,7 +5,7 @@ use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
 
 use super::database::{Database, json, numbers};
-use super::lease::{Lease, RELEASE, renewal};
+use super::lease::{Lease, Progress, RELEASE, renewal};
 use super::recent::Delivered;
 use super::rows::Change;
 use crate::rules::{Changes, Time};
@@ -17,6 +17,8 @@ struct Table {
     /// The columns that are only set in a new row, and the others.
     fixed: &'static str,
     changing: &'static str,
+    /// More of the others, from version 3 of the schema on.
+    newer: &'static str,
     also: &'static str,
 }
 
@@ -24,8 +26,9 @@ const STATE: Table = Table {
     name: "target_state",
     conflict: "(target)",
     fixed: "target",
-    changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, not_before, last_success_at, \
-               last_failure_at, last_reason, last_status, pause_cause",
+    changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, \
+               not_before, last_success_at, last_failure_at, last_reason, last_status, pause_cause",
+    newer: "",
     also: "",
 };
 const EVENT: Table = Table {
@@ -33,6 +36,7 @@ const EVENT: Table = Table {
     conflict: "(target, sequence) WHERE state <> 'discarded'",
     fixed: "target, sequence, stored_at, key, event_id, event_type",
     changing: "state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead",
+    newer: ", failing_ms, suspect, bytes",
     also: ", changed_at = now()",
 };
 const RECENT: Table = Table {
@@ -40,15 +44,18 @@ const RECENT: Table = Table {
     conflict: "(target, place)",
     fixed: "target, place",
     changing: "event_id, event_type, at, attempts, status",
+    newer: "",
     also: "",
 };
 
 impl Table {
-    fn write(&self, rows: &[impl Serialize]) -> Option<String> {
-        let Self { name, conflict, fixed, changing, also } = self;
+    fn write(&self, rows: &[impl Serialize], lease: &Lease) -> Option<String> {
+        let Self { name, conflict, fixed, changing, newer, also } = self;
         (!rows.is_empty()).then(|| {
+            let changing = [*changing, if lease.has_version_3() { *newer } else { "" }].concat();
             format!(
-                "INSERT INTO waljet.{name} ({fixed}, {changing}) SELECT {fixed}, {changing} FROM mine, json_populate_recordset(NULL::waljet.{name}, {})
+                "INSERT INTO waljet.{name} ({fixed}, {changing})
+                SELECT {fixed}, {changing} FROM mine, json_populate_recordset(NULL::waljet.{name}, {})
                 ON CONFLICT {conflict} DO UPDATE SET ({changing}) = (excluded.{}){also}",
                 json(&rows),
                 changing.replace(", ", ", excluded.")
@@ -85,6 +92,12 @@ impl Save {
             && self.applied.is_empty()
     }
 
+    /// Returns the progress after this save.
+    pub(crate) fn advance(&self, before: Progress) -> Progress {
+        let applied = before.applied.map(|before| self.applied.iter().copied().fold(before, i64::max));
+        Progress { head: self.head.sequence, head_stored_at: Time(self.head.stored_at), applied }
+    }
+
     /// Saves, and reads what others have changed.
     ///
     /// Returns `None` if another process has taken over, or if the database has lost an earlier save, as in a failover. A save contains only
@@ -93,21 +106,23 @@ impl Save {
         match database.rows("save the state of the deliveries", &self.statement(lease)).await?.pop() {
             None => Ok(None),
             Some(false) => Ok(Some(Vec::new())),
-            Some(true) => database.changes().await.map(Some),
+            Some(true) => database.changes(&[]).await.map(Some),
         }
     }
 
     fn statement(&self, lease: &Lease) -> String {
         let Self { number, head, .. } = self;
+        let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
+        let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
         let mut sql = format!(
-            "WITH mine AS (UPDATE waljet.delivery SET saves = {number}, head = {}, head_stored_at = '{}', {}
+            "WITH mine AS (UPDATE waljet.delivery SET saves = {number}, head = {}, head_stored_at = '{}', {applied} {}
                 WHERE {} AND saves IN ({number} - 1, {number}) RETURNING 1)",
             head.sequence,
             Time(head.stored_at),
             if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
             lease.is_mine(),
         );
-        let steps = self.steps();
+        let steps = self.steps(lease);
         // It may have megabytes, so it must not grow by doubling.
         sql.reserve(steps.iter().map(|step| step.len() + 100).sum());
         for (index, step) in steps.into_iter().enumerate() {
@@ -117,10 +132,10 @@ impl Save {
     }
 
     /// Each step joins `mine`, which has no row if the lease is lost.
-    fn steps(&self) -> Vec<String> {
+    fn steps(&self, lease: &Lease) -> Vec<String> {
         let Changes { targets, events, finished, removed, paused } = &self.changes;
-        let mut steps: Vec<String> =
-            [STATE.write(targets), EVENT.write(events), RECENT.write(&self.recent)].into_iter().flatten().collect();
+        let written = [STATE.write(targets, lease), EVENT.write(events, lease), RECENT.write(&self.recent, lease)];
+        let mut steps: Vec<String> = written.into_iter().flatten().collect();
         let applied = numbers(self.applied.iter().copied());
         if !self.applied.is_empty() {
             steps.push(format!("DELETE FROM waljet.target_change USING mine WHERE number = ANY ({applied})"));

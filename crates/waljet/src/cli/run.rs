@@ -30,7 +30,7 @@ pub(crate) struct Run {
 /// Send events to HTTP endpoints.
 #[derive(Debug, Args)]
 pub(crate) struct Deliver {
-    /// Start although the stream has lost events: targets may miss them
+    /// Start although the stream has lost events, or the database was restored
     #[arg(long)]
     accept_gap: bool,
 }

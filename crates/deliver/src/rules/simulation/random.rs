@@ -35,19 +35,21 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
         requests: random.usize(1..20),
         first_pause: Duration::from_millis(100),
         longest_pause: Duration::from_secs(2),
+        retry_for: Duration::from_secs(random.u64(1..60)),
         longest_outage: Duration::from_secs(random.u64(10..100)),
         after_dead_letter: if random.u8(..4) == 0 { AfterDeadLetter::Pass } else { AfterDeadLetter::Park },
         window: random.usize(1..30),
         failed_events: random.usize(5..100),
     };
     let (mut world, keys, mut targets) = (World::new(seed, limits), random.u32(1..30), 0);
-    let mut answers = random.fork();
-    world.endpoint = Box::new(move |target, sequence| match (target % 5, answers.u8(..100)) {
+    let (mut answers, mut retried) = (random.fork(), Vec::new());
+    world.endpoint = Box::new(move |target, sequence, _| match (target % 5, answers.u8(..100)) {
         (1, _) if sequence % 17 == 0 => Answer::Status(400),
         (2, 0) => Answer::Status(410),
         (2, 1) | (4, _) => Answer::Never,
         (2, 2..5) => Answer::RetryAfter(Duration::from_secs(1)),
-        (2, 5..40) | (3, _) => Answer::Status(500),
+        (2, 5..15) => Answer::Status(503),
+        (2, 15..40) | (3, _) => Answer::Status(500),
         _ => Answer::Status(200),
     });
     for _ in 0..1200 {
@@ -75,6 +77,7 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
             81..84 => world.policy(id).filter += 1,
             84..94 => {
                 if let Some((id, sequence)) = random.choice(world.dead_letters()) {
+                    retried.push((id, sequence));
                     world.instruct(
                         id,
                         if random.bool() { Instruction::Retry(sequence) } else { Instruction::Discard(sequence) },
@@ -85,7 +88,8 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
         }
         world.step();
     }
-    for (id, sequence) in world.dead_letters() {
+    // One that was retried gets only one try.
+    for (id, sequence) in world.dead_letters().into_iter().filter(|letter| !retried.contains(letter)) {
         let is_from_crashes = world.database.events[&(id, sequence)].tries.crashes == 3;
         assert!(
             is_from_crashes || id % 5 == 2 || id % 5 == 1 && sequence % 17 == 0,
@@ -97,7 +101,7 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
 
 /// Lets all endpoints work. An operator resumes what is paused and retries dead letters; all else has to recover by itself.
 fn repaired(mut world: World) -> World {
-    world.endpoint = Box::new(|_, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
     for _ in 0..200 {
         world.run(5);
         let is_idle =

@@ -6,29 +6,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::rules::lanes::Stage;
+use crate::rules::permits::{LARGE_BYTES, SMALL};
+use crate::rules::policy::Statuses;
 use crate::rules::{
     AfterDeadLetter, Arrival, Changes, Dispatcher, EventRecord, Failure, Handover, Instruction, Limits, Matched,
     Ordering, Outcome, Policy, Reason, Request, Sequence, Summary, TargetId, TargetRecord, Time,
 };
 
-const STEP: Duration = Duration::from_millis(50);
 const SAVE_EVERY: Duration = Duration::from_millis(200);
-const TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) const POLICY: Policy =
-    Policy { ordering: Ordering::Aggregate, concurrency: 10, interval: Duration::ZERO, paused: false, filter: 0 };
+pub(super) const POLICY: Policy = Policy {
+    ordering: Ordering::Aggregate,
+    concurrency: 10,
+    interval: Duration::ZERO,
+    timeout: Duration::from_secs(15),
+    final_statuses: Statuses::NONE,
+    paused: false,
+    filter: 0,
+};
 
 /// What an endpoint does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Status(u16),
     RetryAfter(Duration),
+    /// It accepts the event, and answers after this time. That may be too late.
+    After(Duration),
     Never,
     /// The answer makes the deliverer crash.
     Crash,
 }
 
-pub(super) type Endpoint = Box<dyn FnMut(TargetId, Sequence) -> Answer>;
+pub(super) type Endpoint = Box<dyn FnMut(TargetId, Sequence, Time) -> Answer>;
 
 /// A request as its endpoint has seen it.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +77,10 @@ struct Process {
 
 pub(super) struct World {
     pub(super) now: Time,
+    /// Most answers take one or two steps.
+    pub(super) step: Duration,
+    /// The size of the events for each target, if it is not small.
+    pub(super) bytes: BTreeMap<TargetId, u32>,
     pub(super) random: fastrand::Rng,
     limits: Limits,
     /// The key and the targets of each message. The first one has sequence 1.
@@ -92,6 +105,8 @@ impl World {
         let (stream, database, seen, arrived, recorded, discarded, resent) = Default::default();
         Self {
             now: Time(1 << 40),
+            step: Duration::from_millis(50),
+            bytes: BTreeMap::new(),
             random: fastrand::Rng::with_seed(seed),
             limits,
             stream,
@@ -99,7 +114,7 @@ impl World {
             database,
             process: None,
             handover: Handover::Clean,
-            endpoint: Box::new(|_, _| Answer::Status(200)),
+            endpoint: Box::new(|_, _, _| Answer::Status(200)),
             seen,
             arrived,
             recorded,
@@ -107,6 +122,15 @@ impl World {
             resent,
             crashes: 0,
         }
+    }
+
+    /// One target, with one event for each key.
+    pub(super) fn of(limits: Limits, keys: u32, mut endpoint: impl FnMut(Sequence, Time) -> Answer + 'static) -> Self {
+        let mut world = Self::new(1, limits);
+        world.add_target(0, POLICY);
+        (0..keys).for_each(|key| world.publish(key, &[0]));
+        world.endpoint = Box::new(move |_, sequence, now| endpoint(sequence, now));
+        world
     }
 
     pub(super) fn add_target(&mut self, id: TargetId, policy: Policy) {
@@ -148,7 +172,7 @@ impl World {
     }
 
     pub(super) fn step(&mut self) {
-        self.now = self.now + STEP;
+        self.now = self.now + self.step;
         let mut process = self.process.take().unwrap_or_else(|| self.take_over());
         process.dispatcher.advance(self.now);
         let survives = self.answer(&mut process);
@@ -175,7 +199,8 @@ impl World {
                 None => dispatcher.set_target(*id, *policy, *start_after),
             }
         }
-        self.database.events.values().for_each(|record| dispatcher.restore_event(record.clone()));
+        self.database.events.values().for_each(|record| dispatcher.restore_event(record));
+        dispatcher.restored();
         let (in_flight, scan, save, instructions, delivered) = Default::default();
         let mut process =
             Process { dispatcher, head, in_flight, scan, save, saved_at: self.now, instructions, delivered };
@@ -187,6 +212,7 @@ impl World {
         let to = (after + self.random.i64(1..=self.limits.window.min(256) as i64 * 2)).min(self.stream.len() as i64);
         let message = |sequence: Sequence| {
             let ((key, targets), stored_at) = (self.stream[sequence as usize - 1].clone(), Time(sequence));
+            let bytes = targets.first().and_then(|id| self.bytes.get(id)).copied().unwrap_or(1000);
             let arrival = LazyCell::new(move || {
                 let summary = Summary {
                     sequence,
@@ -194,6 +220,7 @@ impl World {
                     event_id: "".into(),
                     event_type: "".into(),
                     key: key.to_string().into(),
+                    bytes,
                 };
                 Arrival { summary: Arc::new(summary), body: Some(()) }
             });
@@ -276,6 +303,9 @@ impl World {
             others < policy.concurrency as usize && process.in_flight.len() < self.limits.requests,
             "too many requests"
         );
+        let large = process.in_flight.iter().filter_map(|(_, other, _)| self.bytes.get(&other.target));
+        let large: usize = large.map(|bytes| *bytes as usize).filter(|bytes| *bytes > SMALL).sum();
+        assert!(large < LARGE_BYTES || !self.bytes.contains_key(&target), "too many bytes");
         assert!(
             !self.recorded.contains(&(target, sequence)) || self.resent.contains(&target),
             "{request:?} is repeated"
@@ -292,11 +322,15 @@ impl World {
             );
         }
         self.seen.push(Seen { sequence, at: self.now });
-        let answer = (self.endpoint)(target, sequence);
-        if answer == Answer::Status(200) {
+        let answer = (self.endpoint)(target, sequence, self.now);
+        if matches!(answer, Answer::Status(200) | Answer::After(_)) {
             self.arrived.insert((target, sequence));
         }
-        let takes = if answer == Answer::Never { TIMEOUT } else { STEP * self.random.u32(1..=2) };
+        let (takes, answer) = match answer {
+            Answer::After(time) if time < policy.timeout => (time, answer),
+            Answer::After(_) | Answer::Never => (policy.timeout, Answer::Never),
+            _ => (self.step * self.random.u32(1..=2), answer),
+        };
         process.in_flight.push((self.now + takes, request, answer));
     }
 
@@ -307,7 +341,7 @@ impl World {
                 Outcome::Failed(Failure { reason: Reason::Status, status: Some(status), retry_after })
             };
             let outcome = match answer {
-                Answer::Status(200) => {
+                Answer::Status(200) | Answer::After(_) => {
                     process.delivered.push((request.target, request.sequence));
                     Outcome::Delivered
                 }
@@ -332,6 +366,24 @@ impl World {
         let all =
             (1..).zip(&self.stream).flat_map(|(sequence, (_, targets))| targets.iter().map(move |id| (*id, sequence)));
         all.filter(|(target, sequence)| !self.is_settled(*target, *sequence)).collect()
+    }
+
+    /// Runs until nothing is missing, and returns how many seconds that has taken.
+    pub(super) fn finish(&mut self) -> u64 {
+        let is_finished = |_: &u64| {
+            self.run(1);
+            self.missing().is_empty()
+        };
+        (1..=3600).find(is_finished).expect("it should not take an hour")
+    }
+
+    /// Returns how often an event was sent, to any target.
+    pub(super) fn tries(&self, sequence: Sequence) -> usize {
+        self.seen.iter().filter(|seen| seen.sequence == sequence).count()
+    }
+
+    pub(super) fn is_unhealthy(&self) -> bool {
+        self.database.targets[&0].health.is_unhealthy()
     }
 
     pub(super) fn dead_letters(&self) -> Vec<(TargetId, Sequence)> {

@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use waljet_consumer::reader::{Gap, Page};
 
 use super::Session;
@@ -12,14 +13,14 @@ use crate::registry::Registry;
 use crate::rules::{Arrival, Matched, Time};
 use crate::stream::Scans;
 
-type Scanned = Result<Arc<Page>, Gap>;
+type ScanResult = Result<Arc<Page>, Gap>;
 
 /// Reads one page at a time for the targets that are behind.
 #[derive(Default)]
 pub(super) struct Scanner {
     /// Empty while a page is being read: the future has them.
     scans: Scans,
-    under_way: Option<BoxFuture<'static, (Scans, Scanned)>>,
+    under_way: Option<BoxFuture<'static, (Scans, ScanResult)>>,
 }
 
 impl Scanner {
@@ -28,7 +29,7 @@ impl Scanner {
     /// # Cancel safety
     ///
     /// Can be cancelled and called again.
-    pub(super) async fn page(&mut self) -> Scanned {
+    pub(super) async fn page(&mut self) -> ScanResult {
         let Some(under_way) = &mut self.under_way else { return std::future::pending().await };
         let (scans, page) = under_way.await;
         *self = Self { scans, under_way: None };
@@ -41,9 +42,27 @@ impl Scanner {
 }
 
 impl Session {
-    pub(super) fn read(&mut self, page: &Page) {
-        self.dispatcher.read(matched(page, &mut self.registry, &self.sender.memory), page.to.sequence.cast_signed());
-        self.head = page.to;
+    pub(super) fn takes_page(&self) -> bool {
+        self.page.is_none() && self.dispatcher.reader_waits_until().is_none()
+    }
+
+    /// Passes the page of the main reader to the rules, or asks for the changes that it waits for.
+    ///
+    /// A change of a target applies to the events that are committed with it. It was committed before they arrived
+    /// here, so a question after their arrival finds it.
+    pub(super) fn read(&mut self, now: Instant) {
+        let ready = self.page.take_if(|(page, at)| page.events.is_empty() || self.saver.knows_changes_until(*at));
+        if let Some((page, _)) = ready {
+            let messages = matched(&page, &mut self.registry, &self.sender.memory);
+            self.dispatcher.read(messages, page.to.sequence.cast_signed());
+            self.head = page.to;
+        } else if self.poll_at().is_some_and(|at| at <= now) {
+            self.saver.poll(self.applied.clone());
+        }
+    }
+
+    pub(super) fn poll_at(&self) -> Option<Instant> {
+        self.page.as_ref().and(self.saver.poll_at())
     }
 
     /// Begins to read the page that the rules want next.
@@ -60,7 +79,7 @@ impl Session {
     }
 
     /// Old messages that have expired concern only the targets that are behind. Any other gap concerns all.
-    pub(super) fn scanned(&mut self, page: Scanned) -> Result<(), Gap> {
+    pub(super) fn scanned(&mut self, page: ScanResult) -> Result<(), Gap> {
         match page {
             Ok(page) => {
                 let messages = matched(&page, &mut self.registry, &self.sender.memory);

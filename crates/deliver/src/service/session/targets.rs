@@ -30,12 +30,13 @@ impl Session {
         let mut after = Some((-1, 0));
         while let Some(last) = after.take() {
             self.advance();
-            for record in database.events_after(last).await? {
+            for record in database.events_after(lease, last).await? {
                 after = Some((record.target, record.sequence));
-                self.dispatcher.restore_event(record);
+                self.dispatcher.restore_event(&record);
             }
             lease.renew(database).await?;
         }
+        self.dispatcher.restored();
         self.warn_of_unknown_targets();
         Ok(())
     }
@@ -54,7 +55,7 @@ impl Session {
             self.registry.remove(id);
             self.recent.forget(id);
             // If it is a target of the configuration, it gets a new row.
-            return self.chores.wake();
+            return self.maintenance.wake();
         };
         self.set_target(row);
         if let Some(instruction) = instruction {
@@ -75,7 +76,7 @@ impl Session {
             }
         }
         self.warn_of_unknown_targets();
-        self.chores.wake();
+        self.maintenance.wake();
     }
 
     fn warn_of_unknown_targets(&self) {

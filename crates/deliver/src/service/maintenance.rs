@@ -20,23 +20,31 @@ const EVERY: Duration = Duration::from_secs(30);
 const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 
 /// Its tasks end when it is dropped.
-pub(super) struct Chores {
+pub(super) struct Maintenance {
     pub(super) attempts: Unpublished,
     publish_at: Instant,
     to_log: mpsc::Sender<Unpublished>,
     wake: Arc<Notify>,
+    copy: Arc<Notify>,
     tasks: JoinSet<()>,
 }
 
-impl Chores {
+impl Maintenance {
     pub(super) fn start(sender: Arc<Sender>, log: AttemptLog, settings: watch::Receiver<Arc<Prepared>>) -> Self {
         let ((to_log, attempts), wake, mut tasks) = (mpsc::channel(1), Arc::new(Notify::new()), JoinSet::new());
         tasks.spawn(write_log(log, attempts));
+        let copy = Arc::new(Notify::new());
+        tasks.spawn(copy_failed(sender.clone(), copy.clone()));
         tasks.spawn(maintain(sender, settings, wake.clone()));
-        Self { attempts: Unpublished::default(), publish_at: Instant::now(), to_log, wake, tasks }
+        Self { attempts: Unpublished::default(), publish_at: Instant::now(), to_log, wake, copy, tasks }
     }
 
-    /// There is a new dead letter, or a target of the configuration may have no row.
+    /// An event has failed.
+    pub(super) fn copy_events(&self) {
+        self.copy.notify_one();
+    }
+
+    /// A target of the configuration may have no row.
     pub(super) fn wake(&self) {
         self.wake.notify_one();
     }
@@ -74,18 +82,35 @@ async fn write_log(log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished>) {
 }
 
 async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<Prepared>>, wake: Arc<Notify>) {
-    let (Sender { database, stream, .. }, mut has_failed) = (&*sender, false);
+    let (database, mut has_failed) = (&sender.database, false);
     loop {
         let prepared = settings.borrow().clone();
         let done = async {
             let registered = database.register(&prepared.options).await;
-            while let Some((number, sequence, stored_at)) = database.without_copy().await? {
-                let event = stream.event(Position { sequence, stored_at: stored_at.0 }).await?;
-                database.store_copy(number, event.as_ref()).await?;
-            }
             database.forget_discarded(prepared.options.keep_discarded).await.and(registered)
         };
         report(done.await, &mut has_failed, "the tables of webhooks cannot be maintained; retrying");
+        let _ = timeout(if has_failed { PUBLISH_EVERY } else { EVERY }, wake.notified()).await;
+    }
+}
+
+/// An event that has failed may wait for days, so it gets a copy before the stream removes it.
+async fn copy_failed(sender: Arc<Sender>, wake: Arc<Notify>) {
+    let (Sender { database, stream, .. }, mut has_failed) = (&*sender, false);
+    loop {
+        let copied = async {
+            loop {
+                let events = database.without_copy().await?;
+                if events.is_empty() {
+                    return Ok(());
+                }
+                for (number, sequence, stored_at) in events {
+                    let event = stream.event(Position { sequence, stored_at: stored_at.0 }).await?;
+                    database.store_copy(number, event.as_ref()).await?;
+                }
+            }
+        };
+        report(copied.await, &mut has_failed, "events that have failed cannot be copied; retrying");
         let _ = timeout(if has_failed { PUBLISH_EVERY } else { EVERY }, wake.notified()).await;
     }
 }

@@ -1,0 +1,62 @@
+//! The targets of one tenant, or those for all tenants, and which of them want a type.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use crate::endpoint::Endpoint;
+
+/// With more patterns than this, looking up an earlier result is faster than matching them.
+const FEW_PATTERNS: usize = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct Audience {
+    endpoints: Vec<Arc<Endpoint>>,
+    patterns: usize,
+    /// Each type is compared with the patterns once, so that thousands of them do not cost each event much time.
+    by_type: HashMap<Box<str>, Vec<Arc<Endpoint>>>,
+}
+
+impl Audience {
+    pub(super) fn add(&mut self, endpoint: Arc<Endpoint>) {
+        self.patterns += weight(&endpoint);
+        self.endpoints.push(endpoint);
+        self.forget_types();
+    }
+
+    pub(super) fn remove(&mut self, endpoint: &Arc<Endpoint>) {
+        self.patterns -= weight(endpoint);
+        self.endpoints.retain(|other| !Arc::ptr_eq(other, endpoint));
+        self.forget_types();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.endpoints.is_empty()
+    }
+
+    pub(super) fn forget_types(&mut self) {
+        self.by_type = HashMap::new();
+    }
+
+    /// Passes on each target that wants a type. Returns how many more bytes it has remembered.
+    pub(super) fn wanting(&mut self, event_type: &str, each: impl FnMut(&Arc<Endpoint>)) -> usize {
+        let wanting = self.endpoints.iter().filter(|endpoint| endpoint.row.wants_type(event_type));
+        if self.patterns <= FEW_PATTERNS {
+            wanting.for_each(each);
+            return 0;
+        }
+        if let Some(known) = self.by_type.get(event_type) {
+            known.iter().for_each(each);
+            return 0;
+        }
+        let found: Vec<_> = wanting.cloned().collect();
+        found.iter().for_each(each);
+        let bytes = 4 * size_of_val(&found) + event_type.len() + size_of_val(&*found);
+        self.by_type.insert(event_type.into(), found);
+        bytes
+    }
+}
+
+/// A long pattern counts as several.
+fn weight(endpoint: &Endpoint) -> usize {
+    endpoint.row.options.events.iter().map(|pattern| 1 + pattern.len() / 32).sum::<usize>().max(1)
+}

@@ -1,0 +1,152 @@
+//! Whether a target wants an event: by tenant, type, schema version, and the time when its row was inserted.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+use std::time::Duration;
+
+use waljet_consumer::Event;
+use waljet_event::{Position, headers};
+
+use crate::message::{tenant_of, type_of, version_of};
+use crate::rules::Time;
+use crate::store::TargetRow;
+
+/// A pattern with several stars searches the type. It sees this many bytes at each end, which limits its time.
+const SEARCHED: usize = 256;
+/// A transaction that began this long before a target was inserted is taken to have ended by then.
+const LONGEST_TRANSACTION: Duration = Duration::from_secs(600);
+
+impl TargetRow {
+    /// Returns whether its tenant, types and versions include an event.
+    pub(crate) fn wants(&self, event: &Event) -> bool {
+        let tenant = self.options.tenant_id.as_deref();
+        (tenant.is_none() || tenant == tenant_of(event).as_deref())
+            && self.wants_version(event)
+            && self.wants_type(&type_of(event))
+    }
+
+    pub(super) fn wants_type(&self, event_type: &str) -> bool {
+        let ends = ends(event_type);
+        self.options.events.iter().any(|pattern| {
+            let is_cut = matches!(ends, Cow::Owned(_)) && pattern.matches('*').nth(1).is_some();
+            waljet_pipeline::fits(pattern, if is_cut { &ends } else { event_type })
+        })
+    }
+
+    pub(super) fn wants_version(&self, event: &Event) -> bool {
+        let wanted = self.options.schema_versions.as_ref();
+        wanted.is_none_or(|wanted| version_of(event).parse().is_ok_and(|version| wanted.contains(&version)))
+    }
+
+    /// Returns whether an event was committed after its row was inserted, or may have been.
+    pub(super) fn precedes(&self, commit: &Commit<'_>) -> bool {
+        match commit.written {
+            // An event from the table has the position and the time of the catch-up. Its row says when it was written.
+            Some((at, xid)) => {
+                let has_ended = xid.zip(self.created_xmin).is_some_and(|(xid, running)| xid < running);
+                at >= self.created_at || !has_ended && at + LONGEST_TRANSACTION >= self.created_at
+            }
+            // An event is older only if both say so. A clock can be set back, and a restored database has lower LSNs.
+            None => commit.lsn.is_some_and(|lsn| lsn >= self.created_lsn) || commit.time() >= self.created_at,
+        }
+    }
+}
+
+/// What a message says about the transaction of its event.
+pub(super) struct Commit<'a> {
+    event: &'a Event,
+    stored_at: Time,
+    lsn: Option<u64>,
+    /// Parsed only if the LSN does not decide.
+    time: OnceCell<Time>,
+    written: Option<(Time, Option<i64>)>,
+}
+
+impl<'a> Commit<'a> {
+    pub(super) fn of(event: &'a Event, stored_at: Time) -> Self {
+        let position = event.header(headers::POSITION).or_else(|| event.header(headers::REPLAY_POSITION));
+        let lsn = position.and_then(|text| text.parse::<Position>().ok()).map(|position| position.commit_lsn.0);
+        let xid = || event.header(headers::ROW_XID)?.parse().ok();
+        let written = time_in(event, headers::ROW_TIME).map(|at| (at, xid()));
+        Self { event, stored_at, lsn, time: OnceCell::new(), written }
+    }
+
+    fn time(&self) -> Time {
+        *self.time.get_or_init(|| time_in(self.event, headers::COMMIT_TIME).unwrap_or(self.stored_at))
+    }
+}
+
+fn time_in(event: &Event, header: &str) -> Option<Time> {
+    Some(Time(headers::parse_commit_time(&event.header(header)?)?.0))
+}
+
+/// Returns a type, without its middle if it is very long.
+fn ends(event_type: &str) -> Cow<'_, str> {
+    let bytes = event_type.as_bytes();
+    if bytes.len() <= 2 * SEARCHED {
+        return event_type.into();
+    }
+    // No pattern contains this character, since PostgreSQL cannot store it.
+    let cut = [&bytes[..SEARCHED], b"\0", &bytes[bytes.len() - SEARCHED..]].concat();
+    String::from_utf8_lossy(&cut).into_owned().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use waljet_consumer::reader;
+
+    use super::*;
+
+    /// It was inserted at noon, at LSN 4096, while transaction 700 was the oldest.
+    fn target(columns: &Value) -> TargetRow {
+        let mut row = json!({
+            "id": 1, "name": "a", "events": ["*"], "order": "none", "concurrency": 1, "body": "raw",
+            "signature": "hmac", "paused": false, "configured": false, "secret_version": 1, "start_after": 0,
+            "created_at": "2026-12-01T12:00:00Z", "created_position": 4096, "created_xmin": 700,
+        });
+        row.as_object_mut().unwrap().extend(columns.as_object().unwrap().clone());
+        serde_json::from_value(row).unwrap()
+    }
+
+    fn event(headers: &[(&str, &str)]) -> Event {
+        let head = json!({ "id": "1", "subject": "outbox.order.paid", "headers": headers });
+        reader::stored(head.to_string().as_bytes(), Vec::new()).unwrap()
+    }
+
+    #[test]
+    fn the_column_decides_about_the_tenant_also_if_it_is_null() {
+        let wants = |headers| target(&json!({ "tenant_id": "acme" })).wants(&event(headers));
+        assert!(wants(&[("Waljet-Tenant-Id", "acme"), ("Tenant-Id", "globex")]));
+        assert!(!wants(&[("Waljet-Tenant-Id", "globex"), ("Tenant-Id", "acme")]));
+        assert!(!wants(&[("Waljet-Tenant-Id", ""), ("Tenant-Id", "acme")]));
+        assert!(wants(&[("Tenant-Id", "acme")]) && !wants(&[]));
+    }
+
+    #[test]
+    fn a_message_without_a_schema_version_has_version_1() {
+        let wants = |versions: Value, headers| target(&json!({ "schema_versions": versions })).wants(&event(headers));
+        assert!(wants(json!([1, 3]), &[]) && !wants(json!([2]), &[]));
+        assert!(wants(json!([2]), &[("Schema-Version", "2")]) && !wants(json!([1]), &[("Schema-Version", "2")]));
+        assert!(wants(Value::Null, &[("Schema-Version", "beta")]) && !wants(json!([1]), &[("Schema-Version", "beta")]));
+    }
+
+    #[test]
+    fn patterns_search_only_the_ends_of_a_very_long_type() {
+        let long = format!("order.{0}middle{0}.paid", "\u{e9}".repeat(1000));
+        let wants = |pattern: &str| target(&json!({ "events": [pattern] })).wants_type(&long);
+        assert_eq!([long.as_str(), "order.*", "*der*pai*", "*middle*"].map(wants), [true, true, true, false]);
+    }
+
+    #[test]
+    fn an_event_of_a_catch_up_is_as_old_as_its_row() {
+        let gets = |time, xid| {
+            let time = format!("2026-12-01T{time}Z");
+            let headers = [("Waljet-Position", "1:1:0/9007:0"), ("Waljet-Row-Time", &*time), ("Waljet-Row-Xid", xid)];
+            target(&json!({})).precedes(&Commit::of(&event(&headers), Time(i64::MAX)))
+        };
+        assert!(!gets("11:59:59", "699") && !gets("11:00:00", ""));
+        assert!(gets("11:59:59", "700"), "it may be of the same transaction");
+        assert!(gets("12:00:01", "5"), "another cluster has other transaction ids");
+    }
+}
