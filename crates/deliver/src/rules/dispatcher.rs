@@ -90,8 +90,9 @@ impl<B: Clone> Dispatcher<B> {
 
     /// Returns when something has to be done even if nothing happens.
     pub(crate) fn wake_at(&self) -> Option<Time> {
-        let timer = self.timers.first().map(|(at, _)| *at);
-        [timer, self.reader_waits_until(), self.crashes.alone_until(self.shared.now)].into_iter().flatten().min()
+        let (timer, now) = (self.timers.first().map(|(at, _)| *at), self.shared.now);
+        let times = [timer, self.reader_waits_until(), self.crashes.alone_until(now), self.permits.wake_at(now)];
+        times.into_iter().flatten().min()
     }
 
     /// Changes a target, or adds one whose events are after `start_after`.
@@ -141,7 +142,7 @@ impl<B: Clone> Dispatcher<B> {
         }
         loop {
             let request = self.start_suspect().or_else(|| self.next_request())?;
-            self.permits.occupy(request.permit);
+            self.permits.occupy(request.permit, self.shared.now);
             if !self.crashes.needs_save(&request, self.shared.now) {
                 return Some(request);
             }
@@ -151,7 +152,7 @@ impl<B: Clone> Dispatcher<B> {
 
     fn next_request(&mut self) -> Option<Request<B>> {
         while self.crashes.alone_until(self.shared.now).is_none() {
-            let (id, class) = self.permits.next()?;
+            let (id, class) = self.permits.next(self.shared.now)?;
             self.targets.get_mut(&id)?.ticket = None;
             let has_bytes = self.permits.has_bytes(class);
             if let Some(request) = self.update(id, |target, shared| target.start(class, has_bytes, shared))? {

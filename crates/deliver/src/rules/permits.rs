@@ -2,9 +2,14 @@
 //! take turns, and slow ones cannot get all of either.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::TargetId;
+use super::{TargetId, Time};
 
+/// A target whose last request has taken this long is slow.
+pub(super) const SLOW: Duration = Duration::from_secs(2);
+/// Slow requests may start this much earlier than planned, since timers are not exact.
+const SLACK: Duration = Duration::from_millis(50);
 /// No large request starts while those in flight have this many bytes.
 pub(super) const LARGE_BYTES: usize = 24 << 20;
 /// A request up to this size is not large: the number of permits limits the memory of all these.
@@ -48,13 +53,16 @@ pub(super) struct Permits {
     most: usize,
     used: [usize; 3],
     bytes: usize,
+    /// Slow requests start evenly spread over [`SLOW`], which costs no throughput. If they started together, their
+    /// permits would come free together, and a target that is fast again would wait for the whole wave.
+    slow_at: Time,
     queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
     tickets: u64,
 }
 
 impl Permits {
     pub(super) fn new(most: usize) -> Self {
-        Self { most, used: [0; 3], bytes: 0, queues: Default::default(), tickets: 0 }
+        Self { most, used: [0; 3], bytes: 0, slow_at: Time::default(), queues: Default::default(), tickets: 0 }
     }
 
     pub(super) fn are_all_used(&self) -> bool {
@@ -95,18 +103,28 @@ impl Permits {
         }
     }
 
+    /// Returns when the next slow request may start, if one waits for that.
+    pub(super) fn wake_at(&self, now: Time) -> Option<Time> {
+        let is_wanted = self.queues[Class::Slow as usize].iter().any(|waiting| !waiting.is_empty());
+        Some(self.slow_at).filter(|at| is_wanted && *at > now)
+    }
+
     /// Takes the target from its queue that has waited longest, among those for which there is room.
-    pub(super) fn next(&mut self) -> Option<(TargetId, Class)> {
+    pub(super) fn next(&mut self, now: Time) -> Option<(TargetId, Class)> {
         let queues = CLASSES.into_iter().flat_map(|class| [false, true].map(|is_large| Queue { class, is_large }));
         let first = |queue @ Queue { class, is_large }| {
             let (number, _) = self.queues[class as usize][usize::from(is_large)].front()?;
-            (self.has_permit(class) && (!is_large || self.has_bytes(class))).then_some((*number, queue))
+            let is_due = class != Class::Slow || self.slow_at <= now;
+            (is_due && self.has_permit(class) && (!is_large || self.has_bytes(class))).then_some((*number, queue))
         };
         let (_, queue) = queues.filter_map(first).min_by_key(|(number, _)| *number)?;
         self.waiting(queue).pop_front().map(|(_, target)| (target, queue.class))
     }
 
-    pub(super) fn occupy(&mut self, permit: Permit) {
+    pub(super) fn occupy(&mut self, permit: Permit, now: Time) {
+        if permit.class == Class::Slow {
+            self.slow_at = self.slow_at.max(now.before(SLACK)) + SLOW / self.most.div_ceil(2) as u32;
+        }
         self.used[permit.class as usize] += 1;
         self.bytes += permit.bytes;
     }

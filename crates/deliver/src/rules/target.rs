@@ -12,7 +12,7 @@ use super::health::{Condition, Health};
 use super::lanes::{Among, Lanes, Stage};
 use super::outcome::Notice;
 use super::pace::{Pace, Start};
-use super::permits::{Class, Permit, Queue, SMALL};
+use super::permits::{Class, Permit, Queue, SLOW, SMALL};
 use super::policy::{Limits, Policy};
 use super::{Sequence, TargetId, Time};
 
@@ -22,9 +22,8 @@ const BODY_BYTES: usize = 12 << 20;
 const SHARED_WINDOWS: usize = 40;
 /// All targets together have as many events in lanes, besides the parked ones, as this many targets may.
 const SHARED_LANES: usize = 8;
-/// A target whose last request has taken this long gets none of the reserved permits, or at most half of all.
+/// A target whose last request has taken this long gets none of the reserved permits.
 const QUICK: Duration = Duration::from_millis(250);
-const SLOW: Duration = Duration::from_secs(2);
 /// What each target may have in memory, however much the others have.
 const LEAST: usize = 8;
 /// A target whose last success is at most this old gets the second half of the memory, which stuck ones cannot take.

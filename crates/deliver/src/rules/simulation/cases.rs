@@ -143,6 +143,18 @@ fn slow_targets_leave_permits_and_bytes_to_one_that_is_fast() {
 }
 
 #[test]
+fn slow_requests_use_their_half_of_the_permits_and_do_not_start_in_waves() {
+    let mut world = World::new(1, Limits { requests: 16, ..Limits::default() });
+    (0..64).for_each(|id| world.add_target(id, POLICY));
+    world.endpoint = Box::new(|_, _, _| Answer::After(Duration::from_secs(3)));
+    (0..640).for_each(|number| world.publish(0, &[number % 64]));
+    world.run(30);
+    world.seen.clear();
+    world.run(30);
+    assert!(world.seen.len() == 80 && pauses(&world).iter().all(|pause| *pause < 2), "{:?}", pauses(&world));
+}
+
+#[test]
 fn a_rate_is_used_and_not_exceeded() {
     let mut world = world(1000, |_| Answer::Status(200));
     *world.policy(0) = Policy { interval: Duration::from_millis(200), ..POLICY };
