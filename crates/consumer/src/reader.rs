@@ -66,7 +66,7 @@ impl Stream {
     ///
     /// Any fault of a request.
     pub async fn last(&self) -> Result<Position, Fault> {
-        Ok(self.broker.look(Position::default()).await.map_err(not_seen)?.last)
+        Ok(self.broker.inspect(Position::default()).await.map_err(not_seen)?.last)
     }
 
     /// Reads one event. `None` if the stream does not have it any more.

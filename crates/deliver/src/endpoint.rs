@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
+use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use http_body_util::Full;
 use serde_json::json;
@@ -116,6 +116,8 @@ impl Endpoint {
         let mut headers = HeaderMap::with_capacity(14);
         headers.insert(HOST, host.clone());
         headers.insert(USER_AGENT, const { HeaderValue::from_static(concat!("waljet/", env!("CARGO_PKG_VERSION"))) });
+        // Some firewalls refuse a request without it.
+        headers.insert(ACCEPT, const { HeaderValue::from_static("*/*") });
         headers.insert(CONTENT_TYPE, content_type);
         headers.insert(CONTENT_LENGTH, body.len().into());
         headers.insert(const { HeaderName::from_static("webhook-id") }, message.id.clone());

@@ -41,7 +41,11 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         GAP,
-        "The stream was created again, has lost its newest messages, or has lost messages that the deliverer had not read. Or the database was restored, which may undo rotations of secrets and deletions of targets: repeat them first. The deliverer ends with exit code 4. `waljet deliver --accept-gap` continues with what the stream has. If you publish the missing events with `waljet replay`, first add the name of that replay to `deliver.replays`.",
+        "The stream was created again, has lost its newest messages, or has lost messages that the deliverer had \
+         not read. Or the database was restored, which may undo rotations of secrets and deletions of targets: \
+         repeat them first. The deliverer ends with exit code 4. `waljet deliver --accept-gap` continues with what \
+         the stream has. If you publish the missing events with `waljet replay`, first add the name of that replay \
+         to `deliver.replays`.",
     ),
     (
         ATTEMPTS,
@@ -50,7 +54,9 @@ pub const CODES: &[(Code, &str)] = &[
     (TARGET, "A command about a target cannot be done, and nothing was changed. `waljet targets` lists the names."),
     (
         UNHEALTHY,
-        "Five requests in a row to a target have failed, or it has refused 100 without accepting one: then check its secret. Its events wait, and single requests probe it until one succeeds. `waljet targets show NAME` lists the last attempts.",
+        "Five requests in a row to a target have failed, or it has refused 100 without accepting one: then check \
+         its secret. Its events wait, and single requests probe it until one succeeds. `waljet targets show NAME` \
+         lists the last attempts.",
     ),
     (
         PAUSED,
@@ -58,7 +64,10 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         REFUSED,
-        "A target has refused this event five times while it accepted others, has failed for it for `deliver.retry_for`, or has answered with one of its `final_statuses`. Or the deliverer has crashed three times in a row while it sent only this event. `waljet dead-letters list --target NAME` lists such events. Retry, edit or discard them.",
+        "A target has refused this event five times while it accepted others, has failed for it for \
+         `deliver.retry_for`, or has answered with one of its `final_statuses`. Or the deliverer has crashed three \
+         times in a row while it sent only this event. `waljet dead-letters list --target NAME` lists such events. \
+         Retry, edit or discard them.",
     ),
     (
         EXPIRED,

@@ -47,8 +47,8 @@ async fn the_columns_of_an_event_decide_who_gets_it_and_are_in_the_request() -> 
     }
     assert_eq!((world.delivered("b", 1).await?, world.delivered("a", 1).await?), (vec![4], vec![3]));
     let request = &world.requests("a")[0];
-    let headers = ["waljet-aggregate-id", "waljet-tenant-id", "waljet-schema-version"];
-    assert_eq!(headers.map(|name| request.header(name)), ["42", "a", "2"]);
+    let headers = ["waljet-aggregate-id", "waljet-tenant-id", "waljet-schema-version", "accept"];
+    assert_eq!(headers.map(|name| request.header(name)), ["42", "a", "2", "*/*"]);
     for wrong in ["final_statuses = '{200}'", "final_statuses = '{429}'", "schema_versions = '{NULL}'"] {
         assert!(world.update(wrong).await.is_err(), "{wrong}");
     }

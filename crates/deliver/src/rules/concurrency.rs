@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::policy::Policy;
 
-/// If the only request takes this long, and twice as long as usual, a second one may start: the event may be the reason.
+/// If the only request takes this long, and twice as long as usual, a second may start: its event may hang.
 const SECOND_REQUEST: Duration = Duration::from_millis(500);
 /// After requests have timed out in a queue, growing takes this many times as long, up to the second number.
 const PATIENCE: (u32, u32) = (32, 1024);

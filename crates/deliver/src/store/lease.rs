@@ -108,8 +108,8 @@ impl Lease {
 
     /// Sets the position, at the first start and after a gap. The sequences after it may belong to other events now.
     ///
-    /// So their rows are deleted, except those with a copy: these get sequences before all others. A changed `filter` makes each
-    /// target count its waiting events again.
+    /// So their rows are deleted, except those with a copy: these get sequences before all others. A changed `filter`
+    /// makes each target count its waiting events again.
     pub(crate) async fn begin_at(
         &mut self,
         database: &Database,

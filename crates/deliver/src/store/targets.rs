@@ -1,5 +1,6 @@
 //! What an operator reads and changes. The deliverer acts on a change within a second, or at its next start.
 
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 use waljet_postgres::ConnectOptions;
@@ -56,15 +57,17 @@ impl Targets {
     }
 
     /// Gives each target of the configuration a row.
-    pub async fn register(&self, options: &Options) -> Result<(), Fault> {
-        if options.targets.is_empty() { Ok(()) } else { self.0.register(options).await }
+    pub fn register<'a>(&'a self, options: &'a Options) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move { if options.targets.is_empty() { Ok(()) } else { self.0.register(options).await } })
     }
 
     /// Reads who delivers.
-    pub async fn overview(&self) -> Result<Overview, Fault> {
-        let query = "SELECT (SELECT owner FROM waljet.delivery WHERE lease_until >= now()), (SELECT installation FROM waljet.delivery),
-            (SELECT count(*) FROM waljet.target) AS target_count";
-        Ok(self.0.select("read the state of the deliverer", query).await?.pop().unwrap_or_default())
+    pub fn overview(&self) -> BoxFuture<'_, Result<Overview, Fault>> {
+        Box::pin(async move {
+            let query = "SELECT (SELECT owner FROM waljet.delivery WHERE lease_until >= now()),
+                (SELECT installation FROM waljet.delivery), (SELECT count(*) FROM waljet.target) AS target_count";
+            Ok(self.0.select("read the state of the deliverer", query).await?.pop().unwrap_or_default())
+        })
     }
 
     /// Reads all targets, in the order of their names.
@@ -80,11 +83,13 @@ impl Targets {
     }
 
     /// Reads the targets that need attention most.
-    pub async fn worst(&self, count: usize) -> Result<Vec<TargetStatus>, Fault> {
-        let query = format!(
-            "SELECT * FROM waljet.target_status ORDER BY state = 'healthy', dead_letters DESC, name LIMIT {count}"
-        );
-        self.0.select("read the targets", &query).await
+    pub fn worst(&self, count: usize) -> BoxFuture<'_, Result<Vec<TargetStatus>, Fault>> {
+        Box::pin(async move {
+            let query = format!(
+                "SELECT * FROM waljet.target_status ORDER BY state = 'healthy', dead_letters DESC, name LIMIT {count}"
+            );
+            self.0.select("read the targets", &query).await
+        })
     }
 
     /// Reads one target; it is a fault if there is none.
@@ -101,22 +106,29 @@ impl Targets {
     }
 
     /// Lets the events of a target wait.
-    pub async fn pause(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        self.change("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}")).await
+    pub fn pause<'a>(&'a self, TargetRow { id, .. }: &'a TargetRow) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            self.change("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}")).await
+        })
     }
 
     /// Ends a pause, and the wait for the next probe.
-    pub async fn resume(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        let sql = format!(
-            "UPDATE waljet.target SET paused = false WHERE id = {id}; INSERT INTO waljet.target_change (target, kind) VALUES ({id}, 'resume')"
-        );
-        self.0.run("resume the target", &sql).await.map(drop)
+    pub fn resume<'a>(&'a self, TargetRow { id, .. }: &'a TargetRow) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let sql = format!(
+                "UPDATE waljet.target SET paused = false WHERE id = {id};
+                INSERT INTO waljet.target_change (target, kind) VALUES ({id}, 'resume')"
+            );
+            self.0.run("resume the target", &sql).await.map(drop)
+        })
     }
 
     /// Gives a target the next version of its secret.
-    pub async fn rotate(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        let sql = format!("UPDATE waljet.target SET secret_version = secret_version + 1 WHERE id = {id}");
-        self.change("change the secret", &sql).await
+    pub fn rotate<'a>(&'a self, TargetRow { id, .. }: &'a TargetRow) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let sql = format!("UPDATE waljet.target SET secret_version = secret_version + 1 WHERE id = {id}");
+            self.change("change the secret", &sql).await
+        })
     }
 
     /// Lets a target get its events after a sequence again.
@@ -126,8 +138,10 @@ impl Targets {
     }
 
     /// Removes a target with its waiting events and dead letters.
-    pub async fn remove(&self, TargetRow { id, .. }: &TargetRow) -> Result<(), Fault> {
-        self.change("remove the target", &format!("DELETE FROM waljet.target WHERE id = {id}")).await
+    pub fn remove<'a>(&'a self, TargetRow { id, .. }: &'a TargetRow) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            self.change("remove the target", &format!("DELETE FROM waljet.target WHERE id = {id}")).await
+        })
     }
 
     /// Changes one row. For a service's role, the trigger skips a target of the configuration.
