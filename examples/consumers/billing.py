@@ -8,7 +8,6 @@ started again, it gets the same event once more.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import sys
 
@@ -45,9 +44,11 @@ async def process(db: psycopg.AsyncConnection, message: Msg) -> None:
 
 
 async def find(js: JetStreamContext, durable: str) -> ConsumerInfo | None:
-    with contextlib.suppress(NotFoundError):
-        return await js.consumer_info(STREAM, durable)
-    return None
+    try:
+        info: ConsumerInfo = await js.consumer_info(STREAM, durable)
+    except NotFoundError:
+        return None
+    return info
 
 
 async def prepare(js: JetStreamContext, db: psycopg.AsyncConnection, durable: str, subject: str) -> None:

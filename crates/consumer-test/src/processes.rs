@@ -63,7 +63,8 @@ impl Processes {
             command.env_remove(name);
         }
         command.args(arguments).envs(environment.iter().map(|(name, value)| (name, value)));
-        // In its own process group, all processes that it starts can be killed with it, and Ctrl-C only reaches this process.
+        // In its own process group, all processes that it starts can be killed with it, and Ctrl-C only reaches this
+        // process.
         command.stdin(Stdio::null()).stdout(io::stderr()).process_group(0).kill_on_drop(true);
         let shown = program.to_string_lossy();
         let failed = |cause| halt(CONSUMER_TEST, format!("start the consumer {shown:?}")).cause(cause);

@@ -72,7 +72,8 @@ impl Schedule {
         Self { due, acknowledged: HashSet::new(), paused: false }
     }
 
-    /// Returns what to do while the consumer works on an event. There is nothing to do for one that it has processed already.
+    /// Returns what to do while the consumer works on an event. There is nothing to do for one that it has processed
+    /// already.
     pub(crate) fn delivered(&mut self, consumer: &str, sequence: u64) -> Option<Injection> {
         if self.acknowledged.contains(&(consumer.to_owned(), sequence)) {
             return None;
@@ -106,7 +107,8 @@ impl Schedule {
         self.due.drain(..).flat_map(parts).chain([None]).collect()
     }
 
-    /// How many events the consumer is given until the stopped process continues. The faults after the stop need the others.
+    /// How many events the consumer is given until the stopped process continues. The faults after the stop need the
+    /// others.
     pub(crate) fn first_part(&self) -> usize {
         let stop = self.due.iter().find(|(_, fault)| *fault == Injection::Stop);
         stop.map_or(0, |(from, _)| *from as usize + FOR_SUCCESSOR)

@@ -56,8 +56,8 @@ pub struct Progress {
 }
 
 impl TrialStream {
-    /// Creates a stream with this name and these subjects. If another stream already has the name or the subjects, the new stream gets a
-    /// different name, and its messages still have the same subjects.
+    /// Creates a stream with this name and these subjects. If another stream already has the name or the subjects, the
+    /// new stream gets a different name, and its messages still have the same subjects.
     ///
     /// # Errors
     ///
@@ -86,7 +86,8 @@ impl TrialStream {
         let found = &self.client.server_info().version;
         if version(found).is_none_or(|version| version < TRANSFORMS_SINCE) {
             let what = format!(
-                "stream {:?} or its subjects are in use, and a second stream for them needs nats-server 2.10, found {found}",
+                "stream {:?} or its subjects are in use, and a second stream for them needs nats-server 2.10, \
+                 found {found}",
                 self.name
             );
             return Err(Fault::new(error::SERVER_VERSION, what).hint(FOR_TESTS));
@@ -188,17 +189,21 @@ impl TrialStream {
     }
 }
 
-/// The settings are different for each test: if they were the same, the broker would accept the existing stream of another test.
+/// The settings are different for each test: if they were the same, the broker would accept the existing stream of
+/// another test.
 fn settings(name: &str, subjects: &str) -> serde_json::Value {
     let description = format!("made by waljet test-consumer, which removes it; test {}", random());
-    json!({ "name": name, "subjects": [subjects], "description": description, "retention": "limits", "storage": "file" })
+    json!({
+        "name": name, "subjects": [subjects], "description": description, "retention": "limits", "storage": "file",
+    })
 }
 
 fn random() -> String {
     std::iter::repeat_with(fastrand::alphanumeric).take(8).collect()
 }
 
-/// Returns the user and password of this process for the consumer. A consumer that needs a key or a JWT has to know it by itself.
+/// Returns the user and password of this process for the consumer. A consumer that needs a key or a JWT has to know it
+/// by itself.
 fn user(nats: &NatsOptions, servers: &[ServerAddr]) -> Result<String, Fault> {
     let encoded = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
     Ok(match Credentials::read(nats, servers)? {

@@ -188,7 +188,8 @@ async fn old_ids_are_forgotten_in_batches_beside_new_ones() -> Result<()> {
     let url = consumer_database(&rig, "billing", "").await?;
     let (cleaner, client) = (connect(&url).await?, connect(&url).await?);
     // The newest one is 40 days old, as after a long pause.
-    let old = "INSERT INTO waljet.inbox SELECT 'billing', n, now() - interval '40 days' - n * interval '1 hour' FROM generate_series(0, 200) n";
+    let old = "INSERT INTO waljet.inbox SELECT 'billing', n, now() - interval '40 days' - n * interval '1 hour'
+               FROM generate_series(0, 200) n";
     client.batch_execute(old).await?;
     let forget = "SELECT waljet.forget('billing', interval '7 days', 20)";
     cleaner.batch_execute("BEGIN").await?;

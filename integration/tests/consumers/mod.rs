@@ -1,4 +1,5 @@
-//! Services that read the stream: the SQL functions, the recipes of `examples/consumers`, and the command that tests both.
+//! Services that read the stream: the SQL functions, the recipes of `examples/consumers`, and the command that tests
+//! both.
 
 mod command;
 mod first_time;

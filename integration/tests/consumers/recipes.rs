@@ -1,6 +1,7 @@
 //! `waljet test-consumer` on the recipes of `examples/consumers`, and on the examples of the crate.
 //!
-//! With `WALJET_RECIPES=long`, as `./test --recipes` sets it, each gets 10,000 events of 200 aggregates and 20 kills of each kind.
+//! With `WALJET_RECIPES=long`, as `./test --recipes` sets it, each gets 10,000 events of 200 aggregates and 20 kills of
+//! each kind.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +19,8 @@ use super::service::survives;
 
 /// What the recipes write to.
 pub(super) const TABLES: &str = "
-    CREATE TABLE invoice (n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_id text NOT NULL, order_id text NOT NULL);
+    CREATE TABLE invoice (n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_id text NOT NULL,
+        order_id text NOT NULL);
     CREATE TABLE payment (n bigint GENERATED ALWAYS AS IDENTITY, event_id text PRIMARY KEY, answer text NOT NULL);";
 
 pub(super) const INVOICES: &str = "SELECT event_id FROM invoice ORDER BY n";

@@ -52,7 +52,8 @@ pub struct Found {
     pub last_sequence: u64,
     /// How many messages between the two were removed.
     pub deleted: u64,
-    /// The earliest commit LSN of all events at or past the sequence: later messages may contain events that were committed earlier.
+    /// The earliest commit LSN of all events at or past the sequence: later messages may contain events that were
+    /// committed earlier.
     pub first_commit: Option<Lsn>,
 }
 
@@ -125,8 +126,8 @@ pub struct StoredEvent {
     pub commit_time: Option<Timestamp>,
 }
 
-/// Searches for an event by its id, among those that were committed at `since` or later. It reads all headers from there on until it
-/// finds the event: a stream has no index of ids.
+/// Searches for an event by its id, among those that were committed at `since` or later. It reads all headers from
+/// there on until it finds the event: a stream has no index of ids.
 ///
 /// # Errors
 ///
@@ -290,8 +291,9 @@ pub async fn consumer(
 ///
 /// # Errors
 ///
-/// The stream removes consumed messages, so that the consumer could not read them again; any fault of a request. [`CONSUMER_LOST`] if the
-/// old consumer was deleted and the new one could not be created; the hint then contains its configuration.
+/// The stream removes consumed messages, so that the consumer could not read them again; any fault of a request.
+/// [`CONSUMER_LOST`] if the old consumer was deleted and the new one could not be created; the hint then contains its
+/// configuration.
 pub async fn place_consumer(
     client: &Client,
     nats: &NatsOptions,
@@ -304,7 +306,8 @@ pub async fn place_consumer(
     let info = api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
     if !matches!(info.config.retention.as_str(), "" | "limits") {
         let what = format!(
-            "stream {stream:?} has {} retention: consumed messages are removed, and deleting a consumer would remove more",
+            "stream {stream:?} has {} retention: consumed messages are removed, and deleting a consumer would \
+             remove more",
             info.config.retention
         );
         return Err(
