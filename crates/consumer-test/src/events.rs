@@ -99,7 +99,8 @@ mod tests {
     #[test]
     fn events_are_published_as_the_configuration_has_it() {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[route]\nsubject = \"outbox.x.{aggregate_id}\"\n");
-        let events = Events::new(&config.relay.making(), &kind(), 50, 7, &mut fastrand::Rng::with_seed(1)).unwrap();
+        let events =
+            Events::new(&config.relay.message_options(), &kind(), 50, 7, &mut fastrand::Rng::with_seed(1)).unwrap();
         let keys: HashSet<&str> = events.given.iter().map(|event| &*event.key).collect();
         let ids: HashSet<&str> = events.given.iter().map(|event| &*event.id).collect();
         assert_eq!((keys.len(), ids.len()), (7, 50));
@@ -114,7 +115,8 @@ mod tests {
     fn what_cannot_be_published_is_reported_before_anything_starts() {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\npayload_format = \"json\"\n");
         let kind = Kind { payload: "{".into(), ..kind() };
-        let fault = Events::new(&config.relay.making(), &kind, 1, 1, &mut fastrand::Rng::with_seed(1)).unwrap_err();
+        let fault =
+            Events::new(&config.relay.message_options(), &kind, 1, 1, &mut fastrand::Rng::with_seed(1)).unwrap_err();
         assert!(fault.hint.is_some_and(|hint| hint.contains("--payload")));
     }
 }

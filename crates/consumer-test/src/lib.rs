@@ -95,7 +95,8 @@ pub fn test_consumer<'a>(
             return Err(Failure::usage([halt(CONSUMER_TEST, what)]));
         }
         let seed = request.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
-        let events = Events::new(&relay.making(), &request.kind, events, keys, &mut fastrand::Rng::with_seed(seed))?;
+        let events =
+            Events::new(&relay.message_options(), &request.kind, events, keys, &mut fastrand::Rng::with_seed(seed))?;
         let session = SqlSession::read_only(&request.database).await?;
         // An invalid query must be reported before anything starts.
         session.first_column("run the query of --effects", &request.effects).await?;

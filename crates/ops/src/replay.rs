@@ -8,8 +8,9 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown};
 use waljet_pipeline::Survey;
 use waljet_relay::RelayOptions;
+use waljet_relay::assemble::Views;
 use waljet_relay::drive::Ended;
-use waljet_relay::replay::{self, Asked, Prepared};
+use waljet_relay::replay::{self, Prepared, ReplayRequest};
 
 use crate::{Effect, Outcome};
 
@@ -73,14 +74,14 @@ pub struct Replay {
 }
 
 /// Finds the range, and counts what is in it.
-pub fn prepare<'a>(relay: &'a RelayOptions, request: Asked, reporter: &'a dyn Reporter) -> Job<'a, Replay> {
+pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'a dyn Reporter) -> Job<'a, Replay> {
     Box::pin(async move {
         let (mut progress, mut first) = (reporter.begin("counting"), None);
-        let on_progress = |at: Lsn, to: Lsn| {
+        let mut on_progress = |at: Lsn, to: Lsn| {
             let first = *first.get_or_insert(at);
             progress.show(at.bytes_since(first).min(to.bytes_since(first)), to.bytes_since(first));
         };
-        let prepared = replay::prepare(relay, request, on_progress).await?;
+        let prepared = replay::prepare(relay, request, &mut on_progress).await?;
         Ok(Replay { plan: Plan::of(&prepared), prepared })
     })
 }
@@ -94,7 +95,7 @@ impl Replay {
                 if self.prepared.is_from_wal() { "" } else { ": the table has no such rows, or they were removed" };
             return Outcome::of(self.plan).remark(format!("there is nothing to publish{why}"));
         }
-        let conflict = self.prepared.hindrance.map(|fault| {
+        let conflict = self.prepared.conflict.map(|fault| {
             format!("not possible while the relay runs: {}; {}", fault.message, fault.hint.unwrap_or_default())
         });
         let what = format!("{events} events would be published to stream {stream:?} once more");
@@ -107,11 +108,12 @@ impl Replay {
             let Self { mut plan, prepared } = self;
             let to_continue = format!("to continue without duplicates: waljet replay {} --yes", plan.again);
             let (events, began, mut progress) = (plan.events, Instant::now(), reporter.begin("replay"));
-            let published = prepared.publish(shutdown, |views| {
+            let mut show = |views: &Views| {
                 progress.show(views.settled().min(events), events);
                 progress.waits_for(views.reason());
-            });
-            let (ended, views) = Box::pin(published).await.inspect_err(|_: &Failure| reporter.remark(&to_continue))?;
+            };
+            let published = prepared.publish(shutdown, &mut show).await;
+            let (ended, views) = published.inspect_err(|_: &Failure| reporter.remark(&to_continue))?;
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
             let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
             let done = format!(
@@ -146,7 +148,7 @@ impl Plan {
             refused,
             removed: prepared.removed.and_then(|removed| removed.events),
             rows_removed: prepared.removed.is_some(),
-            conflict: prepared.hindrance.as_ref().map(|fault| fault.message.clone()),
+            conflict: prepared.conflict.as_ref().map(|fault| fault.message.clone()),
             stream: stream.to_owned(),
             subjects: subjects.to_owned(),
             rate: prepared.rate(),

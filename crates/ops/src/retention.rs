@@ -1,18 +1,17 @@
 //! Shows what the clean-up of the outbox tables would remove, or removes it once.
 
-use std::time::Instant;
-
 use serde::Serialize;
+use tokio::time::Instant;
 use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
 use waljet_job::halt;
-use waljet_pipeline::{Checkpoint, Checkpoints};
-use waljet_postgres::{Cleaner, SharedControl, slot, timeline_start};
-use waljet_relay::checkpoint::Store;
+use waljet_pipeline::Checkpoint;
+use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
+use waljet_postgres::{Cleaner, slot, timeline_start};
 use waljet_relay::error::RETENTION;
-use waljet_relay::retention::{Stored, check_broker, clean_up, dead_letter_ids, old_partitions};
+use waljet_relay::retention::{check_broker, clean_up, dead_letter_ids, old_partitions};
 use waljet_relay::source::is_read;
-use waljet_relay::{RelayOptions, RetentionMode};
+use waljet_relay::{CheckpointStore, RelayOptions, RetentionMode, checkpoint};
 
 use crate::{Effect, Operation, Outcome};
 
@@ -104,36 +103,33 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
 }
 
 /// Reads which rows of a server with this history are in the stream.
-async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Stored), Fault> {
+async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Snapshots), Fault> {
     let missing = || {
         halt(RETENTION, "no stored checkpoint shows which rows of this server are in the stream")
             .hint("let the relay run for some seconds first")
     };
-    let store = Store::new(relay, SharedControl::default());
-    let checkpoint =
-        store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history).ok_or_else(missing)?;
+    let checkpoint = checkpoint::load(relay)
+        .await?
+        .filter(|checkpoint| checkpoint.confirmed.history == history)
+        .ok_or_else(missing)?;
     if let Some(gap) = &checkpoint.gap {
         let what = format!("no row is removed, since a catch-up may need it: {gap}");
         return Err(halt(RETENTION, what).hint("close the gap first: waljet run --catch-up"));
     }
-    // A checkpoint in the database fits its rows after any restore or failover. Another one may show transaction ids that are used again.
-    if effect.is_confirmed() && !store.in_database() {
+    if effect.is_confirmed() && relay.checkpoint.store == CheckpointStore::Nats {
         let connect = &relay.source.connect;
-        let fits = |lsn: Lsn| {
-            lsn <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(lsn))
-        };
         let slot = slot::show(connect, &relay.source.slot).await?;
-        if !slot.is_some_and(|slot| slot.active_pid.is_some() || slot.confirmed_flush.is_some_and(fits)) {
-            let what = "the slot is not at the stored checkpoint: the database may have been restored, or replay.window holds it back";
-            return Err(halt(RETENTION, what).hint("repeat this while the relay runs"));
-        }
-        if let Some(visible) = checkpoint.visible.as_ref().filter(|_| history.timeline > 1)
-            && visible.after < timeline_start(connect, history.timeline).await?
-        {
-            let what = "the snapshot of the stored checkpoint may be from before the last failover";
-            return Err(halt(RETENTION, what).hint("let the relay publish events for a minute first"));
-        }
+        let server = ServerHistory {
+            is_read: slot.as_ref().is_some_and(|slot| slot.active_pid.is_some()),
+            slot: slot.and_then(|slot| slot.confirmed_flush),
+            timeline_start: if history.timeline > 1 {
+                timeline_start(connect, history.timeline).await?
+            } else {
+                Lsn::ZERO
+            },
+        };
+        check_history(&checkpoint, server)?;
     }
-    let mut stored = Stored::of(history);
+    let mut stored = Snapshots::of(history);
     if stored.add(&checkpoint, Instant::now()) { Ok((checkpoint, stored)) } else { Err(missing()) }
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde::Serialize;
 use waljet_job::Job;
-use waljet_pipeline::{Found, Selection, survey};
+use waljet_pipeline::{Selection, SurveyedEvent, survey};
 use waljet_postgres::{ReplayRows, TableSource};
 use waljet_relay::RelayOptions;
 use waljet_relay::replay::replay_tables;
@@ -53,7 +53,8 @@ pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, Outcome<Vec<RoutedEven
         };
         let (mut source, _) = TableSource::replay(&rows).await?;
         let (everything, mut events) = (Selection { to: source.end(), ..Selection::default() }, Vec::new());
-        survey(&mut source, relay.making(), &everything, |found| events.push(RoutedEvent::of(found)), |_| {}).await?;
+        survey(&mut source, relay.message_options(), &everything, |found| events.push(RoutedEvent::of(found)), |_| {})
+            .await?;
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let mut streams = HashMap::new();
         for event in &mut events {
@@ -74,16 +75,16 @@ pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, Outcome<Vec<RoutedEven
 }
 
 impl RoutedEvent {
-    fn of(found: Found<'_>) -> Self {
+    fn of(found: SurveyedEvent<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         match found {
-            Found::Event(message) => {
+            SurveyedEvent::Event(message) => {
                 let (event_type, subject) = (message.row.columns().event_type.map(text), message.subject.to_string());
                 let id = Some(message.id.to_string());
                 Self { id, outcome: "published", message: Some(Message { event_type, subject }), ..Self::default() }
             }
-            Found::Dropped(id) => Self { id: Some(id.to_string()), outcome: "dropped", ..Self::default() },
-            Found::Refused(event) => {
+            SurveyedEvent::Dropped(id) => Self { id: Some(id.to_string()), outcome: "dropped", ..Self::default() },
+            SurveyedEvent::Refused(event) => {
                 let (id, why) = (event.raw.id.as_deref().map(text), Some(event.fault.summary()));
                 Self { id, outcome: "dead letter", why, ..Self::default() }
             }

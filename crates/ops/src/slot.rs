@@ -10,9 +10,9 @@ use waljet_job::units::human_bytes;
 use waljet_pipeline::Confirmed;
 use waljet_postgres::error::SLOT_MISSING;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
-use waljet_postgres::{Failover, SharedControl, SlotState, SourceOptions, WalHolder, identify};
+use waljet_postgres::{Failover, SlotState, SourceOptions, WalHolder, identify};
 use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint::Store;
+use waljet_relay::checkpoint;
 use waljet_relay::new_slot::BeforeNewSlot;
 
 use crate::{Effect, Operation, Outcome};
@@ -103,7 +103,7 @@ pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, S
         // First, because the slot cannot be moved back if this fails.
         let history = Box::pin(identify(connect)).await?;
         let advanced = slot::advance(connect, name, to).await?;
-        let recorded = Store::new(relay, SharedControl::default()).moved(Confirmed { history, lsn: advanced.to }).await;
+        let recorded = checkpoint::record_advance(relay, Confirmed { history, lsn: advanced.to }).await;
         let moved = format!("advanced slot {name:?} from {} to {}", advanced.from, advanced.to);
         Ok(Outcome::of(state).remark(moved).and(recorded))
     })

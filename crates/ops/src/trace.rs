@@ -8,12 +8,12 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_jetstream::StoredEvent;
 use waljet_job::now;
+use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
-use waljet_pipeline::{Checkpoints, DeadLetterState};
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::{EventRow, RowOptions, ServerError, SharedControl, event_row};
+use waljet_postgres::{EventRow, RowOptions, ServerError, event_row};
 use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint::Store;
+use waljet_relay::checkpoint;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 use crate::dead_letters::is_open;
@@ -178,7 +178,7 @@ struct OutboxRow {
 
 /// Finds the row of an event by the event id or the row's id, and whether it is stored according to the checkpoint.
 async fn find_row(relay: &RelayOptions, id: &str) -> Result<Option<OutboxRow>, Fault> {
-    let stored = Store::new(relay, SharedControl::default()).load().await.ok().flatten();
+    let stored = checkpoint::load(relay).await.ok().flatten();
     let visible = stored.and_then(|stored| stored.visible);
     for (table, name) in relay.tables() {
         let options = RowOptions {

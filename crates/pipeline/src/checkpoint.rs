@@ -7,10 +7,9 @@
 use std::future::{Future, ready};
 
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Code, Fault};
 
-use crate::error::GAP_PENDING;
-use crate::{Confirmed, LastCommit, StreamMark, Visible};
+use crate::{Confirmed, LastCommit, StreamMark, Visible, gap};
 
 /// Up to which position all events are stored, and in which stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +33,20 @@ pub struct Checkpoint {
     pub at: Timestamp,
 }
 
+impl Checkpoint {
+    /// Creates one that knows nothing but a position.
+    #[must_use]
+    pub fn new(confirmed: Confirmed, at: Timestamp) -> Self {
+        Self { confirmed, last_commit: None, stream: None, visible: None, publication: None, gap: None, at }
+    }
+
+    /// Returns whether it has a gap with this code.
+    #[must_use]
+    pub fn has_gap(&self, code: Code) -> bool {
+        self.gap.as_deref().is_some_and(|text| gap::has_code(text, code))
+    }
+}
+
 /// Which stored checkpoints a save may replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replace {
@@ -49,21 +62,15 @@ impl Replace {
     ///
     /// # Errors
     ///
-    /// [`GAP_PENDING`]: another relay has stored a gap since then, and nothing past it may be confirmed.
+    /// [`GAP_PENDING`](crate::error::GAP_PENDING): another relay has stored a gap since then, and nothing past it may
+    /// be confirmed.
     pub fn permits(self, stored: &Checkpoint, new: &Checkpoint) -> Result<bool, Fault> {
         match (self, &stored.gap, &new.gap) {
             (Self::Anything, ..) => Ok(true),
-            (Self::Earlier, Some(gap), None) => Err(pending_gap(gap)),
+            (Self::Earlier, Some(text), None) => Err(gap::pending_gap(text)),
             (Self::Earlier, ..) => Ok(new.confirmed.follows(stored.confirmed)),
         }
     }
-}
-
-/// Creates the fault for a gap that was detected before and is not accepted.
-#[must_use]
-pub fn pending_gap(gap: &str) -> Fault {
-    Fault::new(GAP_PENDING, format!("a gap was detected before: {gap}"))
-        .hint("waljet run --catch-up publishes from the table what the stream lacks; waljet run --accept-gap continues without it")
 }
 
 /// The store of the checkpoints.
@@ -143,14 +150,9 @@ mod tests {
 
     #[test]
     fn a_later_position_and_a_gap_are_only_replaced_on_request() {
-        let at = |lsn, gap: Option<&str>| Checkpoint {
-            confirmed: Confirmed { history: History { system_id: 1, timeline: 1 }, lsn: Lsn(lsn) },
-            last_commit: None,
-            stream: None,
-            visible: None,
-            publication: None,
-            gap: gap.map(str::to_owned),
-            at: Timestamp(0),
+        let at = |lsn, gap: Option<&str>| {
+            let confirmed = Confirmed { history: History { system_id: 1, timeline: 1 }, lsn: Lsn(lsn) };
+            Checkpoint { gap: gap.map(str::to_owned), ..Checkpoint::new(confirmed, Timestamp(0)) }
         };
         let permits = |stored, new| Replace::Earlier.permits(&stored, &new).map_err(|fault| fault.code);
         assert_eq!(permits(at(1, None), at(2, None)), Ok(true));

@@ -1,21 +1,156 @@
-//! Decides whether clean-up may delete the rows that a checkpoint shows as stored.
+//! Decides which rows clean-up may delete: those that a snapshot of the checkpoint shows as stored.
 //!
-//! A checkpoint says what the broker once had. If the broker has lost some of that, the rows are the only copy, and a
-//! catch-up needs them. So the broker is asked before each clean-up: nobody may have noticed the loss yet.
+//! The snapshot must be of the database's present history, since a restored or promoted server uses transaction ids
+//! again. And the broker must still have what the checkpoint says. If it has lost some of that, the rows are the only
+//! copy, and a catch-up needs them. So it is asked before each clean-up: nobody may have noticed the loss yet.
 
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
 
 use crate::broker_view::Comparison;
-use crate::{BrokerView, DeadLetters, StreamMark};
+use crate::error::RETENTION;
+use crate::poll::POLLED;
+use crate::{BrokerView, Checkpoint, DeadLetters, StreamMark, Visible};
 
-/// Checks that the broker has lost nothing since the stream was `seen`. It must be asked after the checkpoint and the
-/// open dead letters were read.
+/// The maximum number of snapshots that are kept, for tables without the time of the insert.
+const SNAPSHOTS: usize = 1000;
+
+/// The snapshots of the checkpoints so far, all of one history.
+#[derive(Debug, Default)]
+pub struct Snapshots {
+    history: Option<History>,
+    /// The first snapshot that was seen after a failover. It is not used: it may belong to the old timeline.
+    doubtful: Option<String>,
+    usable: VecDeque<(Instant, Visible)>,
+}
+
+impl Snapshots {
+    /// Begins with a history to which the next snapshot is known to belong.
+    #[must_use]
+    pub fn of(history: History) -> Self {
+        Self { history: Some(history), ..Self::default() }
+    }
+
+    /// Adds the snapshot of a checkpoint, and returns whether rows may be deleted. After a gap, a catch-up needs them.
+    pub fn add(&mut self, checkpoint: &Checkpoint, now: Instant) -> bool {
+        let Some(visible) = checkpoint.visible.as_ref().filter(|_| checkpoint.gap.is_none()) else { return false };
+        let (history, snapshot) = (checkpoint.confirmed.history, &visible.snapshot);
+        if self.history != Some(history) {
+            // A polling relay always stores timeline and snapshot together.
+            let may_be_older = history.timeline > 1 && checkpoint.publication.as_deref() != Some(POLLED);
+            *self = Self { doubtful: may_be_older.then(|| snapshot.clone()), ..Self::of(history) };
+        }
+        if self.doubtful.as_ref() != Some(snapshot) && self.latest().is_none_or(|last| last.snapshot != *snapshot) {
+            self.doubtful = None;
+            self.usable.push_back((now, visible.clone()));
+            if self.usable.len() > SNAPSHOTS {
+                self.usable = self.usable.drain(..).step_by(2).collect();
+            }
+        }
+        !self.usable.is_empty()
+    }
+
+    /// Returns the last snapshot.
+    #[must_use]
+    pub fn latest(&self) -> Option<&Visible> {
+        self.usable.back().map(|(_, visible)| visible)
+    }
+
+    /// Returns the last snapshot of at least this age. Its rows are as old, which a table may not show otherwise.
+    #[must_use]
+    pub fn older_than(&self, age: Duration, now: Instant) -> Option<&Visible> {
+        self.usable.iter().rev().find(|(at, _)| now.duration_since(*at) >= age).map(|(_, visible)| visible)
+    }
+}
+
+/// What a server shows about its history, to a clean-up that is not part of the relay.
+#[derive(Clone, Copy, Debug)]
+pub struct ServerHistory {
+    /// Whether a relay reads the slot. It would have noticed a restore.
+    pub is_read: bool,
+    /// The position of the slot, if it exists.
+    pub slot: Option<Lsn>,
+    /// Where the present timeline begins.
+    pub timeline_start: Lsn,
+}
+
+/// Checks that the snapshot of a checkpoint is of the present history. One that is stored in the database always is.
+///
+/// # Errors
+///
+/// [`RETENTION`]: the database may have been restored or promoted since.
+pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(), Fault> {
+    let is_unmoved = |slot: Lsn| {
+        slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(slot))
+    };
+    if !server.is_read && !server.slot.is_some_and(is_unmoved) {
+        let what = "the slot is not at the stored checkpoint: the database may have been restored, or replay.window \
+                    holds it back";
+        return Err(Fault::new(RETENTION, what).hint("repeat this while the relay runs"));
+    }
+    if checkpoint.visible.as_ref().is_some_and(|visible| visible.after < server.timeline_start) {
+        let what = "the snapshot of the stored checkpoint may be from before the last failover";
+        return Err(Fault::new(RETENTION, what).hint("let the relay publish events for a minute first"));
+    }
+    Ok(())
+}
+
+/// Checks that the broker has lost nothing since a checkpoint of this stream. It must be asked after the checkpoint and
+/// the open dead letters were read.
 ///
 /// # Errors
 ///
 /// No row may be deleted: the broker does not answer, or [went back](crate::error::STREAM_WENT_BACK).
-pub async fn check_broker(broker: &impl BrokerView, seen: &StreamMark) -> Result<(), Fault> {
+pub async fn check_broker(broker: &impl BrokerView, stream: &str, checkpoint: &Checkpoint) -> Result<(), Fault> {
+    let Some(seen) = checkpoint.stream.as_ref().filter(|seen| seen.stream == stream) else {
+        let what = format!("the stored checkpoint does not show which rows are in stream {stream:?}");
+        return Err(Fault::new(RETENTION, what).hint("let the relay run for some seconds first: waljet run"));
+    };
     let seen = StreamMark::latest(Some(seen), broker.dead_letters().published().await?.as_ref());
     let Some(loss) = Comparison::of(broker, seen.as_ref()).await?.loss else { return Ok(()) };
     Err(Fault { message: format!("no row is deleted: {}", loss.message), ..loss })
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::Timestamp;
+
+    use super::*;
+    use crate::Confirmed;
+
+    fn checkpoint(timeline: u32, snapshot: &str) -> Checkpoint {
+        let confirmed = Confirmed { history: History { system_id: 1, timeline }, lsn: Lsn(9) };
+        let visible = Some(Visible { snapshot: snapshot.to_owned(), after: Lsn(5) });
+        Checkpoint { visible, ..Checkpoint::new(confirmed, Timestamp(0)) }
+    }
+
+    #[test]
+    fn a_snapshot_from_before_a_failover_is_not_used() {
+        let (mut snapshots, now) = (Snapshots::default(), Instant::now());
+        assert!(snapshots.add(&checkpoint(1, "1:1:"), now));
+        assert!(!snapshots.add(&checkpoint(2, "1:1:"), now) && !snapshots.add(&checkpoint(2, "1:1:"), now));
+        assert!(snapshots.add(&checkpoint(2, "2:2:"), now));
+        assert_eq!(snapshots.latest().unwrap().snapshot, "2:2:");
+        assert!(!snapshots.add(&Checkpoint { gap: Some("x".into()), ..checkpoint(2, "3:3:") }, now));
+        let promoted_at = |lsn| ServerHistory { is_read: true, slot: None, timeline_start: Lsn(lsn) };
+        assert_eq!([5, 6].map(|lsn| check_history(&checkpoint(2, "2:2:"), promoted_at(lsn)).is_ok()), [true, false]);
+    }
+
+    #[test]
+    fn a_table_without_a_time_column_uses_an_old_snapshot() {
+        let (mut snapshots, began) = (Snapshots::default(), Instant::now());
+        let at = |seconds| began + Duration::from_secs(seconds);
+        for second in 0..2000 {
+            snapshots.add(&checkpoint(1, &second.to_string()), at(second));
+        }
+        assert!(snapshots.usable.len() <= SNAPSHOTS);
+        assert_eq!(snapshots.latest().unwrap().snapshot, "1999");
+        let old = |seconds| snapshots.older_than(Duration::from_secs(seconds), at(2000));
+        assert!((990..=1000).contains(&old(1000).unwrap().snapshot.parse::<u64>().unwrap()));
+        assert_eq!(old(2001), None);
+    }
 }

@@ -76,6 +76,10 @@ pub const SLOT_MISSING: Code = Code::halt("slot-missing");
 pub const SLOT_INVALIDATED: Code = Code::gap("slot-invalidated");
 /// The slot is past the position that this relay confirmed.
 pub const SLOT_MOVED: Code = Code::gap("slot-moved");
+/// Another relay has the slot, the lease or the right to catch up.
+pub const SLOT_ACTIVE: Code = Code::retry("slot-active");
+/// The outbox cannot be cleaned up now.
+pub const RETENTION: Code = Code::halt("retention");
 /// The server's WAL ends before the confirmed position.
 pub const WAL_BEHIND: Code = Code::gap("wal-behind");
 /// WAL that the slot needs no longer exists.

@@ -35,6 +35,7 @@ pub mod clean_up;
 pub mod dead_letter;
 mod delivery;
 pub mod error;
+pub mod gap;
 mod id_digest;
 pub mod identity;
 mod message;
@@ -57,18 +58,18 @@ pub mod testing;
 pub use beat::{beats, next_beat};
 pub use broker_view::BrokerView;
 pub use changes::{Change, Changes, Part};
-pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace, pending_gap};
+pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace};
 pub use dead_letter::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters,
     OpenDeadLetter, Outcome, Waiting,
 };
 pub use delivery::history::database_went_back;
 pub use delivery::hold::ReplayWindow;
-pub use delivery::keeper::{date, notes, publication_changed};
-pub use delivery::republish::{Found, Places, Republish, Selection, Survey, survey};
+pub use delivery::republish::{Places, Republish, Selection, Survey, SurveyedEvent, survey};
 pub use delivery::run::{Pipeline, PipelineParts, Stopped};
 pub use delivery::transaction::{Assembler, Operation, RefusedEvent, Step};
 pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
+pub use gap::pending_gap;
 pub use id_digest::IdDigest;
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::compose::{MessageOptions, preview, samples};
@@ -79,7 +80,7 @@ pub use message::options::{
 };
 pub use message::outbound::OutboundMessage;
 pub use message::outbox::{EventError, OutboxEvent, PackedRow, RawEvent};
-pub use message::route::{InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken, fits};
+pub use message::route::{InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken, matches_pattern};
 pub use message::{binary, cloud_event, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{Delivery, Observer};
@@ -88,7 +89,7 @@ pub use pause::{Pause, Paused};
 pub use read_back::{Missing, ReadBack, ReadBacks};
 pub use repeats::FailureLog;
 pub use retry::{Backoff, DEFAULT_RETRY_MAX, DEFAULT_RETRY_MIN, RetryOptions};
-pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, Stored};
+pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
 pub use source::{ColumnLayout, Frame, Horizon, Moves, Source, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, Monitor, MonitorOptions, Status};
 pub use stream_mark::{StoredEvent, StreamMark, StreamReading};

@@ -11,6 +11,7 @@
 //! in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and [`Passes`]. These report facts and execute steps,
 //! but decide nothing, so that all rules run in the simulation.
 
+mod attempts;
 mod loss;
 mod operator;
 mod pass_store;
@@ -25,11 +26,12 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
+pub use self::attempts::{CatchUps, NextStep, Policy};
 use self::loss::Loss;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::pass_store::PassStore;
-use self::plan::{AFTER_LOSS, Past, Plan, Stored, UNFINISHED, plan};
-pub use self::plan::{Policy, SlotPosition, closes};
+pub use self::plan::SlotPosition;
+use self::plan::{AFTER_LOSS, Past, Plan, StoredCheckpoint, UNFINISHED, plan};
 pub use self::remains::Remains;
 pub use self::rows::{KnownId, RowId, Rows};
 use crate::broker_view::Comparison;
@@ -37,12 +39,12 @@ use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
 use crate::{
     BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, Identity, LastCommit, Replace, StreamMark,
-    Visible, notes, publication_changed,
+    Visible, gap,
 };
 
 /// What a recovery finds at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ServerState {
     /// The identity of the server. Its publication sends the tables' rows.
     pub server: Identity,
     /// The relay's slot, if it exists.
@@ -121,7 +123,7 @@ pub trait Site: Rows {
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool;
 
     /// Reads the state of the server and the slot.
-    fn look(&mut self) -> impl Future<Output = Result<Found, Fault>>;
+    fn read_server(&mut self) -> impl Future<Output = Result<ServerState, Fault>>;
 
     /// Returns an error if another recovery of this slot has begun.
     fn check_alone(&self) -> impl Future<Output = Result<(), Fault>>;
@@ -185,14 +187,14 @@ impl Recovery {
     /// Any fault of the site, and a gap that the tables cannot close.
     pub async fn prepare<S: Site>(site: &mut S, policy: Policy) -> Result<Option<Self>, Fault> {
         // The slot comes first: a running relay stores a position before it moves the slot.
-        let found = site.look().await?;
+        let found = site.read_server().await?;
         let stored = site.store().load().await?;
         let (seen, compared) = compare_broker(&site.broker(), stored.as_ref()).await?;
         let stream = compared.as_ref().map(|compared| compared.now.clone());
         // The events of lost dead letters are missing just as those that the stream lost.
         let lost = compared.filter(|compared| compared.loss.is_some());
         let (stream_lost, letters_lost) = (lost.is_some(), lost.as_ref().is_some_and(|lost| lost.letters_lost));
-        let of_store = stored.as_ref().map(|checkpoint| Stored {
+        let of_store = stored.as_ref().map(|checkpoint| StoredCheckpoint {
             checkpoint,
             own_wal: site.store().own_wal(),
             in_database: site.store().in_database(),
@@ -211,7 +213,7 @@ impl Recovery {
             Plan::Tables { held, kept, may_be_nothing, history } => (held, kept, may_be_nothing, history),
         };
         let may_be_of_another_history = history == Past::Unknown && !site.store().in_database();
-        let noted = |stored: &Checkpoint| stored.gap.as_ref().is_some_and(|gap| notes(gap, STREAM_WENT_BACK));
+        let noted = |stored: &Checkpoint| stored.has_gap(STREAM_WENT_BACK);
         let only_end_lost = (stream_lost || stored.as_ref().is_some_and(noted)) && history != Past::Lost;
         let visible = stored.as_ref().and_then(|stored| stored.visible.as_ref());
         let known = match held.as_deref().filter(|_| found.rows_have_xid) {
@@ -239,7 +241,7 @@ impl Recovery {
             }
         }
         if kept.is_none() && policy == Policy::Publication {
-            return Err(publication_changed(stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
+            return Err(gap::publication_changed(stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
         let proven_to = held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
         let ids = rows::ReusedIds { server: &found.server, history, proven_to };
@@ -254,15 +256,7 @@ impl Recovery {
         let reason = if history == Past::Lost { AFTER_LOSS } else { "" };
         let server = &found.server;
         let stream = stream.or(seen);
-        let unread = || Checkpoint {
-            confirmed: Confirmed { history: server.history, lsn: Lsn::ZERO },
-            last_commit: None,
-            stream: None,
-            visible: None,
-            publication: None,
-            gap: None,
-            at: site.now(),
-        };
+        let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, site.now());
         // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the tables have no
         // position in the WAL, so the last known transaction proves nothing about them.
         let held = held.map_or_else(unread, |held| *held);
@@ -271,7 +265,7 @@ impl Recovery {
             // The operator has decided about this loss. A repeated recovery must be able to tell it from another one.
             stream: if stream_lost { stream.clone() } else { held.stream.clone() },
             visible: known.clone(),
-            gap: Some(format!("{UNFINISHED}{reason} was not finished [{code}]")),
+            gap: Some(gap::text(&format!("{UNFINISHED}{reason} was not finished"), code)),
             ..held
         };
         site.store().save(&pending, Replace::Anything).await?;

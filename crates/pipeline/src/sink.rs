@@ -130,7 +130,7 @@ pub struct Opened {
     /// The last event of a relay in the stream; `None` if it contains none.
     pub tail: Option<StoredEvent>,
     /// The events at or past the position that the generation was opened from.
-    pub stored: Stored,
+    pub stored: StoredIds,
     /// The cost of reading back, and which information the stream no longer has.
     pub read_back: ReadBack,
     /// How many messages may be unacknowledged at the same time in this generation.
@@ -157,7 +157,7 @@ impl Placement {
 
 /// Which events are already stored, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredIds {
     /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has only the digest of
     /// its id.
     pub ids: HashSet<IdDigest>,

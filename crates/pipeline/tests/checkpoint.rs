@@ -43,12 +43,7 @@ impl Setup {
     }
 
     fn ends(&self) -> PipelineParts<ScriptedSource, SimulatedSink, MemoryCheckpoints, NoDeadLetters> {
-        PipelineParts {
-            source: self.database.source(),
-            sink: self.broker.sink(),
-            checkpoints: self.checkpoints.clone(),
-            dead_letters: NoDeadLetters,
-        }
+        self.database.parts(self.checkpoints.clone(), NoDeadLetters)
     }
 
     fn monitor() -> Arc<Monitor> {

@@ -12,7 +12,7 @@ use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, Repair, SourceFaults, Transaction, key, monitor, options,
 };
-use waljet_pipeline::{DeadLetterState, Pipeline, PipelineParts, WindowOptions};
+use waljet_pipeline::{DeadLetterState, Pipeline, WindowOptions};
 
 /// The broker refuses this event at first.
 const REFUSED: &str = "event-20";
@@ -35,12 +35,7 @@ fn servers() -> Repair {
 
 /// Runs a relay for a while; returns the code that ended it.
 async fn relay(servers: &Repair) -> Option<Code> {
-    let parts = PipelineParts {
-        source: servers.database.source(),
-        sink: servers.broker.sink(),
-        checkpoints: servers.checkpoints.of_another_process(),
-        dead_letters: servers.witnessed(),
-    };
+    let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.witnessed());
     let (_stop, stopped) = watch::channel(false);
     let running = Pipeline::new(parts, options(), monitor(WindowOptions::default()), 1).run(stopped);
     tokio::time::timeout(Duration::from_secs(30), running).await.ok()?.err().map(|fault| fault.code)

@@ -9,7 +9,7 @@ use waljet_event::Lsn;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryDeadLetters, SourceFaults, Transaction, monitor, options,
 };
-use waljet_pipeline::{NoCheckpoints, Pipeline, PipelineParts, WindowOptions};
+use waljet_pipeline::{NoCheckpoints, Pipeline, WindowOptions};
 
 /// Twenty events a second, and the last ones all at the same time.
 fn transaction(number: u64) -> Transaction {
@@ -29,12 +29,7 @@ async fn the_search_for_a_sent_parked_event_starts_shortly_before_it_was_sent() 
     // Every seventh event has the same key: one of them was already sent when the event before it is refused.
     broker.refuse(["event-2001".to_owned()]);
     let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), 1);
-    let ends = PipelineParts {
-        source: database.source(),
-        sink: broker.sink(),
-        checkpoints: NoCheckpoints,
-        dead_letters: dead_letters.clone(),
-    };
+    let ends = database.parts(NoCheckpoints, dead_letters.clone());
     let pipeline = Pipeline::new(ends, options(), monitor(WindowOptions::default()), 1);
     let (stop, stopped) = watch::channel(false);
     let script = async {

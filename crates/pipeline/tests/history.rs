@@ -6,6 +6,8 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 
+mod seeds;
+
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -14,14 +16,17 @@ use tokio::time::{Instant, sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry};
-use waljet_pipeline::clean_up::check_broker;
+use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
 use waljet_pipeline::error::CATCH_UP_BLIND;
-use waljet_pipeline::recovery::{Policy, after_lost_checkpoint, closes};
+use waljet_pipeline::gap::{self, SlotView};
+use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults, Transaction,
     key, monitor, options,
 };
-use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, PipelineParts, Replace, WindowOptions};
+use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace, WindowOptions};
+
+use self::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 100;
 
@@ -75,6 +80,7 @@ struct World {
     reported: HashSet<String>,
     /// Whether a catch-up was refused, because the stream no longer has what is in question.
     is_blind: bool,
+    catch_ups: CatchUps,
     random: fastrand::Rng,
     log: Vec<String>,
 }
@@ -125,6 +131,7 @@ impl World {
             without_row,
             reported,
             is_blind,
+            catch_ups: CatchUps::new(Policy::Any),
             random,
             log,
         }
@@ -132,13 +139,13 @@ impl World {
 
     /// Runs a relay for a while, and closes the gap that ends it. Returns whether there was one.
     async fn relay(&mut self, life: Duration) -> bool {
+        // Some gaps are found before the start, unless a server did not answer then.
+        if let Some(gap) = self.gap_at_slot().filter(|_| life.as_millis().is_multiple_of(2)) {
+            self.catch_up(gap).await;
+            return true;
+        }
         let servers = &self.servers;
-        let parts = PipelineParts {
-            source: servers.database.source(),
-            sink: servers.broker.sink(),
-            checkpoints: servers.checkpoints.of_another_process(),
-            dead_letters: servers.witnessed(),
-        };
+        let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.witnessed());
         let checkpoint_interval = Duration::from_millis(self.random.u64(1..1_000));
         let options = PipelineOptions { checkpoint_interval, ..options() };
         let pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), self.random.u64(..));
@@ -146,7 +153,7 @@ impl World {
         let meanwhile = async {
             sleep(life / 2).await;
             self.retry_some();
-            self.clean_up().await;
+            self.clean_up(true).await;
             sleep(life / 2).await;
             // Otherwise it is killed.
             if self.random.bool() {
@@ -164,10 +171,16 @@ impl World {
         true
     }
 
+    fn gap_at_slot(&self) -> Option<Fault> {
+        let (stored, confirmed) = (self.servers.checkpoints.stored()?, Some(self.servers.database.slot_confirmed()));
+        let slot = SlotView { name: "waljet", history: stored.confirmed.history, confirmed, publication: None };
+        gap::at_slot(&stored, 0, slot)
+    }
+
     /// Runs a catch-up until one does not crash.
     async fn catch_up(&mut self, gap: Fault) {
         self.log.push(format!("{}: {}", gap.code, gap.message));
-        assert!(closes(std::slice::from_ref(&gap), Policy::Any), "no catch-up closes it:\n{}", self.log.join("\n"));
+        assert!(self.catch_ups.begins(&[gap]), "no catch-up closes it:\n{}", self.log.join("\n"));
         self.reported.extend(self.without_row.drain());
         for _ in 0..20 {
             let crash = Duration::from_millis(if self.random.bool() { self.random.u64(1..200) } else { 60_000 });
@@ -178,8 +191,11 @@ impl World {
                     self.is_blind = true;
                     return;
                 }
-                Ok(Err(fault)) => panic!("{fault:?}:\n{}", self.log.join("\n")),
-                Err(_) => self.clean_up().await,
+                Ok(Err(fault)) => {
+                    self.log.push(format!("the catch-up failed: {fault:?}"));
+                    assert_eq!(self.catch_ups.failed(&[fault]), NextStep::Repeat, "{}", self.log.join("\n"));
+                }
+                Err(_) => self.clean_up(false).await,
             }
         }
         panic!("the catch-up does not end:\n{}", self.log.join("\n"));
@@ -201,18 +217,19 @@ impl World {
     }
 
     /// Deletes rows, as a job does that runs whatever the relay is doing.
-    async fn clean_up(&self) {
+    async fn clean_up(&self, is_read: bool) {
         let Repair { database, checkpoints, .. } = &self.servers;
-        let Some(checkpoint) = checkpoints.stored().filter(|checkpoint| checkpoint.gap.is_none()) else { return };
-        let (Some(visible), Some(seen)) = (&checkpoint.visible, &checkpoint.stream) else { return };
-        let slot = database.slot_confirmed();
-        let fits =
-            slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(slot));
+        let Some(checkpoint) = checkpoints.stored() else { return };
+        let mut snapshots = Snapshots::of(checkpoint.confirmed.history);
+        let server = ServerHistory { is_read, slot: Some(database.slot_confirmed()), timeline_start: Lsn::ZERO };
+        let is_of_database = checkpoints.in_database() || check_history(&checkpoint, server).is_ok();
         let open = self.open_dead_letters();
-        let is_confirmed =
-            self.mistake == Some(Mistake::BlindCleanUp) || check_broker(&&self.servers, seen).await.is_ok();
-        if is_confirmed && (fits || checkpoints.in_database()) {
-            database.delete_rows(visible, self.keep, &open);
+        let is_blind = self.mistake == Some(Mistake::BlindCleanUp);
+        if is_of_database
+            && snapshots.add(&checkpoint, Instant::now())
+            && (is_blind || check_broker(&&self.servers, "SIM", &checkpoint).await.is_ok())
+        {
+            database.delete_rows(snapshots.latest().unwrap(), self.keep, &open);
         }
     }
 
@@ -244,6 +261,8 @@ impl World {
     async fn disturb(&mut self) {
         let (what, index) = (self.random.u8(..6), self.random.usize(..self.backups.len()));
         let backup = self.backups.remove(index);
+        // The relay is not running, so a new process finds the gap.
+        self.catch_ups = CatchUps::new(Policy::Any);
         // Later backups belong to a history that ends here.
         self.backups.truncate(index);
         let Repair { database, broker, .. } = &self.servers;
@@ -339,7 +358,7 @@ async fn simulate(seed: u64, mistake: Option<Mistake>) -> World {
         } else {
             world.back_up();
         }
-        world.clean_up().await;
+        world.clean_up(false).await;
     }
     // The effect of the last steps may only show now.
     let mut gaps = 0;
@@ -351,27 +370,22 @@ async fn simulate(seed: u64, mistake: Option<Mistake>) -> World {
 }
 
 fn run(seed: u64, mistake: Option<Mistake>) -> World {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(simulate(seed, mistake))
-}
-
-fn seeds() -> std::ops::Range<u64> {
-    let number = |variable| std::env::var(variable).ok()?.parse::<u64>().ok();
-    number("WALJET_SIM_SEED").map_or_else(|| 0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1)
+    with_paused_clock(simulate(seed, mistake))
 }
 
 #[test]
 fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_as_lost() {
     let (mut failures, mut blind) = (Vec::new(), 0);
-    for seed in seeds() {
+    for seed in seeds(SEEDS) {
         let world = run(seed, None);
         blind += u64::from(world.is_blind);
         let findings = world.findings();
         if findings != Findings::default() {
-            failures.push(format!("WALJET_SIM_SEED={seed} repeats {findings:?}:\n  {}", world.log.join("\n  ")));
+            let (log, stream) = (world.log.join("\n  "), world.servers.broker.stored().join(" "));
+            failures.push(format!("WALJET_SIM_SEED={seed} repeats {findings:?}:\n  {log}\n  stream: {stream}"));
         }
     }
-    let runs = seeds().count() as u64;
+    let runs = seeds(SEEDS).count() as u64;
     println!("{runs} runs; in {blind}, the stream no longer had what a catch-up needed");
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(8)].join("\n"));
     assert!(runs < SEEDS || blind < runs / 4, "too many runs ended early: {blind}");
@@ -380,8 +394,17 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
 #[test]
 fn the_simulation_detects_each_trust_that_loses_events() {
     use Mistake::{BlindCleanUp, PublishedCountsAsStored, UnwatchedBucket, UnwatchedRetry, WipeIsFirstStart};
-    for mistake in [PublishedCountsAsStored, UnwatchedBucket, UnwatchedRetry, WipeIsFirstStart, BlindCleanUp] {
+    // Each search begins at a seed that is known to show the mistake, which saves time.
+    let mistakes = [
+        (PublishedCountsAsStored, 2),
+        (UnwatchedBucket, 16),
+        (UnwatchedRetry, 380),
+        (WipeIsFirstStart, 32),
+        (BlindCleanUp, 1),
+    ];
+    for (mistake, first) in mistakes {
         let loses = |seed, mistake| !run(seed, mistake).findings().lost.is_empty();
-        assert!((0..500).any(|seed| loses(seed, Some(mistake)) && !loses(seed, None)), "{mistake:?} loses nothing");
+        let shows = |seed| loses(seed, Some(mistake)) && !loses(seed, None);
+        assert!((first..first + 2_000).any(shows), "{mistake:?} loses nothing");
     }
 }

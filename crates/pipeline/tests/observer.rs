@@ -10,7 +10,7 @@ use waljet_event::Lsn;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryDeadLetters, SourceFaults, Transaction, monitor, options,
 };
-use waljet_pipeline::{Delivery, NoCheckpoints, Observer, Pipeline, PipelineParts, WindowOptions};
+use waljet_pipeline::{Delivery, NoCheckpoints, Observer, Pipeline, WindowOptions};
 
 /// Records what it receives.
 #[derive(Debug, Default)]
@@ -37,12 +37,7 @@ async fn an_event_is_reported_once_when_it_is_stored_or_becomes_a_dead_letter() 
     };
     let database = Database::new((1..=9).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
     broker.too_large(["event-3".to_owned()]);
-    let ends = PipelineParts {
-        source: database.source(),
-        sink: broker.sink(),
-        checkpoints: NoCheckpoints,
-        dead_letters: MemoryDeadLetters::new(0.0, Duration::ZERO, 1),
-    };
+    let ends = database.parts(NoCheckpoints, MemoryDeadLetters::new(0.0, Duration::ZERO, 1));
     let diary = Arc::new(Diary::default());
     let pipeline = Pipeline::new(ends, options(), monitor(WindowOptions::default()), 1);
     let pipeline = pipeline.observed_by(Arc::<Diary>::clone(&diary));

@@ -10,7 +10,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, SourceFaults, Transaction, monitor, options,
 };
-use waljet_pipeline::{NoDeadLetters, Pause, Paused, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
+use waljet_pipeline::{NoDeadLetters, Pause, Paused, Pipeline, PipelineOptions, WindowOptions};
 
 /// Transactions of three events, one every 100 ms.
 fn transaction(number: u64) -> Transaction {
@@ -34,12 +34,7 @@ async fn a_pause_finishes_open_transactions_and_survives_a_lost_connection() {
     let window = WindowOptions { max_events: 2, ..WindowOptions::default() };
     let (pause, monitor) = (Pause::default(), monitor(window));
     let options = PipelineOptions { pause: pause.clone(), window, ..options() };
-    let ends = PipelineParts {
-        source: database.source(),
-        sink: broker.sink(),
-        checkpoints: MemoryCheckpoints::new(0.0, 1),
-        dead_letters: NoDeadLetters,
-    };
+    let ends = database.parts(MemoryCheckpoints::new(0.0, 1), NoDeadLetters);
     let (stop, stopped) = watch::channel(false);
     let running = Pipeline::new(ends, options, std::sync::Arc::clone(&monitor), 1).run(stopped);
     let script = async {

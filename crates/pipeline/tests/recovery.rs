@@ -6,6 +6,8 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
 
+mod seeds;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -14,12 +16,14 @@ use tokio::time::{Instant, timeout};
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::error::STREAM_WENT_BACK;
-use waljet_pipeline::recovery::{Policy, after_new_slot, closes};
+use waljet_pipeline::recovery::{CatchUps, Policy, after_new_slot};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults,
     Transaction, key, monitor, options,
 };
-use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, PipelineParts, Replace, WindowOptions};
+use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace, WindowOptions};
+
+use self::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 200;
 
@@ -103,12 +107,8 @@ impl World {
 
     /// Runs a relay for a while; returns the gap that ended it.
     async fn relay(&mut self, life: Duration, disturbed: Option<u32>) -> Option<Fault> {
-        let ends = PipelineParts {
-            source: self.database.source(),
-            sink: self.broker.sink(),
-            checkpoints: self.checkpoints.of_another_process(),
-            dead_letters: MemoryDeadLetters::new(0.0, Duration::ZERO, 0),
-        };
+        let ends =
+            self.database.parts(self.checkpoints.of_another_process(), MemoryDeadLetters::new(0.0, Duration::ZERO, 0));
         let interval = Duration::from_millis(self.random.u64(1..3_000));
         let options = PipelineOptions { checkpoint_interval: interval, ..options() };
         let pipeline = Pipeline::new(ends, options, monitor(WindowOptions::default()), self.random.u64(..));
@@ -135,7 +135,7 @@ impl World {
     /// Closes a gap, with crashes in between.
     async fn repair(&mut self, fault: Fault) {
         self.log.push(format!("{}: {}", fault.code, fault.message));
-        assert!(closes(std::slice::from_ref(&fault), Policy::Any), "no recovery closes {fault:?}");
+        assert!(CatchUps::new(Policy::Any).begins(std::slice::from_ref(&fault)), "no recovery closes {fault:?}");
         self.catch_up(Policy::Any).await;
     }
 
@@ -203,24 +203,9 @@ async fn run(seed: u64) -> (Totals, Vec<String>) {
     (world.totals(), world.log)
 }
 
-fn with_paused_clock<T>(run: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(run)
-}
-
-fn seeds() -> std::ops::Range<u64> {
-    match number("WALJET_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS),
-    }
-}
-
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
-}
-
 #[test]
 fn whatever_goes_back_every_committed_event_is_stored_once_or_a_gap_is_reported_and_closed() {
-    for seed in seeds() {
+    for seed in seeds(SEEDS) {
         let (totals, log) = with_paused_clock(run(seed));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it:\n{}", log.join("\n"));
     }
@@ -254,7 +239,7 @@ async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
 
 #[test]
 fn what_is_written_after_a_database_went_back_behind_a_recovery_is_stored() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         assert_eq!(with_paused_clock(goes_back_behind_a_recovery(seed)), Totals::default(), "seed {seed}");
     }
 }
@@ -278,7 +263,7 @@ async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> Totals {
 
 #[test]
 fn a_slot_that_is_created_after_the_database_went_back_hides_no_row() {
-    for seed in seeds() {
+    for seed in seeds(SEEDS) {
         let totals = with_paused_clock(new_slot_after_going_back(seed, true));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
@@ -318,7 +303,7 @@ async fn one_gap(seed: u64, cause: Cause, flaw: Option<Flaw>) -> World {
     if cause == Cause::Backfill {
         world.catch_up(policy).await;
     } else if let Some(gap) = world.relay(Duration::from_secs(2), None).await {
-        assert!(closes(std::slice::from_ref(&gap), policy), "{gap:?}");
+        assert!(CatchUps::new(policy).begins(std::slice::from_ref(&gap)), "{gap:?}");
         world.catch_up(policy).await;
     }
     let gap = world.relay(Duration::from_secs(60), None).await;
@@ -329,7 +314,7 @@ async fn one_gap(seed: u64, cause: Cause, flaw: Option<Flaw>) -> World {
 #[test]
 fn one_recovery_closes_each_kind_of_gap_in_order_wherever_it_crashes() {
     let causes = [Cause::Backfill, Cause::LostSlot, Cause::MovedSlot, Cause::TableNotPublished, Cause::TableRenamed];
-    for seed in seeds() {
+    for seed in seeds(SEEDS) {
         let cause = causes[seed as usize % causes.len()];
         let world = with_paused_clock(one_gap(seed, cause, None));
         assert_eq!(world.totals(), Totals::default(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
@@ -392,7 +377,7 @@ async fn stream_goes_back_during_a_recovery(seed: u64, after: Duration) -> Total
 
 #[test]
 fn a_stream_that_goes_back_at_any_step_of_a_recovery_loses_nothing() {
-    for seed in seeds() {
+    for seed in seeds(SEEDS) {
         let totals = with_paused_clock(stream_goes_back_during_a_recovery(seed, Duration::from_millis(seed % 200)));
         assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
@@ -424,7 +409,7 @@ async fn begin_a_recovery(world: &World, policy: Policy) {
 
 #[test]
 fn a_stream_that_is_lost_during_an_automatic_recovery_needs_one_decision_of_an_operator() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         with_paused_clock(async {
             let world = with_an_unpublished_event(seed).await;
             let repair = || Repair::new(&world.database, &world.broker, &world.checkpoints, seed);
@@ -454,7 +439,7 @@ fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
 
 #[test]
 fn another_creation_time_alone_is_no_gap() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         with_paused_clock(async {
             let mut world = World::new(seed);
             for _ in 0..4 {

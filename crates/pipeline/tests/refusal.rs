@@ -10,7 +10,7 @@ use waljet_event::Lsn;
 use waljet_pipeline::testing::{Broker, BrokerFaults, Database, Fence, SourceFaults, Transaction, monitor, options};
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, DeadLetterOrder, NoCheckpoints, NoDeadLetters, Pipeline, PipelineOptions,
-    PipelineParts, WindowOptions,
+    WindowOptions,
 };
 
 fn transaction(number: u64) -> Transaction {
@@ -28,12 +28,7 @@ async fn an_event_over_a_limit_blocks_later_events_until_the_limit_is_raised() {
     let database = Database::new((1..=5).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
     let monitor = monitor(WindowOptions::default());
     broker.too_large(["event-3".to_owned()]);
-    let ends = PipelineParts {
-        source: database.source(),
-        sink: broker.sink(),
-        checkpoints: NoCheckpoints,
-        dead_letters: NoDeadLetters,
-    };
+    let ends = database.parts(NoCheckpoints, NoDeadLetters);
     let halts = DeadLetterOptions { order: DeadLetterOrder::Halt, ..DeadLetterOptions::default() };
     let options = PipelineOptions { dead_letters: halts, ..options() };
     let pipeline = Pipeline::new(ends, options, Arc::clone(&monitor), 1);

@@ -16,7 +16,7 @@ use waljet_pipeline::testing::{
 };
 use waljet_pipeline::{
     Ack, DeadLetterState, IdDigest, Missing, NoCheckpoints, Opened, OutboundMessage, Pipeline, PipelineParts,
-    Placement, ReadBack, Rejection, Sink, Stored, StreamMark, WindowOptions,
+    Placement, ReadBack, Rejection, Sink, StoredIds, StreamMark, WindowOptions,
 };
 
 /// One transaction a second.
@@ -124,7 +124,7 @@ impl Sink for ReadBackOnce {
         let opened = self.0.open(from, seen).await?;
         let Some((ids, missing)) = self.1.take() else { return Ok(opened) };
         let read_back = ReadBack { missing, ..opened.read_back };
-        Ok(Opened { stored: Stored { ids, ..opened.stored }, read_back, ..opened })
+        Ok(Opened { stored: StoredIds { ids, ..opened.stored }, read_back, ..opened })
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, place: Placement) -> Result<(), Fault> {

@@ -4,8 +4,11 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
 
+mod seeds;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +19,9 @@ use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, SourceFaults, Together, Transaction,
     key, monitor, options,
 };
-use waljet_pipeline::{
-    DeadLetterOrder, DeadLetterState, Pipeline, PipelineOptions, PipelineParts, ReplayWindow, WindowOptions,
-};
+use waljet_pipeline::{DeadLetterOrder, DeadLetterState, Pipeline, PipelineOptions, ReplayWindow, WindowOptions};
+
+use self::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 100;
 
@@ -143,12 +146,7 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals 
     let mut given_up = Instant::now() + Duration::from_secs(600);
     loop {
         let monitor = monitor(WindowOptions::default());
-        let ends = PipelineParts {
-            source: database.source(),
-            sink: broker.sink(),
-            checkpoints: checkpoints.clone(),
-            dead_letters: dead_letters.clone(),
-        };
+        let ends = database.parts(checkpoints.clone(), dead_letters.clone());
         let mut options = random_options(&mut random, fence);
         options.dead_letters.order = order.unwrap_or_default();
         options.dead_letters.max_events = max_dead_letters;
@@ -369,12 +367,7 @@ fn lost(committed: &[String], stored: &[String], given_up: &HashSet<String>) -> 
 }
 
 fn simulate(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(run(seed, fence, order))
-}
-
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap())
+    with_paused_clock(run(seed, fence, order))
 }
 
 fn check(fence: Fence) {
@@ -382,11 +375,10 @@ fn check(fence: Fence) {
 }
 
 fn check_with(fence: Fence, order: Option<DeadLetterOrder>) {
-    let seeds = match number("WALJET_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("WALJET_SIM_SEEDS").unwrap_or(if order.is_some() { SEEDS / 5 } else { SEEDS }),
-    };
-    for seed in seeds {
+    let Range { start, end } = seeds(SEEDS);
+    // Runs with dead letters take longer. In a short run, the four fences also share the seeds.
+    let share = if order.is_some() { 5 } else { 1 } * if end - start < SEEDS { 4 } else { 1 };
+    for seed in start..start + (end - start).div_ceil(share) {
         let totals = simulate(seed, fence, order);
         assert_eq!(totals, Totals::default(), "{fence:?} {order:?}: repeat with WALJET_SIM_SEED={seed}");
     }
@@ -426,25 +418,26 @@ fn with_order_pass_dead_letters_block_no_events_whatever_fails() {
     }
 }
 
+/// Checks that a mistake shows in more than 10 of these runs. With few seeds, it need not show as often.
+fn detects(fence: Fence, runs: u64, shows: fn(&Totals) -> bool) {
+    let wanted = seeds(SEEDS).count().min(100) / 10 + 1;
+    let found = (0..runs).filter(|seed| shows(&simulate(*seed, fence, None))).take(wanted).count();
+    assert_eq!(found, wanted, "too few of {runs} runs with {fence:?} went wrong: the simulation sees too little");
+}
+
 #[test]
 fn the_simulation_detects_a_stream_that_stores_parts_of_batches() {
-    let found = (0..80).filter(|seed| simulate(*seed, Fence::Torn, None).torn > 0).count();
-    assert!(found > 10, "only {found} of 80 runs with torn batches went wrong: the simulation sees too little");
+    detects(Fence::Torn, 80, |totals| totals.torn > 0);
 }
 
 #[test]
 fn the_simulation_detects_a_stream_that_reorders_messages() {
-    let found = (0..50).filter(|seed| simulate(*seed, Fence::Missing, None) != Totals::default()).count();
-    assert!(found > 10, "only {found} of 50 runs without a fence went wrong: the simulation sees too little");
+    detects(Fence::Missing, 50, |totals| *totals != Totals::default());
 }
 
 #[test]
 fn the_simulation_detects_a_stream_that_is_not_read_back() {
-    let found = (0..50).filter(|seed| simulate(*seed, Fence::Blind, None).duplicated > 0).count();
-    assert!(
-        found > 10,
-        "only {found} of 50 runs without reading back duplicated an event: the simulation sees too little"
-    );
+    detects(Fence::Blind, 50, |totals| totals.duplicated > 0);
 }
 
 #[test]

@@ -43,15 +43,7 @@ async fn a_restarted_relay_knows_its_lag_before_the_first_event() {
     let checkpoints = MemoryCheckpoints::new(0.0, 1);
     let history = History { system_id: 7_431_000_000_000_000_001, timeline: 1 };
     // The last process stored its last position a minute ago.
-    let stored = Checkpoint {
-        confirmed: Confirmed { history, lsn: Lsn(1) },
-        last_commit: None,
-        stream: None,
-        visible: None,
-        publication: None,
-        gap: None,
-        at: Timestamp(40_000_000),
-    };
+    let stored = Checkpoint::new(Confirmed { history, lsn: Lsn(1) }, Timestamp(40_000_000));
     checkpoints.save(&stored, Replace::Anything).await.unwrap();
     let monitor_options = MonitorOptions {
         window: WindowOptions::default(),

@@ -2,12 +2,12 @@
 
 use std::{fmt, io};
 
-use waljet_event::{History, Lsn};
+use waljet_event::History;
 use waljet_fault::{Code, Fault};
-use waljet_pipeline::error::OTHER_CLUSTER;
 pub use waljet_pipeline::error::{
-    CATCH_UP, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
+    CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
 };
+pub use waljet_pipeline::gap::{other_cluster, slot_moved};
 use waljet_pipeline::{Confirmed, Identity};
 pub use waljet_schema::SCHEMA_NEWER;
 
@@ -55,8 +55,6 @@ pub const PROTOCOL: Code = Code::retry("postgres-protocol");
 pub const SERVER: Code = Code::retry("postgres-server-error");
 /// The name is not allowed for a slot.
 pub const SLOT_NAME: Code = Code::halt("slot-name");
-/// Another session reads the slot.
-pub const SLOT_ACTIVE: Code = Code::retry("slot-active");
 /// The slot is not a `pgoutput` slot.
 pub const SLOT_PLUGIN: Code = Code::halt("slot-plugin");
 /// The slot belongs to another database.
@@ -299,27 +297,6 @@ pub(crate) fn unbound() -> Fault {
     let what = "the server does not bind the password to the TLS session, but channel_binding=require is set";
     Fault::new(AUTHENTICATION, what)
         .hint("channel binding needs TLS, a scram-sha-256 line in pg_hba.conf, and a server certificate signed with SHA-256 or SHA-384")
-}
-
-/// Returns the fault for a slot whose position is after the one that its relay confirmed.
-#[must_use]
-pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
-    let message = format!(
-        "slot {slot:?} is at {found}, but its relay confirmed only {confirmed}: another program read or moved the slot, or it was created \
-         again; events between these positions may not be published"
-    );
-    Fault::new(SLOT_MOVED, message).hint(
-        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events from the table: \
-         waljet run --catch-up; or compare the table with the stream yourself and continue: waljet run --accept-gap",
-    )
-}
-
-/// Returns the fault for an address that now leads to another cluster.
-#[must_use]
-pub fn other_cluster(before: u64, now: u64) -> Fault {
-    let message = format!("expected the cluster of system identifier {before}, found {now}");
-    Fault::new(OTHER_CLUSTER, message)
-        .hint("correct postgres.url, or find out why the database was replaced; then continue: waljet run --accept-gap")
 }
 
 /// Returns the fault for a position that is not part of the server's history.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
+use waljet_job::{halt, now};
 use waljet_pipeline::{
     Checkpoints, ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters,
     Part, Paused, Pipeline, PipelineOptions, Republish, Source, Status,
@@ -24,8 +25,6 @@ use crate::metrics::RelayMetrics;
 use crate::process_state::{ProcessState, Sample};
 use crate::source::RelaySource;
 use waljet_job::error::START;
-use waljet_job::halt;
-use waljet_job::now;
 use waljet_job::units::human_bytes;
 
 /// A relay that is ready to run.

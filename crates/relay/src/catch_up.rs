@@ -13,9 +13,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::info;
 use waljet_fault::Fault;
+use waljet_job::{Job, Progress, Shutdown, halt};
 use waljet_pipeline::ReplayWindow;
 use waljet_pipeline::poll::Compare;
-pub use waljet_pipeline::recovery::{Policy, closes};
+pub use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::recovery::{Recovered, Recovery};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{Failover, SourceState};
@@ -27,10 +28,6 @@ use crate::assemble::{CatchingUp, Gap, RelayParts, Run, Views, assemble_with};
 use crate::drive::Ended;
 use crate::process_state::ProcessState;
 use crate::{CheckpointStore, RelayOptions};
-use waljet_job::Failure;
-use waljet_job::Progress;
-use waljet_job::Shutdown;
-use waljet_job::halt;
 
 /// A catch-up whose snapshot of the tables is taken, and which is ready to run.
 pub struct Prepared {
@@ -45,36 +42,39 @@ pub struct Prepared {
 ///
 /// The tables cannot be read as needed, the checkpoint store does not answer, or the stream no longer has all messages that it received.
 /// [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
-pub async fn prepare(
-    config: &RelayOptions,
+pub fn prepare<'a>(
+    config: &'a RelayOptions,
     failover: Failover,
     (policy, compare): (Policy, Compare),
-    process: &ProcessState,
-) -> Result<Option<Prepared>, Fault> {
-    if config.checkpoint.store == CheckpointStore::None {
-        let what = "a catch-up needs a stored checkpoint, and checkpoint.store is \"none\"";
-        return Err(halt(CATCH_UP, what).hint("set checkpoint.store = \"postgres\" or \"nats\""));
-    }
-    if config.outbox.tables.is_empty() {
-        let what = "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
-        return Err(halt(CATCH_UP, what).hint("to continue without them: waljet run --accept-gap"));
-    }
-    let config = config.fitted().await?;
-    // Everything is checked again: another relay may have published what was missing.
-    let owner = Arc::new(Box::pin(Owner::take(&config, compare)).await?);
-    let polls = config.polls();
-    let mut servers = Servers::new(config, failover, Arc::clone(&owner));
-    let recovery = tokio::select! {
-        biased;
-        fault = owner.lost(), if polls => return Err(fault),
-        recovery = Box::pin(Recovery::prepare(&mut servers, policy)) => recovery,
-    };
-    let Ok(Some(recovery)) = recovery else {
-        owner.release().await;
-        return recovery.map(|_| None);
-    };
-    let tables = servers.tables(&recovery, process)?;
-    Ok(Some(Prepared { recovery, servers, tables }))
+    process: &'a ProcessState,
+) -> Job<'a, Option<Prepared>, Fault> {
+    Box::pin(async move {
+        if config.checkpoint.store == CheckpointStore::None {
+            let what = "a catch-up needs a stored checkpoint, and checkpoint.store is \"none\"";
+            return Err(halt(CATCH_UP, what).hint("set checkpoint.store = \"postgres\" or \"nats\""));
+        }
+        if config.outbox.tables.is_empty() {
+            let what =
+                "logical messages exist only in the WAL: those that a lost slot had not sent cannot be recovered";
+            return Err(halt(CATCH_UP, what).hint("to continue without them: waljet run --accept-gap"));
+        }
+        let config = config.fitted().await?;
+        // Everything is checked again: another relay may have published what was missing.
+        let owner = Arc::new(Box::pin(Owner::take(&config, compare)).await?);
+        let polls = config.polls();
+        let mut servers = Servers::new(config, failover, Arc::clone(&owner));
+        let recovery = tokio::select! {
+            biased;
+            fault = owner.lost(), if polls => return Err(fault),
+            recovery = Box::pin(Recovery::prepare(&mut servers, policy)) => recovery,
+        };
+        let Ok(Some(recovery)) = recovery else {
+            owner.release().await;
+            return recovery.map(|_| None);
+        };
+        let tables = servers.tables(&recovery, process)?;
+        Ok(Some(Prepared { recovery, servers, tables }))
+    })
 }
 
 impl Servers {
@@ -104,25 +104,27 @@ impl Prepared {
     /// # Errors
     ///
     /// A fault that only a person can repair, or [`CATCH_UP`] if it has to start again.
-    pub async fn run(self, shutdown: &mut Shutdown, progress: Box<dyn Progress>) -> Result<Ended, Failure> {
-        let Self { recovery, servers, tables } = self;
-        let snapshot = recovery.snapshot().clone();
-        info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
-        let views = Arc::clone(&tables.relay.views);
-        let store = recovery.pass_store();
-        let mut publisher = Publisher { servers: &servers, tables: Some(tables), store, shutdown, progress, views };
-        let recovered = tokio::select! {
-            biased;
-            // What another relay publishes in the meantime is found by its ids when this starts again.
-            fault = servers.owner.lost() => return Err(fault.into()),
-            recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered,
-        };
-        servers.owner.release().await;
-        if recovered? == Recovered::Stopped {
-            return Ok(Ended::Stopped);
-        }
-        publisher.finish(snapshot.rows);
-        Ok(Ended::Done)
+    pub fn run(self, shutdown: &mut Shutdown, progress: Box<dyn Progress>) -> Job<'_, Ended> {
+        Box::pin(async move {
+            let Self { recovery, servers, tables } = self;
+            let snapshot = recovery.snapshot().clone();
+            info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
+            let views = Arc::clone(&tables.relay.views);
+            let store = recovery.pass_store();
+            let mut publisher = Publisher { servers: &servers, tables: Some(tables), store, shutdown, progress, views };
+            let recovered = tokio::select! {
+                biased;
+                // What another relay publishes in the meantime is found by its ids when this starts again.
+                fault = servers.owner.lost() => return Err(fault.into()),
+                recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered,
+            };
+            servers.owner.release().await;
+            if recovered? == Recovered::Stopped {
+                return Ok(Ended::Stopped);
+            }
+            publisher.finish(snapshot.rows);
+            Ok(Ended::Done)
+        })
     }
 }
 

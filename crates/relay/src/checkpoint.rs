@@ -9,7 +9,7 @@ use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
 use self::bucket::NatsStore;
-use crate::{CheckpointStore, RelayOptions};
+use crate::{Call, CheckpointStore, RelayOptions};
 
 /// One of the stores.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Store {
     }
 
     /// Checks that the store can be used.
-    pub async fn check(&self) -> Check {
+    pub(crate) async fn check(&self) -> Check {
         match self {
             Self::Postgres(table) => table.check().await,
             Self::Nats(bucket) => bucket.check().await,
@@ -68,65 +68,44 @@ impl Store {
             ),
         }
     }
+}
 
-    /// Records that the operator moved the slot.
-    ///
-    /// # Errors
-    ///
-    /// The store does not answer. If there is none, nothing is stored.
-    pub async fn moved(&self, to: Confirmed) -> Result<(), Fault> {
-        let stored = match self.load().await {
+/// Reads the checkpoint over a connection of its own.
+pub fn load(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
+    Box::pin(async move { Store::new(config, SharedControl::default()).load().await })
+}
+
+/// Records that the operator moved the slot. If there is no store, nothing is stored.
+pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(), Fault>> {
+    Box::pin(async move {
+        let store = Store::new(config, SharedControl::default());
+        let stored = match store.load().await {
             Err(fault) if fault.action == Action::Halt => None,
             loaded => loaded?,
         };
         let Some(moved) = stored.and_then(|stored| after_advance(stored, to)) else { return Ok(()) };
-        self.save(&moved, Replace::Anything).await
-    }
+        store.save(&moved, Replace::Anything).await
+    })
 }
 
 impl Checkpoints for Store {
     fn name(&self) -> &'static str {
-        match self {
-            Self::Postgres(store) => store.name(),
-            Self::Nats(store) => store.name(),
-            Self::Poll(store) => store.name(),
-            Self::None(store) => store.name(),
-        }
+        forward!(self, [Postgres, Nats, Poll, None], store => store.name())
     }
 
     fn own_wal(&self) -> u64 {
-        match self {
-            Self::Postgres(store) => store.own_wal(),
-            Self::Nats(store) => store.own_wal(),
-            Self::Poll(store) => store.own_wal(),
-            Self::None(store) => store.own_wal(),
-        }
+        forward!(self, [Postgres, Nats, Poll, None], store => store.own_wal())
     }
 
     fn in_database(&self) -> bool {
-        match self {
-            Self::Postgres(store) => store.in_database(),
-            Self::Nats(store) => store.in_database(),
-            Self::Poll(store) => store.in_database(),
-            Self::None(store) => store.in_database(),
-        }
+        forward!(self, [Postgres, Nats, Poll, None], store => store.in_database())
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        match self {
-            Self::Postgres(store) => store.load().await,
-            Self::Nats(store) => store.load().await,
-            Self::Poll(store) => store.load().await,
-            Self::None(store) => store.load().await,
-        }
+        forward!(self, [Postgres, Nats, Poll, None], store => store.load().await)
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        match self {
-            Self::Postgres(store) => store.save(checkpoint, replace).await,
-            Self::Nats(store) => store.save(checkpoint, replace).await,
-            Self::Poll(store) => store.save(checkpoint, replace).await,
-            Self::None(store) => store.save(checkpoint, replace).await,
-        }
+        forward!(self, [Postgres, Nats, Poll, None], store => store.save(checkpoint, replace).await)
     }
 }

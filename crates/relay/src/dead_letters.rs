@@ -6,13 +6,13 @@ use bytes::Bytes;
 use waljet_event::Position;
 use waljet_fault::{Check, Fault};
 use waljet_jetstream::DeadLetterBucket;
+use waljet_job::now;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Outcome, Scope, Witnessed};
 use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, StreamMark};
 use waljet_postgres::DeadLetterTable;
 
 use crate::checkpoint::Store;
-use crate::{DeadLetterStore, RelayOptions};
-use waljet_job::now;
+use crate::{Call, DeadLetterStore, RelayOptions};
 
 /// One of the stores.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl RelayDeadLetters {
     }
 
     /// Checks whether it can be used.
-    pub async fn check(&self) -> Option<Check> {
+    pub(crate) async fn check(&self) -> Option<Check> {
         match self {
             Self::Postgres(table) => Some(table.check().await),
             Self::Nats(bucket) => Some(bucket.store().check().await),
@@ -59,96 +59,75 @@ impl RelayDeadLetters {
     }
 
     /// Reads the payload of a dead letter as it is now; `None` if it is NULL, or was removed.
-    pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
-        match self {
-            Self::Postgres(table) => table.payload(number).await,
-            Self::Nats(bucket) => bucket.store().payload(number).await,
-            Self::None(_) => Ok(None),
-        }
+    pub fn payload(&self, number: u64) -> Call<'_, Result<Option<Bytes>, Fault>> {
+        Box::pin(async move {
+            match self {
+                Self::Postgres(table) => table.payload(number).await,
+                Self::Nats(bucket) => bucket.store().payload(number).await,
+                Self::None(_) => Ok(None),
+            }
+        })
     }
 
     /// Records what was decided about a dead letter. `false` if it is in another state by now.
-    pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
-        match self {
-            Self::Postgres(table) => table.decide(number, decision, entry).await,
-            Self::Nats(bucket) => bucket.store().decide(number, decision, entry).await,
-            Self::None(_) => Ok(false),
-        }
+    pub fn decide<'a>(
+        &'a self,
+        number: u64,
+        decision: Decision,
+        entry: &'a HistoryEntry,
+    ) -> Call<'a, Result<bool, Fault>> {
+        Box::pin(async move {
+            match self {
+                Self::Postgres(table) => table.decide(number, decision, entry).await,
+                Self::Nats(bucket) => bucket.store().decide(number, decision, entry).await,
+                Self::None(_) => Ok(false),
+            }
+        })
     }
 
     /// Edits a dead letter. `false` if it is not dead any more.
-    pub async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
-        match self {
-            Self::Postgres(table) => table.edit(number, edit, entry).await,
-            Self::Nats(bucket) => bucket.store().edit(number, edit, entry).await,
-            Self::None(_) => Ok(false),
-        }
+    pub fn edit<'a>(&'a self, number: u64, edit: &'a Edit, entry: HistoryEntry) -> Call<'a, Result<bool, Fault>> {
+        Box::pin(async move {
+            match self {
+                Self::Postgres(table) => table.edit(number, edit, entry).await,
+                Self::Nats(bucket) => bucket.store().edit(number, edit, entry).await,
+                Self::None(_) => Ok(false),
+            }
+        })
     }
 }
 
 impl DeadLetters for RelayDeadLetters {
     fn name(&self) -> &'static str {
-        match self {
-            Self::Postgres(store) => store.name(),
-            Self::Nats(store) => store.name(),
-            Self::None(store) => store.name(),
-        }
+        forward!(self, [Postgres, Nats, None], store => store.name())
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        match self {
-            Self::Postgres(store) => store.load(since, ids).await,
-            Self::Nats(store) => store.load(since, ids).await,
-            Self::None(store) => store.load(since, ids).await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.load(since, ids).await)
     }
 
     async fn put(&self, letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        match self {
-            Self::Postgres(store) => store.put(letters).await,
-            Self::Nats(store) => store.put(letters).await,
-            Self::None(store) => store.put(letters).await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.put(letters).await)
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
-        match self {
-            Self::Postgres(store) => store.decisions().await,
-            Self::Nats(store) => store.decisions().await,
-            Self::None(store) => store.decisions().await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.decisions().await)
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        match self {
-            Self::Postgres(store) => store.take(numbers, sequence).await,
-            Self::Nats(store) => store.take(numbers, sequence).await,
-            Self::None(store) => store.take(numbers, sequence).await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.take(numbers, sequence).await)
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
-        match self {
-            Self::Postgres(store) => store.settle(outcomes).await,
-            Self::Nats(store) => store.settle(outcomes).await,
-            Self::None(store) => store.settle(outcomes).await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.settle(outcomes).await)
     }
 
     async fn published(&self) -> Result<Option<StreamMark>, Fault> {
-        match self {
-            Self::Postgres(store) => store.published().await,
-            Self::Nats(store) => store.published().await,
-            Self::None(store) => store.published().await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.published().await)
     }
 
     async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
-        match self {
-            Self::Postgres(store) => store.set_published(mark).await,
-            Self::Nats(store) => store.set_published(mark).await,
-            Self::None(store) => store.set_published(mark).await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.set_published(mark).await)
     }
 
     async fn went_back(&self) -> Result<bool, Fault> {
@@ -160,10 +139,6 @@ impl DeadLetters for RelayDeadLetters {
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
-        match self {
-            Self::Postgres(store) => store.forget(keep, keep_payload).await,
-            Self::Nats(store) => store.forget(keep, keep_payload).await,
-            Self::None(store) => store.forget(keep, keep_payload).await,
-        }
+        forward!(self, [Postgres, Nats, None], store => store.forget(keep, keep_payload).await)
     }
 }

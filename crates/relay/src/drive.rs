@@ -4,13 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use waljet_job::{Failure, Shutdown, halt};
 use waljet_pipeline::{Checkpoints, Source};
 
 use crate::assemble::{Relay, Views};
-use waljet_job::Failure;
-use waljet_job::Shutdown;
 use waljet_job::error::ABORTED;
-use waljet_job::halt;
 
 /// How often the progress is reported.
 const PROGRESS: Duration = Duration::from_millis(250);
@@ -29,7 +27,7 @@ pub enum Ended {
 /// # Errors
 ///
 /// A fault that only a person can fix, or a second signal.
-pub async fn drive<S: Source, C: Checkpoints>(
+pub(crate) async fn drive<S: Source, C: Checkpoints>(
     relay: Relay<S, C>,
     mut done: watch::Receiver<bool>,
     shutdown: &mut Shutdown,

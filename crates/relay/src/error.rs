@@ -1,11 +1,10 @@
 //! The codes of the faults that this crate finds.
 
 use waljet_fault::Code;
+pub use waljet_pipeline::error::RETENTION;
 
 /// A replay that is not possible as requested.
 pub const REPLAY: Code = Code::halt("replay");
-/// The outbox cannot be cleaned up now.
-pub const RETENTION: Code = Code::halt("retention");
 /// Traces do not get to their collector.
 pub const TRACE_EXPORT: Code = Code::retry("trace-export");
 

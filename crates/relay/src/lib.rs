@@ -4,6 +4,16 @@
 
 #![forbid(unsafe_code)]
 
+/// Calls the same method of whichever store or source an enum has. Their traits have `async` methods without boxes, so
+/// they cannot be trait objects.
+macro_rules! forward {
+    ($value:expr, [$($variant:ident),+], $inner:ident => $call:expr) => {
+        match $value {
+            $(Self::$variant($inner) => $call,)+
+        }
+    };
+}
+
 pub mod assemble;
 mod broker;
 pub mod catch_up;
@@ -27,3 +37,6 @@ pub mod spans;
 pub use options::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TracingOptions,
 };
+
+/// Like a [`Job`](waljet_job::Job), it is compiled once, in this crate. Any thread may run it.
+pub type Call<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

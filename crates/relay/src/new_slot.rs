@@ -5,8 +5,8 @@ use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControl, identify, slot};
 
-use crate::RelayOptions;
 use crate::checkpoint::Store;
+use crate::{Call, RelayOptions};
 
 /// The checkpoint from before the slot exists. A later one may be that of a relay that already reads the new slot.
 #[derive(Debug)]
@@ -14,25 +14,29 @@ pub struct BeforeNewSlot(Result<Option<Checkpoint>, Fault>);
 
 impl BeforeNewSlot {
     /// Reads the checkpoint, if it is in JetStream and the slot does not exist.
-    pub async fn read(config: &RelayOptions) -> Self {
-        let read = async {
-            let store @ Store::Nats(_) = Store::new(config, SharedControl::default()) else { return Ok(None) };
-            if slot::show(&config.source.connect, &config.source.slot).await?.is_some() {
-                return Ok(None);
-            }
-            store.load().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
-        };
-        Self(read.await)
+    pub fn read(config: &RelayOptions) -> Call<'_, Self> {
+        Box::pin(async move {
+            let read = async {
+                let store @ Store::Nats(_) = Store::new(config, SharedControl::default()) else { return Ok(None) };
+                if slot::show(&config.source.connect, &config.source.slot).await?.is_some() {
+                    return Ok(None);
+                }
+                store.load().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
+            };
+            Self(read.await)
+        })
     }
 
     /// Stores a gap if the new slot shows one. That needs NATS, which the user may not have: then it returns a warning.
-    pub async fn compare(self, config: &RelayOptions) -> Option<String> {
-        let fault = self.store_gap(config).await.err()?;
-        Some(format!(
-            "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop \
+    pub fn compare(self, config: &RelayOptions) -> Call<'_, Option<String>> {
+        Box::pin(async move {
+            let fault = self.store_gap(config).await.err()?;
+            Some(format!(
+                "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop \
              --yes, then waljet run --catch-up",
-            fault.summary()
-        ))
+                fault.summary()
+            ))
+        })
     }
 
     async fn store_gap(self, config: &RelayOptions) -> Result<(), Fault> {

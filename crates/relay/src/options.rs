@@ -14,6 +14,8 @@ use waljet_pipeline::{
 };
 use waljet_postgres::{SourceOptions, TableName};
 
+use crate::Call;
+
 /// Everything that a relay needs to know.
 #[derive(Clone, Debug)]
 pub struct RelayOptions {
@@ -68,7 +70,7 @@ impl RelayOptions {
     }
 
     /// Returns how events become messages.
-    pub fn making(&self) -> MessageOptions {
+    pub fn message_options(&self) -> MessageOptions {
         MessageOptions { outbox: self.outbox.clone(), route: self.route.clone(), headers: self.headers.clone() }
     }
 
@@ -77,24 +79,26 @@ impl RelayOptions {
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn fitted(&self) -> Result<Self, Fault> {
-        let mut options = self.clone();
-        for (table, (source, assumed)) in
-            options.outbox.tables.iter_mut().zip(self.source.tables.iter().zip(&self.assumed))
-        {
-            let Columns { sequence, xid, created_at, .. } = &mut table.columns;
-            let assumed = |column: &Option<String>| column.as_ref().is_some_and(|name| assumed.contains(name));
-            if ![&*sequence, &*xid, &*created_at].into_iter().any(assumed) {
-                continue;
-            }
-            let found = waljet_postgres::columns(&self.source.connect, &source.name).await?;
-            for column in [sequence, xid, created_at] {
-                if assumed(column) && column.as_ref().is_some_and(|name| !found.contains(name)) {
-                    *column = None;
+    pub fn fitted(&self) -> Call<'_, Result<Self, Fault>> {
+        Box::pin(async move {
+            let mut options = self.clone();
+            for (table, (source, assumed)) in
+                options.outbox.tables.iter_mut().zip(self.source.tables.iter().zip(&self.assumed))
+            {
+                let Columns { sequence, xid, created_at, .. } = &mut table.columns;
+                let assumed = |column: &Option<String>| column.as_ref().is_some_and(|name| assumed.contains(name));
+                if ![&*sequence, &*xid, &*created_at].into_iter().any(assumed) {
+                    continue;
+                }
+                let found = waljet_postgres::columns(&self.source.connect, &source.name).await?;
+                for column in [sequence, xid, created_at] {
+                    if assumed(column) && column.as_ref().is_some_and(|name| !found.contains(name)) {
+                        *column = None;
+                    }
                 }
             }
-        }
-        Ok(options)
+            Ok(options)
+        })
     }
 
     /// Returns the outbox tables, each with its name.

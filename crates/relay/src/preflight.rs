@@ -10,7 +10,7 @@ use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
 use crate::gap;
 use crate::retention::cleans_up;
-use crate::{CheckpointStore, DeadLetterStore, RelayOptions};
+use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
 
 /// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
@@ -34,34 +34,36 @@ pub struct Preflight {
 
 impl Preflight {
     /// Checks both servers at the same time. The connection to the database is left in `control`.
-    pub async fn make(config: &RelayOptions, control: &SharedControl) -> Self {
-        let postgres = waljet_postgres::check(&config.source, control);
-        let nats = waljet_jetstream::check(&config.nats, &config.stream);
-        let store = Store::new(config, SharedControl::default());
-        let letters = RelayDeadLetters::new(config);
-        let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
-        let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
-        let (mut postgres, mut nats, checkpoint, letters, clean_up) =
-            tokio::join!(postgres, nats, Box::pin(store.check()), Box::pin(letters.check()), Box::pin(clean_up));
-        // If a server does not answer, its first check has already reported that.
-        let reached = |checks: &[Check]| checks.len() > 1;
-        match config.checkpoint.store {
-            CheckpointStore::Nats if reached(&nats) => nats.push(checkpoint),
-            CheckpointStore::Postgres | CheckpointStore::None if reached(&postgres) => postgres.push(checkpoint),
-            _ => {}
-        }
-        match config.dead_letter_store {
-            DeadLetterStore::Nats if reached(&nats) => nats.extend(letters),
-            DeadLetterStore::Postgres if reached(&postgres) => postgres.extend(letters),
-            _ => {}
-        }
-        if reached(&postgres) {
-            postgres.extend(clean_up);
-        }
-        hint_at_init(&mut postgres);
-        gap::look(config, &mut postgres).await;
-        let strict = soften(&mut postgres);
-        Self { postgres, nats, deliver: Vec::new(), strict }
+    pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControl) -> Call<'a, Self> {
+        Box::pin(async move {
+            let postgres = waljet_postgres::check(&config.source, control);
+            let nats = waljet_jetstream::check(&config.nats, &config.stream);
+            let store = Store::new(config, SharedControl::default());
+            let letters = RelayDeadLetters::new(config);
+            let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
+            let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
+            let (mut postgres, mut nats, checkpoint, letters, clean_up) =
+                tokio::join!(postgres, nats, Box::pin(store.check()), Box::pin(letters.check()), Box::pin(clean_up));
+            // If a server does not answer, its first check has already reported that.
+            let reached = |checks: &[Check]| checks.len() > 1;
+            match config.checkpoint.store {
+                CheckpointStore::Nats if reached(&nats) => nats.push(checkpoint),
+                CheckpointStore::Postgres | CheckpointStore::None if reached(&postgres) => postgres.push(checkpoint),
+                _ => {}
+            }
+            match config.dead_letter_store {
+                DeadLetterStore::Nats if reached(&nats) => nats.extend(letters),
+                DeadLetterStore::Postgres if reached(&postgres) => postgres.extend(letters),
+                _ => {}
+            }
+            if reached(&postgres) {
+                postgres.extend(clean_up);
+            }
+            hint_at_init(&mut postgres);
+            gap::mark_lost_slot(config, &mut postgres).await;
+            let strict = soften(&mut postgres);
+            Self { postgres, nats, deliver: Vec::new(), strict }
+        })
     }
 
     /// Compares the slot with the stored checkpoint, for `waljet check`; a relay does so when it starts.
@@ -71,7 +73,7 @@ impl Preflight {
                 *softened = check;
             }
         }
-        if let Some(fault) = gap::moved(config).await {
+        if let Some(fault) = gap::find(config).await {
             self.postgres.push(Check::fault("gap", fault));
         }
     }

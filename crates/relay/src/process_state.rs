@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_event::Timestamp;
-use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
-
 use waljet_job::now;
+use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
 
 /// The time between two samples.
 pub const EVERY: Duration = Duration::from_secs(2);

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::{ModeChoice, SeekTarget};
+use waljet_job::{Job, Shutdown, halt};
 use waljet_pipeline::{
     Columns, NoCheckpoints, OutboxTable, Places, ReplayWindow, Republish, Selection, Survey, survey,
 };
@@ -26,15 +27,12 @@ use waljet_postgres::{
 };
 
 pub use self::removed::Removed;
-use crate::RelayOptions;
 use crate::assemble::{Gap, RelayParts, Run, Views, assemble_with};
 use crate::drive::{Ended, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
 use crate::source::is_read;
-use waljet_job::Failure;
-use waljet_job::Shutdown;
-use waljet_job::halt;
+use crate::{Call, RelayOptions};
 
 /// The longest name of a run: it is part of each copy's message id.
 const MAX_RUN_LENGTH: usize = 64;
@@ -65,7 +63,7 @@ impl From {
 
 /// What the user requested.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct ReplayRequest {
     /// Commit LSNs from here on.
     pub from_lsn: Option<Lsn>,
     /// Commit LSNs before this.
@@ -92,7 +90,7 @@ pub struct Asked {
     pub publish: bool,
 }
 
-impl Asked {
+impl ReplayRequest {
     /// Returns the request as command-line arguments.
     fn arguments(&self) -> String {
         let mut all = Vec::new();
@@ -121,7 +119,7 @@ pub struct Prepared {
     /// With the replay's own route, stream and lane.
     config: RelayOptions,
     /// The request, with all missing values filled in.
-    asked: Asked,
+    request: ReplayRequest,
     origin: ReplayOrigin,
     republish: Republish,
     /// Whether the user named an earlier run.
@@ -129,7 +127,7 @@ pub struct Prepared {
     /// What the range holds. Of the table only the number of events is known.
     pub survey: Survey,
     /// Why the running relay prevents this replay.
-    pub hindrance: Option<Fault>,
+    pub conflict: Option<Fault>,
     /// The events of the range that are in the stream only, since their rows were removed from the table.
     pub removed: Option<Removed>,
 }
@@ -146,55 +144,67 @@ enum ReplayOrigin {
 /// # Errors
 ///
 /// The range is not available, or the destination cannot accept the events.
-pub async fn prepare(
-    relay: &RelayOptions,
-    asked: Asked,
-    mut on_progress: impl FnMut(Lsn, Lsn) + Send,
-) -> Result<Prepared, Fault> {
-    let continued = asked.run.is_some();
-    let run = asked.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
-    let relay = &relay.fitted().await?;
-    let mut asked = Asked { run: Some(run.clone()), ..asked };
-    let (config, hindrance) = destination(relay, &asked).await?;
-    let rate = asked.rate;
-    if let Some(begins) = reads_wal(relay, &asked).await? {
-        let from_lsn = asked.from_lsn.or(begins);
-        let from = Asked { from_lsn, ..asked.clone() };
-        let selection = selection(&from, end_of_wal(&config.source.connect).await?);
-        match from_wal(&config, &from, &selection, &mut on_progress).await {
-            Ok((origin, survey)) => {
-                let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
-                asked = Asked { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..asked };
-                let republish = Republish { run, selection, places: Places::Known, rate };
-                return Ok(Prepared { config, asked, origin, republish, continued, survey, hindrance, removed: None });
+pub fn prepare<'a>(
+    relay: &'a RelayOptions,
+    request: ReplayRequest,
+    mut on_progress: &'a mut (dyn FnMut(Lsn, Lsn) + Send),
+) -> Call<'a, Result<Prepared, Fault>> {
+    Box::pin(async move {
+        let continued = request.run.is_some();
+        let run = request.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
+        let relay = &relay.fitted().await?;
+        let mut request = ReplayRequest { run: Some(run.clone()), ..request };
+        let (config, conflict) = destination(relay, &request).await?;
+        let rate = request.rate;
+        if let Some(begins) = reads_wal(relay, &request).await? {
+            let from_lsn = request.from_lsn.or(begins);
+            let from = ReplayRequest { from_lsn, ..request.clone() };
+            let selection = selection(&from, end_of_wal(&config.source.connect).await?);
+            match from_wal(&config, &from, &selection, &mut on_progress).await {
+                Ok((origin, survey)) => {
+                    let from_lsn = survey.first.map(|(lsn, _)| lsn).or(from_lsn);
+                    request = ReplayRequest { from: From::Wal, from_lsn, to_lsn: Some(selection.to), ..request };
+                    let republish = Republish { run, selection, places: Places::Known, rate };
+                    return Ok(Prepared {
+                        config,
+                        request,
+                        origin,
+                        republish,
+                        continued,
+                        survey,
+                        conflict,
+                        removed: None,
+                    });
+                }
+                // The slot has advanced since it was checked.
+                Err(fault)
+                    if fault.code == REPLAY_WINDOW && request.from == From::Auto && request.from_lsn.is_none() => {}
+                Err(fault) => return Err(fault),
             }
-            // The slot has advanced since it was checked.
-            Err(fault) if fault.code == REPLAY_WINDOW && asked.from == From::Auto && asked.from_lsn.is_none() => {}
-            Err(fault) => return Err(fault),
         }
-    }
-    asked.from = From::Table;
-    let (source, events) = from_table(&config, &asked).await?;
-    // What is committed from now on is not included, also if this run is continued later; ids need no such limit. There is none either
-    // if it would leave out a row, such as one with a time in the future.
-    if asked.until.is_none() && asked.ids.is_empty() {
-        let now = server_time(&config.source.connect).await?;
-        if let Some(time) = headers::commit_time(now)
-            && source.is_before(&replay_tables(&config, false)?, &time).await?
-        {
-            asked.until = Some(now);
+        request.from = From::Table;
+        let (source, events) = from_table(&config, &request).await?;
+        // What is committed from now on is not included, also if this run is continued later; ids need no such limit.
+        // There is none either if it would leave out a row, such as one with a time in the future.
+        if request.until.is_none() && request.ids.is_empty() {
+            let now = server_time(&config.source.connect).await?;
+            if let Some(time) = headers::commit_time(now)
+                && source.is_before(&replay_tables(&config, false)?, &time).await?
+            {
+                request.until = Some(now);
+            }
         }
-    }
-    let removed = removed::count(relay, &asked, events).await;
-    let survey = Survey { events, ..Survey::default() };
-    let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
-    let origin = ReplayOrigin::Table(Box::new(source));
-    Ok(Prepared { config, asked, origin, republish, continued, survey, hindrance, removed })
+        let removed = removed::count(relay, &request, events).await;
+        let survey = Survey { events, ..Survey::default() };
+        let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
+        let origin = ReplayOrigin::Table(Box::new(source));
+        Ok(Prepared { config, request, origin, republish, continued, survey, conflict, removed })
+    })
 }
 
 /// Returns the LSN from which the WAL is read: `Some(None)` for all of it, `None` if the table is read instead.
-async fn reads_wal(relay: &RelayOptions, asked: &Asked) -> Result<Option<Option<Lsn>>, Fault> {
-    match (wanted(asked)?, asked.since) {
+async fn reads_wal(relay: &RelayOptions, request: &ReplayRequest) -> Result<Option<Option<Lsn>>, Fault> {
+    match (wanted(request)?, request.since) {
         (From::Wal, _) if relay.polls() => {
             Err(halt(REPLAY, "postgres.source is \"poll\", so there is no WAL to replay from")
                 .hint("select the events with --since, --until, --id or --aggregate"))
@@ -204,7 +214,7 @@ async fn reads_wal(relay: &RelayOptions, asked: &Asked) -> Result<Option<Option<
         (From::Auto, None) if relay.outbox.tables.is_empty() => Ok(Some(None)),
         (From::Table, _) | (From::Auto, None) => Ok(None),
         (From::Auto, Some(since)) => Ok(wal_covers(relay, since).await?.map(Some)),
-        (From::Wal, Some(since)) if asked.from_lsn.is_none() => {
+        (From::Wal, Some(since)) if request.from_lsn.is_none() => {
             let begins = wal_covers(relay, since).await?.ok_or_else(|| {
                 let what = format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot);
                 halt(REPLAY_WINDOW, what)
@@ -217,15 +227,15 @@ async fn reads_wal(relay: &RelayOptions, asked: &Asked) -> Result<Option<Option<
 }
 
 /// Returns which source can serve the request.
-fn wanted(asked: &Asked) -> Result<From, Fault> {
-    if asked.from_lsn.is_none() && asked.to_lsn.is_none() {
-        return Ok(asked.from);
+fn wanted(request: &ReplayRequest) -> Result<From, Fault> {
+    if request.from_lsn.is_none() && request.to_lsn.is_none() {
+        return Ok(request.from);
     }
-    if asked.from == From::Table {
+    if request.from == From::Table {
         let what = "rows of the table have no LSN: --from table works only with --since, --until, --id and --aggregate";
         return Err(halt(REPLAY, what).hint("waljet seek --lsn LSN shows when the events of a position were committed"));
     }
-    if asked.from_lsn.is_none() && asked.since.is_none() {
+    if request.from_lsn.is_none() && request.since.is_none() {
         return Err(
             halt(REPLAY, "--to-lsn alone does not say where to begin").hint("add --from-lsn LSN or --since TIME")
         );
@@ -249,42 +259,43 @@ async fn wal_covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn
     Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
 }
 
-fn selection(asked: &Asked, end: Lsn) -> Selection {
+fn selection(request: &ReplayRequest, end: Lsn) -> Selection {
     Selection {
-        from: asked.from_lsn.unwrap_or(Lsn::ZERO),
-        to: asked.to_lsn.map_or(end, |to| to.min(end)),
-        since: asked.since,
-        until: asked.until,
-        ids: asked.ids.iter().cloned().collect(),
-        aggregates: asked.aggregates.clone(),
+        from: request.from_lsn.unwrap_or(Lsn::ZERO),
+        to: request.to_lsn.map_or(end, |to| to.min(end)),
+        since: request.since,
+        until: request.until,
+        ids: request.ids.iter().cloned().collect(),
+        aggregates: request.aggregates.clone(),
     }
 }
 
 /// Takes the range from the WAL.
 async fn from_wal(
     config: &RelayOptions,
-    asked: &Asked,
+    request: &ReplayRequest,
     selection: &Selection,
     on_progress: &mut (impl FnMut(Lsn, Lsn) + Send),
 ) -> Result<(ReplayOrigin, Survey), Fault> {
-    let mut kept = ReplaySource::new(config.source.clone(), asked.from_lsn, selection.to);
-    let survey = survey(&mut kept, config.making(), selection, |_| {}, |at| on_progress(at, selection.to)).await?;
+    let mut kept = ReplaySource::new(config.source.clone(), request.from_lsn, selection.to);
+    let survey =
+        survey(&mut kept, config.message_options(), selection, |_| {}, |at| on_progress(at, selection.to)).await?;
     let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
     let options = waljet_postgres::SourceOptions { slot, ..config.source.clone() };
-    let source = ReplaySource::new(options, asked.from_lsn, selection.to);
+    let source = ReplaySource::new(options, request.from_lsn, selection.to);
     Ok((ReplayOrigin::Wal(Box::new(source), Box::new(kept)), survey))
 }
 
 /// Begins to read the tables.
-async fn from_table(config: &RelayOptions, asked: &Asked) -> Result<(TableSource, u64), Fault> {
+async fn from_table(config: &RelayOptions, request: &ReplayRequest) -> Result<(TableSource, u64), Fault> {
     let text = |time: Option<Timestamp>| time.and_then(headers::commit_time);
     TableSource::replay(&ReplayRows {
         connect: config.source.connect.clone(),
-        tables: replay_tables(config, asked.ids.len() == 1)?,
-        since: text(asked.since),
-        until: text(asked.until),
-        ids: asked.ids.clone(),
-        aggregates: asked.aggregates.clone(),
+        tables: replay_tables(config, request.ids.len() == 1)?,
+        since: text(request.since),
+        until: text(request.until),
+        ids: request.ids.clone(),
+        aggregates: request.aggregates.clone(),
         last: None,
     })
     .await
@@ -319,29 +330,29 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
 
 /// Returns the configuration with the replay's own route, stream and lane. If the running relay prevents the replay, that is an error when
 /// publishing, and is only returned when counting.
-async fn destination(relay: &RelayOptions, asked: &Asked) -> Result<(RelayOptions, Option<Fault>), Fault> {
+async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<(RelayOptions, Option<Fault>), Fault> {
     let mut config = relay.clone();
-    if let Some(template) = &asked.subject {
+    if let Some(template) = &request.subject {
         config = routed(config, template)?;
         let client = waljet_jetstream::connect(&config.nats).await?;
         let space = &config.stream.subject_space;
         let stream = waljet_jetstream::stream_of(&client, &config.nats, space).await?;
-        if let Some(named) = asked.stream.as_ref().filter(|named| **named != stream) {
+        if let Some(named) = request.stream.as_ref().filter(|named| **named != stream) {
             let what = format!("stream {named:?} does not take subjects of {space:?}: {stream:?} does");
             return Err(halt(REPLAY, what).hint("choose another --subject, or omit --stream"));
         }
         config.stream.stream = stream;
     }
-    let mut hindrance = None;
+    let mut conflict = None;
     if config.stream.stream == relay.stream.stream {
-        match disturbs_nobody(relay, if asked.publish { RELEASE } else { Duration::ZERO }).await {
-            Err(fault) if fault.code == REPLAY && !asked.publish => hindrance = Some(fault),
+        match disturbs_nobody(relay, if request.publish { RELEASE } else { Duration::ZERO }).await {
+            Err(fault) if fault.code == REPLAY && !request.publish => conflict = Some(fault),
             disturbs => disturbs?,
         }
     }
     config.lane.mode = ModeChoice::Auto;
     config.replay_window = ReplayWindow::default();
-    Ok((config, hindrance))
+    Ok((config, conflict))
 }
 
 /// Returns the configuration with other subjects.
@@ -406,7 +417,7 @@ impl Prepared {
 
     /// The arguments that continue this run at any time.
     pub fn again(&self) -> String {
-        self.asked.arguments()
+        self.request.arguments()
     }
 
     /// The stream, and the subjects in it.
@@ -429,30 +440,27 @@ impl Prepared {
     /// # Errors
     ///
     /// A fault that only a person can fix.
-    pub async fn publish(
+    pub fn publish<'a>(
         self,
-        shutdown: &mut Shutdown,
-        on_progress: impl FnMut(&Views),
-    ) -> Result<(Ended, Arc<Views>), Failure> {
-        let Self { config, origin, republish, continued, .. } = self;
-        let watch = watch::channel(SourceState::default()).1;
-        let run = Run::Copy { republish: Box::new(republish), continued };
-        match origin {
-            ReplayOrigin::Wal(source, kept) => {
-                let done = source.done();
-                let parts =
-                    RelayParts { source: *source, watch, store: NoCheckpoints, run, process: ProcessState::default() };
-                let ended = drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await;
-                drop(kept);
-                ended
+        shutdown: &'a mut Shutdown,
+        on_progress: &'a mut dyn FnMut(&Views),
+    ) -> Job<'a, (Ended, Arc<Views>)> {
+        Box::pin(async move {
+            let Self { config, origin, republish, continued, .. } = self;
+            let (watch, store, process) =
+                (watch::channel(SourceState::default()).1, NoCheckpoints, ProcessState::default());
+            let run = Run::Copy { republish: Box::new(republish), continued };
+            match origin {
+                ReplayOrigin::Wal(source, _kept) => {
+                    let (done, parts) = (source.done(), RelayParts { source: *source, watch, store, run, process });
+                    Box::pin(drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress)).await
+                }
+                ReplayOrigin::Table(source) => {
+                    let (done, parts) = (source.done(), RelayParts { source: *source, watch, store, run, process });
+                    Box::pin(drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress)).await
+                }
             }
-            ReplayOrigin::Table(source) => {
-                let done = source.done();
-                let parts =
-                    RelayParts { source: *source, watch, store: NoCheckpoints, run, process: ProcessState::default() };
-                drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress).await
-            }
-        }
+        })
     }
 }
 
@@ -461,8 +469,8 @@ impl Prepared {
 mod tests {
     use super::*;
 
-    fn asked() -> Asked {
-        Asked {
+    fn request() -> ReplayRequest {
+        ReplayRequest {
             from_lsn: None,
             to_lsn: None,
             since: None,
@@ -480,35 +488,38 @@ mod tests {
 
     #[test]
     fn positions_are_looked_for_in_the_wal_and_need_a_beginning() {
-        assert_eq!(wanted(&Asked { from_lsn: Some(Lsn(1)), ..asked() }).unwrap(), From::Wal);
-        assert_eq!(wanted(&Asked { ids: vec!["a".to_owned()], ..asked() }).unwrap(), From::Auto);
-        let to = Asked { to_lsn: Some(Lsn(9)), ..asked() };
+        assert_eq!(wanted(&ReplayRequest { from_lsn: Some(Lsn(1)), ..request() }).unwrap(), From::Wal);
+        assert_eq!(wanted(&ReplayRequest { ids: vec!["a".to_owned()], ..request() }).unwrap(), From::Auto);
+        let to = ReplayRequest { to_lsn: Some(Lsn(9)), ..request() };
         assert_eq!(wanted(&to).unwrap_err().code, REPLAY);
-        assert_eq!(wanted(&Asked { since: Some(Timestamp(1)), ..to.clone() }).unwrap(), From::Wal);
-        assert_eq!(wanted(&Asked { from_lsn: Some(Lsn(1)), from: From::Table, ..to }).unwrap_err().code, REPLAY);
+        assert_eq!(wanted(&ReplayRequest { since: Some(Timestamp(1)), ..to.clone() }).unwrap(), From::Wal);
+        assert_eq!(
+            wanted(&ReplayRequest { from_lsn: Some(Lsn(1)), from: From::Table, ..to }).unwrap_err().code,
+            REPLAY
+        );
     }
 
     #[test]
     fn a_run_is_continued_with_its_resolved_range_and_not_with_what_was_typed() {
-        let table = Asked {
+        let table = ReplayRequest {
             run: Some("r".to_owned()),
             from: From::Table,
             since: Some(Timestamp::from_unix_micros(0)),
             aggregates: vec![("order".to_owned(), "it's 7".to_owned())],
             rate: NonZeroU32::new(5),
-            ..asked()
+            ..request()
         };
         let typed = "--run r --from table --since 1970-01-01T00:00:00.000000Z --aggregate 'order/it'\\''s 7' --rate 5";
         assert_eq!(table.arguments(), typed);
-        let wal = Asked { from: From::Wal, from_lsn: Some(Lsn(16)), to_lsn: Some(Lsn(32)), ..asked() };
+        let wal = ReplayRequest { from: From::Wal, from_lsn: Some(Lsn(16)), to_lsn: Some(Lsn(32)), ..request() };
         assert_eq!(wal.arguments(), "--from wal --from-lsn 0/10 --to-lsn 0/20");
     }
 
     #[test]
     fn nothing_is_asked_for_that_is_committed_after_the_replay_began() {
-        assert_eq!(selection(&asked(), Lsn(9)).to, Lsn(9));
-        assert_eq!(selection(&Asked { to_lsn: Some(Lsn(20)), ..asked() }, Lsn(9)).to, Lsn(9));
-        assert_eq!(selection(&Asked { to_lsn: Some(Lsn(5)), ..asked() }, Lsn(9)).to, Lsn(5));
+        assert_eq!(selection(&request(), Lsn(9)).to, Lsn(9));
+        assert_eq!(selection(&ReplayRequest { to_lsn: Some(Lsn(20)), ..request() }, Lsn(9)).to, Lsn(9));
+        assert_eq!(selection(&ReplayRequest { to_lsn: Some(Lsn(5)), ..request() }, Lsn(9)).to, Lsn(5));
     }
 
     #[test]

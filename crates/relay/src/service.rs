@@ -11,11 +11,11 @@ use std::time::Duration;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_pipeline::beats;
-use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::recovery::{CatchUps, Policy};
 
-use self::catching_up::CaughtUp;
 use crate::assemble::{Gap, Views, assemble};
-use crate::catch_up::{self, Policy};
+use crate::drive::Ended;
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;
 use crate::{RelayOptions, notify};
@@ -99,23 +99,18 @@ impl<'a> Service<'a> {
         reporter: &dyn Reporter,
     ) -> Result<(), Failure> {
         let mut gap = if self.on_gap == OnGap::Accept { Gap::Accept } else { Gap::Refuse };
-        // The gap that the last catch-up has closed.
-        let mut closed = None;
+        let mut catch_ups = CatchUps::new(self.policy());
+        if self.on_gap == OnGap::CatchUp && self.config.polls() {
+            catch_ups = catch_ups.accepting_copy();
+        }
         loop {
             let failure = match Box::pin(self.publish(gap, traces, shutdown)).await {
-                Err(failure) if self.catches_up_after(&failure.faults) => failure,
+                Err(failure) if catch_ups.begins(&failure.faults) => failure,
                 ended => return ended,
             };
             // --accept-gap is about what was found at the start only.
             gap = Gap::Refuse;
-            let what: Vec<String> = failure.faults.iter().map(Fault::summary).collect();
-            if closed.as_ref() == Some(&what) {
-                // The same gap again: more catch-ups would be an endless loop.
-                return Err(failure);
-            }
-            let caught_up = Box::pin(self.catch_up(failure.faults, shutdown, reporter)).await?;
-            closed = (caught_up == CaughtUp::Here).then_some(what);
-            if caught_up == CaughtUp::Stopped {
+            if Box::pin(self.catch_up(failure.faults, &mut catch_ups, shutdown, reporter)).await? == Ended::Stopped {
                 let what = "stopped in the middle of a catch-up: some events are not published yet";
                 let hint = "nothing is lost: the next start repeats the catch-up";
                 return Err(Fault::new(NOT_DRAINED, what).hint(hint).into());
@@ -125,13 +120,6 @@ impl<'a> Service<'a> {
 
     fn policy(&self) -> Policy {
         if self.on_gap == OnGap::CatchUp || self.config.catches_up { Policy::Any } else { Policy::Publication }
-    }
-
-    fn catches_up_after(&self, faults: &[Fault]) -> bool {
-        // Only on request: a copy of the database for tests must not publish to the stream of the original by itself.
-        let follows_move = self.on_gap == OnGap::CatchUp && self.config.polls();
-        catch_up::closes(faults, self.policy())
-            || follows_move && faults.iter().any(|fault| fault.code == OTHER_CLUSTER)
     }
 }
 

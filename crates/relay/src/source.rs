@@ -10,8 +10,8 @@ use waljet_pipeline::poll::{PollSource, StreamState};
 use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, StreamMark};
 use waljet_postgres::{PolledDatabase, ReplicationSource, SharedControl, SourceState, slot};
 
-use crate::RelayOptions;
 use crate::checkpoint::Store;
+use crate::{Call, RelayOptions};
 
 /// One of the endless sources.
 #[derive(Debug)]
@@ -55,11 +55,13 @@ impl RelaySource {
 }
 
 /// Returns whether a relay reads the configured source now.
-pub async fn is_read(config: &RelayOptions) -> Result<bool, Fault> {
-    if config.polls() {
-        return PolledDatabase::new(config.source.clone()).is_owned().await;
-    }
-    Ok(slot::show(&config.source.connect, &config.source.slot).await?.is_some_and(|slot| slot.active_pid.is_some()))
+pub fn is_read(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        if config.polls() {
+            return PolledDatabase::new(config.source.clone()).is_owned().await;
+        }
+        Ok(slot::show(&config.source.connect, &config.source.slot).await?.is_some_and(|slot| slot.active_pid.is_some()))
+    })
 }
 
 impl Source for RelaySource {
@@ -71,59 +73,35 @@ impl Source for RelaySource {
     }
 
     async fn next(&mut self) -> Result<Frame, Fault> {
-        match self {
-            Self::Wal(source) => source.next().await,
-            Self::Poll(source) => source.next().await,
-        }
+        forward!(self, [Wal, Poll], source => source.next().await)
     }
 
     fn ready(&mut self) -> Option<Result<Frame, Fault>> {
-        match self {
-            Self::Wal(source) => source.ready(),
-            Self::Poll(source) => source.ready(),
-        }
+        forward!(self, [Wal, Poll], source => source.ready())
     }
 
     fn wal_ends(&self) -> Option<watch::Receiver<Lsn>> {
-        match self {
-            Self::Wal(source) => source.wal_ends(),
-            Self::Poll(source) => source.wal_ends(),
-        }
+        forward!(self, [Wal, Poll], source => source.wal_ends())
     }
 
     fn checks_stream(&self) -> bool {
-        match self {
-            Self::Wal(source) => source.checks_stream(),
-            Self::Poll(source) => source.checks_stream(),
-        }
+        forward!(self, [Wal, Poll], source => source.checks_stream())
     }
 
     fn activity(&self) -> &'static str {
-        match self {
-            Self::Wal(source) => source.activity(),
-            Self::Poll(source) => source.activity(),
-        }
+        forward!(self, [Wal, Poll], source => source.activity())
     }
 
     fn skips(&self) -> bool {
-        match self {
-            Self::Wal(source) => source.skips(),
-            Self::Poll(source) => source.skips(),
-        }
+        forward!(self, [Wal, Poll], source => source.skips())
     }
 
     fn report(&mut self, flushed: Lsn) {
-        match self {
-            Self::Wal(source) => source.report(flushed),
-            Self::Poll(source) => source.report(flushed),
-        }
+        forward!(self, [Wal, Poll], source => source.report(flushed));
     }
 
     async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
-        match self {
-            Self::Wal(source) => source.close(flushed).await,
-            Self::Poll(source) => source.close(flushed).await,
-        }
+        forward!(self, [Wal, Poll], source => source.close(flushed).await)
     }
 }
 

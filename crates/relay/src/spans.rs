@@ -18,6 +18,7 @@ use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 use waljet_fault::Fault;
+use waljet_job::{Shutdown, halt};
 use waljet_pipeline::{Checkpoints, Delivery, Observer, Source};
 
 use self::collector::Collector;
@@ -27,9 +28,7 @@ use self::record::{Queued, Record, Requests};
 pub use self::request::Request;
 use crate::assemble::Relay;
 use crate::{RelayOptions, TracingOptions};
-use waljet_job::Shutdown;
 use waljet_job::error::START;
-use waljet_job::halt;
 
 /// The size of the queue: two seconds of spans at 1,000 events a second, or about a megabyte.
 const QUEUE: usize = 2048;

@@ -8,7 +8,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
-use waljet_pipeline::{Checkpoints, DeadLetterState, Found, Selection, survey};
+use waljet_pipeline::{Checkpoints, DeadLetterState, Selection, SurveyedEvent, survey};
 use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
 
 use super::collect::Collector;
@@ -32,15 +32,15 @@ pub(super) async fn in_slot(
     let Some(from) = behind_at(config, end, wait).await? else { return Ok(()) };
     let mut source = ReplaySource::new(config.source.clone(), None, end);
     let mut added = Ok(());
-    let each = |found: Found<'_>| {
-        if let (Found::Event(event), Ok(())) = (found, &added) {
+    let each = |found: SurveyedEvent<'_>| {
+        if let (SurveyedEvent::Event(event), Ok(())) = (found, &added) {
             added = collector.reason(Kind::InSlot, &event.id, event.commit_time);
         }
     };
     let mut progress = reporter.begin("reading the WAL that the relay has not published (bytes)");
     let show = |lsn: Lsn| progress.show(lsn.bytes_since(from), end.bytes_since(from));
     let selection = Selection { from, to: end, ..Selection::default() };
-    Box::pin(survey(&mut source, config.making(), &selection, each, show)).await?;
+    Box::pin(survey(&mut source, config.message_options(), &selection, each, show)).await?;
     added
 }
 

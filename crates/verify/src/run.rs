@@ -219,7 +219,8 @@ impl Run<'_> {
         let options = ScanOptions { since, until, with_others: self.collector.other_relay };
         let mut start = since.map(|since| before(since, CLOCK_MARGIN));
         for (number, (table, name)) in (0..).zip(self.config.tables()) {
-            let scan = TableScan::open(&self.config.source, self.config.making(), name, &table.columns, options);
+            let scan =
+                TableScan::open(&self.config.source, self.config.message_options(), name, &table.columns, options);
             let mut scan = scan.await?;
             match scan.time() {
                 RowTime::Exact => {}

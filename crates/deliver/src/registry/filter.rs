@@ -29,7 +29,7 @@ impl TargetRow {
         let ends = ends(event_type);
         self.options.events.iter().any(|pattern| {
             let is_cut = matches!(ends, Cow::Owned(_)) && pattern.matches('*').nth(1).is_some();
-            waljet_pipeline::fits(pattern, if is_cut { &ends } else { event_type })
+            waljet_pipeline::matches_pattern(pattern, if is_cut { &ends } else { event_type })
         })
     }
 

@@ -17,7 +17,7 @@ use tokio::time::{Duration, Instant};
 use waljet_event::Position;
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
-use waljet_pipeline::{IdDigest, ReadBack, Stored};
+use waljet_pipeline::{IdDigest, ReadBack, StoredIds};
 
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::stored;
@@ -45,7 +45,7 @@ pub(crate) async fn read_back(
     tail: &Tail,
     from: &Position,
     matching: Matching,
-) -> Result<(Stored, ReadBack), Fault> {
+) -> Result<(StoredIds, ReadBack), Fault> {
     let began = Instant::now();
     let mut scan = Scan::new(api, stream, space, info);
     let mut collected = Collected { matching, ..Collected::new(*from) };
@@ -93,7 +93,7 @@ pub(crate) async fn read_copies(
     space: &str,
     info: &StreamInfo,
     behind: u64,
-) -> Result<(Stored, ReadBack), Fault> {
+) -> Result<(StoredIds, ReadBack), Fault> {
     let began = Instant::now();
     let mut scan = Scan::new(api, stream, space, info);
     let mut ids = HashSet::new();
@@ -107,7 +107,7 @@ pub(crate) async fn read_copies(
     }
     let (messages, found) = (scan.messages(), ids.len() as u64);
     let read_back = ReadBack { messages, found, took: began.elapsed(), ..ReadBack::default() };
-    Ok((Stored { ids, ..Stored::default() }, read_back))
+    Ok((StoredIds { ids, ..StoredIds::default() }, read_back))
 }
 
 /// Returns which of these ids are in messages after a sequence, with or without a position, each with its sequence.
@@ -253,17 +253,17 @@ impl Collected {
     }
 
     /// Returns the result if everything was read.
-    fn whole(mut self) -> Stored {
+    fn whole(mut self) -> StoredIds {
         self.ids.extend(self.unplaced);
-        Stored { ids: self.ids, ..Stored::default() }
+        StoredIds { ids: self.ids, ..StoredIds::default() }
     }
 
     /// Returns the result if the stream contains more. An event that was not read may be after later ones, so only the positions before
     /// those that may be out of order are complete.
-    fn part(mut self) -> Stored {
+    fn part(mut self) -> StoredIds {
         self.ids.extend(self.unplaced);
         let through = self.latest.peek().map(|Reverse(ByPosition(position))| *position);
-        Stored { ids: self.ids, through, ..Stored::default() }
+        StoredIds { ids: self.ids, through, ..StoredIds::default() }
     }
 }
 

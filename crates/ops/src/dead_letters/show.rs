@@ -93,7 +93,7 @@ impl DeadLetters<'_> {
         if is_checked || relay.headers.cloud_events.as_ref().is_some_and(structured) {
             letter.event.payload = self.store.payload(record.number).await?;
         }
-        Ok(preview(&relay.making(), &letter).map(|subject| subject.to_string()))
+        Ok(preview(&relay.message_options(), &letter).map(|subject| subject.to_string()))
     }
 }
 

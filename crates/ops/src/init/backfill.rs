@@ -1,13 +1,12 @@
 //! Publishes the rows that a table has before its slot exists.
 
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_pipeline::Checkpoints;
 use waljet_pipeline::poll::Compare;
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{Failover, SharedControl, slot};
+use waljet_postgres::{Failover, slot};
 use waljet_relay::RelayOptions;
 use waljet_relay::catch_up::{self, Policy};
-use waljet_relay::checkpoint::Store;
+use waljet_relay::checkpoint;
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
 
@@ -20,10 +19,7 @@ pub(super) async fn run(
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
     let name = &relay.source.slot;
-    let unfinished = match Store::new(relay, SharedControl::default()).load().await? {
-        Some(stored) => stored.gap.is_some_and(|gap| gap.ends_with(&format!("[{CATCH_UP}]"))),
-        None => false,
-    };
+    let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
     if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
         let what = format!("slot {name:?} exists: it sends what was committed since it was created");
         return Err(halt(CATCH_UP, what)
@@ -32,11 +28,11 @@ pub(super) async fn run(
     }
     let process = ProcessState::default();
     let prepare = catch_up::prepare(relay, failover, (Policy::Any, Compare::All), &process);
-    let Some(prepared) = Box::pin(prepare).await? else {
+    let Some(prepared) = prepare.await? else {
         reporter.remark("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
-    if Box::pin(prepared.run(&mut shutdown, reporter.begin("backfill"))).await? == Ended::Stopped {
+    if prepared.run(&mut shutdown, reporter.begin("backfill")).await? == Ended::Stopped {
         reporter.remark("stopped; waljet init --backfill continues, and publishes nothing twice");
         return Ok(Exit::Failed);
     }

@@ -58,7 +58,7 @@ pub(super) async fn create(
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(relay) {
         report(&bucket.store().init(&relay.stream).await?);
     }
-    let last_stored = if relay.polls() { Box::pin(gap::read_last_stored(relay)).await? } else { None };
+    let last_stored = if relay.polls() { gap::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
     let mut each = |done: &Done| {

@@ -19,7 +19,7 @@ pub(super) async fn of_slot(
         let warn = |remedy| format!("slot {name:?} was created without --failover, so a failover loses it; {remedy}");
         return Ok(slot.and_then(|slot| slot.failover_remedy()).map(warn).into_iter().collect());
     };
-    if let Some(last) = gap::last_stored(relay).await {
+    if let Ok(Some(last)) = gap::last_stored(relay).await {
         return Ok(vec![format!(
             "slot {name:?} is new, and the last event in stream {:?} is at {last}: events that were committed in \
              between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream",
@@ -47,7 +47,7 @@ pub(super) async fn of_polling(
     roles: &Roles,
     unsent: Option<Vec<ExistingRows>>,
 ) -> Result<Vec<String>, Fault> {
-    let gap = if options.create_slot { Box::pin(gap::moved(relay)).await } else { None };
+    let gap = if options.create_slot { gap::find(relay).await } else { None };
     let unsent =
         unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
             format!("the rows that {table} has now will not be published; to publish them, too: waljet init --backfill")

@@ -58,15 +58,9 @@ impl<D: Counted, C: Checkpoints> Witnessed<D, C> {
 
     async fn tell_witness(&self, count: u64) -> Result<(), Fault> {
         let (stream, created) = (NO_STREAM.to_owned(), self.stream.clone());
-        let copy = Checkpoint {
-            confirmed: Confirmed { history: History { system_id: 0, timeline: 0 }, lsn: Lsn::ZERO },
-            last_commit: None,
-            stream: Some(StreamMark { stream, created, last_sequence: count, event: None }),
-            visible: None,
-            publication: None,
-            gap: None,
-            at: (self.clock)(),
-        };
+        let stream = Some(StreamMark { stream, created, last_sequence: count, event: None });
+        let nowhere = Confirmed { history: History { system_id: 0, timeline: 0 }, lsn: Lsn::ZERO };
+        let copy = Checkpoint { stream, ..Checkpoint::new(nowhere, (self.clock)()) };
         unless_unusable(self.witness.save(&copy, Replace::Anything).await)
     }
 

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use crate::delivery::queue::dead_letters::{DeadLetterTracker, Handling};
 use crate::delivery::window::Window;
-use crate::{Placement, Stored};
+use crate::{Placement, StoredIds};
 
 /// What decides whether an entry can be sent now.
 #[derive(Debug)]
@@ -63,11 +63,11 @@ impl Grouping {
     }
 
     /// Returns whether an entry can be sent now. The caller asks for the entries in window order.
-    pub(crate) fn place(&mut self, number: u64, stored: &Stored, view: &View<'_>) -> Readiness {
+    pub(crate) fn place(&mut self, number: u64, stored: &StoredIds, view: &View<'_>) -> Readiness {
         let current = self.group.filter(|group| (group.first..group.end).contains(&number));
         let Group { first, end, whole } = match current {
             Some(group) => group,
-            None => match self.look(number, stored, view) {
+            None => match self.form_group(number, stored, view) {
                 Ok(group) => group,
                 Err(readiness) => return readiness,
             },
@@ -89,7 +89,7 @@ impl Grouping {
     }
 
     /// Forms the group that begins with this entry, if it is complete.
-    fn look(&mut self, first: u64, stored: &Stored, view: &View<'_>) -> Result<Group, Readiness> {
+    fn form_group(&mut self, first: u64, stored: &StoredIds, view: &View<'_>) -> Result<Group, Readiness> {
         let View { window, dead_letters, ends, full } = *view;
         let Some(entry) = window.get(first) else { return Err(Readiness::Later) };
         let (commit_lsn, now) = (entry.position.commit_lsn, Instant::now());

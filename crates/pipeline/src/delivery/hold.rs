@@ -155,15 +155,7 @@ mod tests {
     #[test]
     fn a_new_process_counts_from_the_time_of_the_checkpoint() {
         let (mut hold, now) = (Hold::new(window(60, None)), Instant::now());
-        let stored = Checkpoint {
-            confirmed: at(500),
-            last_commit: None,
-            stream: None,
-            visible: None,
-            publication: None,
-            gap: None,
-            at: Timestamp(1_000_000),
-        };
+        let stored = Checkpoint::new(at(500), Timestamp(1_000_000));
         hold.begin(at(500), Some(&stored), Timestamp(51_000_000), now);
         assert_eq!(hold.released(now), Lsn(0));
         // The machine may have started less than that long ago.

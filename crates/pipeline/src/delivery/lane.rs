@@ -80,15 +80,8 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
             match end {
                 End::Finished => break,
                 End::ReadOn | End::Void => {}
-                End::Failed(fault) if matches!(fault.action, Action::Halt | Action::Gap) => {
-                    self.queue.failed(&fault);
-                    return Err(fault);
-                }
                 End::Failed(fault) => {
-                    self.queue.failed(&fault);
-                    let pause = self.backoff.next_pause(Instant::now(), fault.retry_within);
-                    self.queue.monitor.sink_waits(pause);
-                    if self.queue.meanwhile(tokio::time::sleep(pause)).await?.is_none() {
+                    if !self.pause_after(fault).await? {
                         break;
                     }
                 }
@@ -113,20 +106,24 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     self.backoff.succeeded(Instant::now());
                     return Ok(Some(opened));
                 }
-                Err(fault) if matches!(fault.action, Action::Halt | Action::Gap) => {
-                    self.queue.failed(&fault);
-                    return Err(fault);
-                }
                 Err(fault) => {
-                    self.queue.failed(&fault);
-                    let pause = self.backoff.next_pause(Instant::now(), fault.retry_within);
-                    self.queue.monitor.sink_waits(pause);
-                    if self.queue.meanwhile(tokio::time::sleep(pause)).await?.is_none() {
+                    if !self.pause_after(fault).await? {
                         return Ok(None);
                     }
                 }
             }
         }
+    }
+
+    /// Waits until the next attempt. `false` if there is nothing left to publish by then.
+    async fn pause_after(&mut self, fault: Fault) -> Result<bool, Fault> {
+        self.queue.failed(&fault);
+        if matches!(fault.action, Action::Halt | Action::Gap) {
+            return Err(fault);
+        }
+        let pause = self.backoff.next_pause(Instant::now(), fault.retry_within);
+        self.queue.monitor.sink_waits(pause);
+        Ok(self.queue.meanwhile(tokio::time::sleep(pause)).await?.is_some())
     }
 
     /// Sends messages and receives acknowledgements until the generation ends.

@@ -28,7 +28,8 @@ use crate::delivery::transaction::RefusedEvent;
 use crate::delivery::window::{Budget, Refusal, Window};
 use crate::status::Monitor;
 use crate::{
-    Checkpoint, FailureLog, Identity, Observer, Opened, OutboundMessage, Pause, Placement, Sink, StreamMark, beats,
+    Checkpoint, FailureLog, Identity, Observer, Opened, OutboundMessage, Pause, PipelineOptions, Placement, Sink,
+    Source, StreamMark, beats,
 };
 
 /// How often the loop runs when nothing happens.
@@ -95,38 +96,31 @@ pub(crate) struct Queue {
     pub(crate) observer: Option<Arc<dyn Observer>>,
 }
 
-/// The parameters of a queue.
-pub(crate) struct QueueOptions {
+/// What a queue shares with the other parts of its pipeline.
+pub(crate) struct Links {
     pub(crate) items: mpsc::Receiver<Vec<Item>>,
-    pub(crate) wal_ends: Option<watch::Receiver<Lsn>>,
-    pub(crate) source_checks_stream: bool,
     pub(crate) budget: Arc<Budget>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) progress: watch::Sender<Progress>,
-    pub(crate) pause: Pause,
-    pub(crate) clock: fn() -> Timestamp,
-    pub(crate) drain_timeout: Duration,
-    pub(crate) accept_gap: bool,
-    pub(crate) omits_refused: bool,
-    pub(crate) dead_letters: DeadLetterTracker,
 }
 
 impl Queue {
-    pub(crate) fn new(options: QueueOptions) -> Self {
+    pub(crate) fn new(links: Links, source: &impl Source, options: &PipelineOptions, seed: u64) -> Self {
+        let Links { items, budget, monitor, progress } = links;
         Self {
             window: Window::default(),
-            times: Times::new(&options.monitor),
-            items: options.items,
-            wal_ends: options.wal_ends,
-            source_checks_stream: options.source_checks_stream,
-            budget: options.budget,
-            monitor: options.monitor,
-            progress: options.progress,
-            pause: options.pause,
+            times: Times::new(&monitor),
+            items,
+            wal_ends: source.wal_ends(),
+            source_checks_stream: source.checks_stream(),
+            budget,
+            monitor,
+            progress,
+            pause: options.pause.clone(),
             clock: options.clock,
             drain_timeout: options.drain_timeout,
             accept_gap: options.accept_gap,
-            omits_refused: options.omits_refused,
+            omits_refused: options.republish.is_some(),
             identity: None,
             stream: None,
             takeover: Takeover::default(),
@@ -134,7 +128,7 @@ impl Queue {
             deadline: None,
             generation: Generation::none(),
             begin_from: None,
-            dead_letters: options.dead_letters,
+            dead_letters: DeadLetterTracker::new(options, seed),
             skipped: Skipped::default(),
             logged: FailureLog::default(),
             same_id_logged: FailureLog::default(),

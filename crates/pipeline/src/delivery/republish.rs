@@ -157,7 +157,7 @@ pub struct Survey {
 
 /// One event of a range.
 #[derive(Clone, Copy, Debug)]
-pub enum Found<'a> {
+pub enum SurveyedEvent<'a> {
     /// A selected event, as it is published.
     Event(&'a OutboundMessage),
     /// An event that a rule drops, with its id.
@@ -177,7 +177,7 @@ pub async fn survey<S: Source>(
     source: &mut S,
     making: MessageOptions,
     selection: &Selection,
-    mut each: impl FnMut(Found<'_>),
+    mut each: impl FnMut(SurveyedEvent<'_>),
     mut progress: impl FnMut(Lsn),
 ) -> Result<Survey, Fault> {
     let mut assembler = Assembler::new(&making.outbox, making.route, making.headers);
@@ -206,13 +206,13 @@ pub async fn survey<S: Source>(
                 survey.bytes += message.payload.len() as u64;
                 survey.first.get_or_insert(place);
                 survey.last = Some(place);
-                each(Found::Event(&message));
+                each(SurveyedEvent::Event(&message));
             }
             Step::Refused(event) if event.position.commit_lsn >= selection.from => {
                 survey.refused += 1;
-                each(Found::Refused(&event));
+                each(SurveyedEvent::Refused(&event));
             }
-            Step::Dropped(id) => each(Found::Dropped(&id)),
+            Step::Dropped(id) => each(SurveyedEvent::Dropped(&id)),
             Step::Commit(end_lsn) if end_lsn >= selection.to => return Ok(survey),
             Step::Commit(end_lsn) => progress(end_lsn),
             _ => {}

@@ -12,14 +12,12 @@ use crate::checkpoint::Checkpoints;
 use crate::dead_letter::Worker;
 use crate::delivery::hold::Hold;
 use crate::delivery::intake::Intake;
-use crate::delivery::keeper::{Keeper, KeeperOptions, Progress};
+use crate::delivery::keeper::{Keeper, Progress};
 use crate::delivery::lane::Lane;
-use crate::delivery::queue::dead_letters::DeadLetterTracker;
-use crate::delivery::queue::{Item, Queue, QueueOptions};
+use crate::delivery::queue::{Item, Links, Queue};
 use crate::delivery::republish::Republisher;
 use crate::delivery::transaction::Assembler;
 use crate::delivery::window::Budget;
-use crate::message::compose::Composer;
 use crate::retry::Backoff;
 use crate::status::Monitor;
 use crate::{DeadLetters, FailureLog, IdDigest, Observer, PipelineOptions, Sink, Source, error};
@@ -34,7 +32,6 @@ pub struct Pipeline<S, K, C, D> {
     keeper: Arc<Keeper<C>>,
     lane: Lane<K, D>,
     items: mpsc::Sender<Vec<Item>>,
-    confirmed: watch::Receiver<Option<Lsn>>,
 }
 
 /// The parts that a pipeline connects.
@@ -65,33 +62,27 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     pub fn new(ends: PipelineParts<S, K, C, D>, options: PipelineOptions, monitor: Arc<Monitor>, seed: u64) -> Self {
         let PipelineParts { source, sink, checkpoints, dead_letters } = ends;
         let (items, receiver) = mpsc::channel(BATCHES);
-        let (confirmed_sender, confirmed) = watch::channel(None);
         let (progress_sender, progress) = watch::channel(Progress::default());
         let requests = options.pause.requests();
         let handled_takeovers = requests.borrow().takeovers;
-        let keeper = Arc::new(Keeper::new(KeeperOptions {
-            store: checkpoints,
-            interval: options.checkpoint_interval,
-            clock: options.clock,
-            monitor: Arc::clone(&monitor),
-            progress,
-            confirmed: confirmed_sender,
-        }));
+        let keeper = Arc::new(Keeper::new(checkpoints, &options, Arc::clone(&monitor), progress));
         let budget = Arc::new(Budget::new(options.window));
-        let omits_refused = options.republish.is_some();
-        let (wal_ends, source_checks_stream) = (source.wal_ends(), source.checks_stream());
-        let composer = Composer::new(&options.outbox, options.route.clone(), options.headers.clone());
         monitor.dead_letter_store(dead_letters.name());
-        let tracker =
-            DeadLetterTracker::new(options.dead_letters, composer, Backoff::new(options.retry, seed.rotate_left(32)));
+        let links = Links {
+            items: receiver,
+            budget: Arc::clone(&budget),
+            monitor: Arc::clone(&monitor),
+            progress: progress_sender,
+        };
+        let queue = Queue::new(links, &source, &options, seed.rotate_left(32));
         let intake = Intake {
             source,
             assembler: Assembler::new(&options.outbox, options.route, options.headers),
             backoff: Backoff::new(options.retry, seed),
             logged: FailureLog::default(),
-            budget: Arc::clone(&budget),
-            monitor: Arc::clone(&monitor),
-            confirmed: confirmed.clone(),
+            budget,
+            monitor,
+            confirmed: keeper.released.subscribe(),
             keeper: Arc::clone(&keeper),
             requests,
             handled_takeovers,
@@ -103,22 +94,8 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
             gap: None,
             resume: None,
         };
-        let queue = Queue::new(QueueOptions {
-            items: receiver,
-            wal_ends,
-            source_checks_stream,
-            budget,
-            monitor,
-            progress: progress_sender,
-            pause: options.pause,
-            clock: options.clock,
-            drain_timeout: options.drain_timeout,
-            accept_gap: options.accept_gap,
-            omits_refused,
-            dead_letters: tracker,
-        });
         let lane = Lane { sink, worker: Worker::new(dead_letters), backoff: Backoff::new(options.retry, !seed), queue };
-        Self { intake, keeper, lane, items, confirmed }
+        Self { intake, keeper, lane, items }
     }
 
     /// Returns its source.
@@ -153,7 +130,7 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     ///
     /// May be dropped at any time: nothing was confirmed that is not stored.
     pub async fn run(self, stop: watch::Receiver<bool>) -> Result<Stopped, Fault> {
-        let Self { mut intake, keeper, mut lane, items, confirmed } = self;
+        let Self { mut intake, keeper, mut lane, items } = self;
         let result = tokio::select! {
             biased;
             // In the order of the data: what the intake sends to the lane is published in the same poll.
@@ -173,10 +150,10 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         };
         match &result {
             Ok(_) => keeper.finish().await,
-            Err(fault) if fault.action == Action::Gap => keeper.note_gap(fault).await,
+            Err(fault) if fault.action == Action::Gap => keeper.end_at(fault).await,
             Err(_) => {}
         }
-        let lsn = *confirmed.borrow();
+        let lsn = *keeper.released.borrow();
         // After a fault, it is unknown what a position would mean to the server, so nothing more is reported.
         let last = if result.is_ok() { intake.last_reported(lsn) } else { None };
         if let Err(fault) = intake.source.close(last).await {

@@ -3,7 +3,7 @@
 use waljet_event::Lsn;
 
 use crate::delivery::window::Entry;
-use crate::{IdDigest, Stored};
+use crate::{IdDigest, StoredIds};
 
 impl Entry {
     /// Returns the digest of the event's id, also if no message can be made of it.
@@ -15,7 +15,7 @@ impl Entry {
     }
 }
 
-impl Stored {
+impl StoredIds {
     /// Returns whether the stream contains an event.
     pub(crate) fn holds(&self, entry: &Entry) -> bool {
         // For a dead letter, this was checked when it returned to the lane.

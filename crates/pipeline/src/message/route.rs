@@ -9,7 +9,7 @@ use std::fmt::{self, Write as _};
 
 use waljet_event::{InvalidSubject, Subject};
 
-pub use self::pattern::fits;
+pub use self::pattern::matches_pattern;
 use crate::OutboxEvent;
 
 /// How subjects are made: a template such as `outbox.{aggregate_type}.{event_type}`, other templates for some tables, and rules that come
@@ -61,8 +61,10 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    fn fits(&self, event: &OutboxEvent<'_>, table: &str) -> bool {
-        let one = |patterns: &[String], text: &str| patterns.is_empty() || patterns.iter().any(|one| fits(one, text));
+    fn matches(&self, event: &OutboxEvent<'_>, table: &str) -> bool {
+        let one = |patterns: &[String], text: &str| {
+            patterns.is_empty() || patterns.iter().any(|one| matches_pattern(one, text))
+        };
         let tenant = event.tenant_id;
         one(&self.table, table)
             && one(&self.aggregate_type, event.aggregate_type)
@@ -332,10 +334,9 @@ impl Route {
     /// Returns the further columns that the subjects and rules of a table may use.
     #[must_use]
     pub fn columns_of(&self, table: &str) -> Vec<&str> {
-        let rules = self
-            .rules
-            .iter()
-            .filter(|rule| rule.events.table.is_empty() || rule.events.table.iter().any(|one| fits(one, table)));
+        let rules = self.rules.iter().filter(|rule| {
+            rule.events.table.is_empty() || rule.events.table.iter().any(|one| matches_pattern(one, table))
+        });
         let matched = rules.clone().filter_map(|rule| rule.events.column.as_ref()).map(|(name, _)| name.as_str());
         let all = rules.filter_map(|rule| rule.subject.as_ref()).chain([self.template_of(table)]);
         all.flat_map(Template::columns).chain(matched).collect()
@@ -390,7 +391,7 @@ impl Route {
         must: bool,
         text: &mut String,
     ) -> Result<bool, RouteError> {
-        let rule = self.rules.iter().find(|rule| rule.events.fits(event, table));
+        let rule = self.rules.iter().find(|rule| rule.events.matches(event, table));
         if !must && rule.is_some_and(|rule| rule.subject.is_none()) {
             return Ok(false);
         }
@@ -625,10 +626,10 @@ mod tests {
         for (pattern, text) in
             [("*", ""), ("a*", "a"), ("a*c", "abc"), ("*b*", "abc"), ("a*b*c", "a-b-b-c"), ("x", "x")]
         {
-            assert!(fits(pattern, text), "{pattern} {text}");
+            assert!(matches_pattern(pattern, text), "{pattern} {text}");
         }
         for (pattern, text) in [("", "a"), ("a*", "ba"), ("a*a", "a"), ("*b*", "ac"), ("a*b*c", "acb"), ("x", "xy")] {
-            assert!(!fits(pattern, text), "{pattern} {text}");
+            assert!(!matches_pattern(pattern, text), "{pattern} {text}");
         }
     }
 

@@ -6,7 +6,7 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 
-use super::{Found, KeptSlot, Rows};
+use super::{KeptSlot, Rows, ServerState};
 use crate::error::STREAM_WENT_BACK;
 use crate::{StreamMark, Visible};
 
@@ -27,7 +27,7 @@ impl Loss<'_> {
     pub(super) async fn report(
         self,
         site: &impl Rows,
-        found: &Found,
+        found: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) {
         let (stream, lost) = (site.names().0, self.messages());
@@ -69,7 +69,7 @@ impl Loss<'_> {
     async fn rows(
         &self,
         site: &impl Rows,
-        found: &Found,
+        found: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) -> Result<u64, Fault> {
         let start = Position { history: found.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };

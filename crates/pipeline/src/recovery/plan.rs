@@ -1,16 +1,15 @@
 //! Decides what a recovery does.
 
 use waljet_event::Lsn;
-use waljet_fault::{Action, Code, Fault};
+use waljet_fault::{Code, Fault};
 
-use super::{Found, KeptSlot};
+use super::{KeptSlot, Policy, ServerState};
 use crate::error::{
-    CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, OTHER_DATABASES_STREAM, POLL_ROWS, POLL_START,
-    PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD,
-    STREAM_WENT_BACK, WAL_BEHIND, WAL_REMOVED,
+    CATCH_UP, DATABASE_CHANGED, OTHER_DATABASES_STREAM, PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED,
+    SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK, WAL_BEHIND,
 };
 use crate::stream_mark::stream_went_back;
-use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, notes};
+use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap};
 
 /// The beginning of the stored gap while a recovery may have published something.
 pub(super) const UNFINISHED: &str = "a catch-up from the outbox tables";
@@ -18,47 +17,9 @@ pub(super) const UNFINISHED: &str = "a catch-up from the outbox tables";
 /// Follows it if the database lost transactions. When the recovery is repeated, nothing else may show that any more.
 pub(super) const AFTER_LOSS: &str = " after the database went back";
 
-/// The gaps that a recovery closes: the missing events are in the tables, or still in the slot.
-const CLOSABLE: [Code; 13] = [
-    POLL_START,
-    POLL_ROWS,
-    SLOT_MISSING,
-    SLOT_INVALIDATED,
-    SLOT_MOVED,
-    WAL_REMOVED,
-    WAL_BEHIND,
-    DATABASE_CHANGED,
-    STREAM_AHEAD,
-    STREAM_WENT_BACK,
-    PUBLICATION_MISSING,
-    PUBLICATION_CHANGED,
-    CATCH_UP,
-];
-
 /// The gaps after which the relay continues with the existing slot.
 const SLOT_GOES_ON: [Code; 6] =
     [PUBLICATION_CHANGED, PUBLICATION_MISSING, CATCH_UP, STREAM_WENT_BACK, DATABASE_CHANGED, WAL_BEHIND];
-
-/// Which gaps are closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
-    /// All gaps that a recovery can close.
-    Any,
-    /// Only gaps of the publication, for which no slot is dropped. An operator who repairs the publication has confirmed that its rows
-    /// must be published.
-    Publication,
-}
-
-/// Returns whether a recovery closes all of these gaps under a policy.
-#[must_use]
-pub fn closes(faults: &[Fault], policy: Policy) -> bool {
-    let codes = if policy == Policy::Any { &CLOSABLE[..] } else { &[PUBLICATION_CHANGED][..] };
-    let closable = |fault: &Fault| {
-        let noted = |code: &Code| notes(&fault.message, *code);
-        codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(noted)
-    };
-    !faults.is_empty() && faults.iter().all(|fault| fault.action == Action::Gap && closable(fault))
-}
 
 /// The state of the relay's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +32,7 @@ pub struct SlotPosition {
 
 /// The stored checkpoint, and what is known about its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stored<'a> {
+pub(super) struct StoredCheckpoint<'a> {
     pub(super) checkpoint: &'a Checkpoint,
     /// How far the slot may be past the stored position: see [`Checkpoints::own_wal`](crate::Checkpoints::own_wal).
     pub(super) own_wal: u64,
@@ -118,10 +79,10 @@ pub(super) enum Past {
 ///
 /// The server or the stream belongs to another cluster, so that it is unknown what is missing.
 pub(super) fn plan(
-    found: &Found,
+    found: &ServerState,
     stream: Option<&StreamMark>,
     stream_lost: bool,
-    stored: Option<Stored<'_>>,
+    stored: Option<StoredCheckpoint<'_>>,
     policy: Policy,
 ) -> Result<Plan, Fault> {
     let server = &found.server;
@@ -132,27 +93,23 @@ pub(super) fn plan(
             format!("the last event in stream {stream:?} is at {tail}, of another cluster than {}", server.history);
         return Err(Fault::new(STREAM_AHEAD, what).hint(OTHER_DATABASES_STREAM));
     }
-    let Some(Stored { checkpoint, own_wal, in_database, same_tables }) = stored else {
+    let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
         let history = if tail.is_some() { Past::Unknown } else { Past::Whole };
         return Ok(Plan::Tables { held: None, kept: None, may_be_nothing: false, history });
     };
     let before = checkpoint.confirmed.history.system_id;
     if before != server.history.system_id {
-        let what = format!("expected the cluster of system identifier {before}, found {}", server.history.system_id);
-        return Err(Fault::new(OTHER_CLUSTER, what).hint(
-            "correct postgres.url, or find out what happened to the database; then continue with: waljet run --accept-gap",
-        ));
+        return Err(gap::other_cluster(before, server.history.system_id));
     }
-    let noted = |code| checkpoint.gap.as_deref().is_some_and(|gap| notes(gap, code));
     // If the slot is before the last known transaction, it does not prove that the server still has that one.
     let unproven =
         checkpoint.last_commit.zip(found.slot).is_some_and(|(last, slot)| !last.is_proven_by(slot.confirmed));
     let history_lost = unproven
         || !server.includes(checkpoint.confirmed)
         || tail.is_some_and(|tail| !server.covers(&tail))
-        || noted(DATABASE_CHANGED)
-        || noted(WAL_BEHIND);
-    let stream_lost = stream_lost || noted(STREAM_WENT_BACK);
+        || checkpoint.has_gap(DATABASE_CHANGED)
+        || checkpoint.has_gap(WAL_BEHIND);
+    let stream_lost = stream_lost || checkpoint.has_gap(STREAM_WENT_BACK);
     if (history_lost || stream_lost) && stream.is_none() {
         let what = "the content of the stream is needed first, and the broker does not answer";
         return Err(Fault::new(CATCH_UP, what));
@@ -193,8 +150,8 @@ pub(super) fn plan(
             return Ok(Plan::Nothing);
         }
     }
-    let goes_on = |gap: &String| SLOT_GOES_ON.iter().any(|code| notes(gap, *code));
-    let kept = unmoved.filter(|_| held.gap.as_ref().is_none_or(goes_on)).map(|position| KeptSlot {
+    let goes_on = held.gap.is_none() || SLOT_GOES_ON.iter().any(|code| held.has_gap(*code));
+    let kept = unmoved.filter(|_| goes_on).map(|position| KeptSlot {
         from: position.max(held.confirmed.lsn),
         other_tables: !same_tables,
         goes_past: policy == Policy::Any,
@@ -218,10 +175,9 @@ pub(super) fn plan(
 /// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created or moved later.
 fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
-    let was_lost = |gap: &String| [SLOT_MISSING, SLOT_INVALIDATED, SLOT_MOVED].iter().any(|code| notes(gap, *code));
     position.bytes_since(lsn) <= own_wal
         && server.includes(Confirmed { history, lsn: position })
-        && !stored.gap.as_ref().is_some_and(was_lost)
+        && ![SLOT_MISSING, SLOT_INVALIDATED, SLOT_MOVED].iter().any(|code| stored.has_gap(*code))
 }
 
 /// Returns whether a slot is still where its relay left it.
@@ -234,8 +190,8 @@ fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u6
 
 /// Returns whether the check of the rows may show that a gap from an earlier run has no missing events. This is not possible after an
 /// unfinished recovery, because its events have other positions in the stream than the slot's; nor after WAL that cannot be decoded.
-fn may_be_nothing(gap: &str) -> bool {
-    !gap.starts_with("a catch-up") && !notes(gap, PUBLICATION_MISSING)
+fn may_be_nothing(text: &str) -> bool {
+    !text.starts_with("a catch-up") && !gap::has_code(text, PUBLICATION_MISSING)
 }
 
 #[cfg(test)]
@@ -243,7 +199,7 @@ mod tests {
     use waljet_event::{History, Position, Timestamp};
 
     use super::*;
-    use crate::{StoredEvent, Visible, pending_gap};
+    use crate::{StoredEvent, Visible};
 
     fn history(timeline: u32) -> History {
         History { system_id: 1, timeline }
@@ -253,7 +209,7 @@ mod tests {
         StreamMark { stream: "S".into(), created: "then".into(), last_sequence, event: None }
     }
 
-    fn found(timeline: u32, slot: Option<u64>) -> Found {
+    fn found(timeline: u32, slot: Option<u64>) -> ServerState {
         let server = Identity {
             history: history(timeline),
             wal_end: Lsn(9000),
@@ -264,7 +220,7 @@ mod tests {
             skipped: false,
         };
         let slot = slot.map(|lsn| SlotPosition { confirmed: Lsn(lsn), usable: true });
-        Found { server, slot, standby: false, rows_have_xid: true }
+        ServerState { server, slot, standby: false, rows_have_xid: true }
     }
 
     fn checkpoint(lsn: u64, gap: Option<Code>) -> Checkpoint {
@@ -279,16 +235,16 @@ mod tests {
         }
     }
 
-    fn stored(checkpoint: &Checkpoint, in_database: bool) -> Option<Stored<'_>> {
-        Some(Stored { checkpoint, own_wal: 384, in_database, same_tables: true })
+    fn stored(checkpoint: &Checkpoint, in_database: bool) -> Option<StoredCheckpoint<'_>> {
+        Some(StoredCheckpoint { checkpoint, own_wal: 384, in_database, same_tables: true })
     }
 
     /// What is planned, in short.
-    fn planned(found: &Found, checkpoint: &Checkpoint, in_database: bool) -> String {
+    fn planned(found: &ServerState, checkpoint: &Checkpoint, in_database: bool) -> String {
         planned_with(&mark(7), found, checkpoint, in_database)
     }
 
-    fn planned_with(stream: &StreamMark, found: &Found, checkpoint: &Checkpoint, in_database: bool) -> String {
+    fn planned_with(stream: &StreamMark, found: &ServerState, checkpoint: &Checkpoint, in_database: bool) -> String {
         match plan(found, Some(stream), false, stored(checkpoint, in_database), Policy::Any) {
             Ok(Plan::Nothing) => "nothing".into(),
             Ok(Plan::Slot(next)) => format!("slot from {}, rows known: {}", next.confirmed.lsn, next.visible.is_some()),
@@ -400,21 +356,5 @@ mod tests {
             planned_with(&stream, &found(1, Some(1000)), &checkpoint(1000, None), true),
             "stream-not-of-this-database"
         );
-    }
-
-    #[test]
-    fn only_a_gap_whose_rows_still_exist_is_closed() {
-        let gap = |code| Fault::acting(code, Action::Gap, "what");
-        assert!(closes(&[gap(SLOT_MISSING)], Policy::Any) && closes(&[gap(SLOT_MOVED), gap(WAL_REMOVED)], Policy::Any));
-        assert!(closes(&[gap(STREAM_WENT_BACK)], Policy::Any) && closes(&[gap(DATABASE_CHANGED)], Policy::Any));
-        assert!(!closes(&[], Policy::Any) && !closes(&[gap(SLOT_MOVED), gap(OTHER_CLUSTER)], Policy::Any));
-        // A slot that was never read from is missing, and init makes it.
-        assert!(!closes(&[Fault::new(SLOT_MISSING, "what")], Policy::Any));
-        assert!(closes(&[pending_gap("slot \"w\" was moved [slot-moved]")], Policy::Any));
-        let publication = [gap(PUBLICATION_CHANGED), pending_gap("rows may be missing [publication-changed]")];
-        assert!(closes(&publication, Policy::Publication) && closes(&publication, Policy::Any));
-        assert!(!closes(&[gap(SLOT_MISSING)], Policy::Publication));
-        assert!(!closes(&[gap(PUBLICATION_CHANGED), gap(SLOT_MOVED)], Policy::Publication));
-        assert!(!closes(&[pending_gap("another cluster [other-cluster]")], Policy::Any));
     }
 }

@@ -94,8 +94,9 @@ impl FirstWriters {
             (None, None) => Some(FIRST_TRANSACTION),
             (Some(_), None) => None,
             (older, Some(newer)) => match self.lost {
-                // Its row is among those of the removed messages, which would be published again.
-                Some(lost) if lost < older.unwrap_or(newer).min(newer) => None,
+                // Its row is among those of the removed messages, which would be published again. They may be of the
+                // same transaction as the first remaining event.
+                Some(lost) if lost <= older.unwrap_or(newer).min(newer) => None,
                 lost => Some(lost.map_or(newer, |lost| lost.min(newer))),
             },
         }
@@ -111,7 +112,7 @@ mod tests {
         let line = |older, newer, lost| FirstWriters { older, newer, lost }.line();
         assert_eq!(line(Some(10), Some(20), None), Some(20));
         assert_eq!(line(Some(10), Some(20), Some(15)), Some(15));
-        assert_eq!(line(Some(10), Some(20), Some(5)), None);
+        assert_eq!(line(Some(10), Some(20), Some(10)), None);
         assert_eq!(line(None, None, Some(5)), Some(FIRST_TRANSACTION));
         assert_eq!(line(Some(10), None, None), None);
     }

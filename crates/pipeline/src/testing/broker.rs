@@ -1,4 +1,6 @@
-//! A simulated broker with one stream, and its sink. It loses, delays and refuses messages according to a seed.
+//! A simulated broker with one stream. It loses, delays and refuses messages according to a seed.
+
+mod sink;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -6,15 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use waljet_event::{Position, Timestamp, headers};
+use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 
-use crate::dead_letter::LetterSearch;
+pub use self::sink::SimulatedSink;
 use crate::recovery::Remains;
-use crate::{
-    Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, Stored, StoredEvent,
-    StreamMark, StreamReading,
-};
+use crate::{Ack, IdDigest, Rejection, StoredEvent, StoredIds, StreamMark};
 
 /// The probabilities of the broker's faults.
 #[derive(Clone, Copy, Debug, Default)]
@@ -151,26 +150,6 @@ impl Broker {
             too_large: HashSet::new(),
             refused: HashSet::new(),
         })))
-    }
-
-    /// Connects a new sink.
-    #[must_use]
-    pub fn sink(&self) -> SimulatedSink {
-        SimulatedSink {
-            broker: self.clone(),
-            by_id: false,
-            generation: None,
-            last_sequence: 0,
-            in_flight: 0,
-            heard: Instant::now(),
-            batch: Vec::new(),
-        }
-    }
-
-    /// Connects a sink that identifies events by their ids alone, without positions.
-    #[must_use]
-    pub fn sink_by_id(&self) -> SimulatedSink {
-        SimulatedSink { by_id: true, ..self.sink() }
     }
 
     /// Ends all faults.
@@ -418,12 +397,12 @@ impl State {
     }
 
     /// Returns the ids of all events.
-    fn all(&self) -> Stored {
+    fn all(&self) -> StoredIds {
         let events = self.stream.iter().filter(|record| record.position.is_some() && !record.removed);
-        Stored { ids: events.map(|record| IdDigest::of(&record.id)).collect(), ..Stored::default() }
+        StoredIds { ids: events.map(|record| IdDigest::of(&record.id)).collect(), ..StoredIds::default() }
     }
 
-    fn stored(&self, from: &Position) -> Stored {
+    fn stored(&self, from: &Position) -> StoredIds {
         let placed = |record: &&Record| record.position.is_some() && !record.late && !record.removed;
         let is_past = |record: &Record| record.position.is_some_and(|position| from.at_or_before(&position));
         // The stream is read from the first event after which all events are past the position.
@@ -437,7 +416,7 @@ impl State {
         // The order holds only for each key. But one read-back must return everything up to some position.
         past.sort_by_key(|(_, position)| (position.commit_lsn, position.ordinal));
         let mut past = past.into_iter();
-        let mut stored = Stored::default();
+        let mut stored = StoredIds::default();
         if self.fence == Fence::Blind {
             return stored;
         }
@@ -456,184 +435,5 @@ impl State {
             }
         }
         stored
-    }
-}
-
-/// A sink of a [`Broker`].
-#[derive(Debug)]
-pub struct SimulatedSink {
-    broker: Broker,
-    by_id: bool,
-    generation: Option<u64>,
-    last_sequence: u64,
-    /// The number of messages, or batches.
-    in_flight: usize,
-    heard: Instant,
-    /// Messages that wait for the last one of their batch; `None` for one that will be lost.
-    batch: Vec<Option<Message>>,
-}
-
-/// How many messages the simulated broker stores together.
-const MAX_BATCH: usize = 24;
-
-/// How soon a sink detects that its connection was lost.
-const LOOK: Duration = Duration::from_secs(1);
-
-/// The simulated acknowledgement deadline.
-const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-
-impl SimulatedSink {
-    fn deadline(&self) -> Instant {
-        let idle = Duration::from_secs(3600);
-        self.heard + if self.in_flight > 0 { ACK_TIMEOUT } else { idle }
-    }
-}
-
-impl Sink for SimulatedSink {
-    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
-        self.generation = None;
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        let mut state = self.broker.lock();
-        let refused = state.faults.refused;
-        if state.chance(refused) {
-            return Err(fault("no-responders"));
-        }
-        state.deliver();
-        let mark = state.mark();
-        if let Some(seen) = seen {
-            let found = seen.to_look_for(&mark).and_then(|event| state.at(event.sequence));
-            let has_removed = state.stream.iter().any(|record| record.removed);
-            seen.check(&StreamReading { now: mark.clone(), found, has_removed })?;
-        }
-        state.generations += 1;
-        self.generation = Some(state.generations);
-        self.last_sequence = state.stream.len() as u64;
-        self.in_flight = 0;
-        self.batch.clear();
-        self.heard = Instant::now();
-        let stored = if self.by_id { state.all() } else { state.stored(from) };
-        let found = stored.ids.len() as u64;
-        Ok(Opened {
-            stream: mark.stream,
-            created: mark.created,
-            mode: match state.fence {
-                Fence::OneInFlight => PublisherMode::Serial,
-                Fence::OnePerKey => PublisherMode::Lanes,
-                Fence::ExpectedSequence | Fence::Blind | Fence::Missing => PublisherMode::Chain,
-                Fence::Atomic | Fence::Torn => PublisherMode::Atomic,
-            },
-            last_sequence: self.last_sequence,
-            tail: mark.event,
-            stored,
-            read_back: ReadBack { messages: found, found, ..ReadBack::default() },
-            max_in_flight: if state.fence == Fence::OneInFlight { 1 } else { 32 },
-            max_batch: if matches!(state.fence, Fence::Atomic | Fence::Torn) { MAX_BATCH } else { 1 },
-        })
-    }
-
-    async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
-        let Some(generation) = self.generation else { return Err(fault("no-generation")) };
-        let mut state = self.broker.lock();
-        if generation <= state.ended {
-            self.generation = None;
-            return Err(fault("disconnected"));
-        }
-        if state.too_large.contains(&*message.id) {
-            return Err(Fault::acting(Code::halt("message-too-large"), Action::DeadLetter, "the message is too large"));
-        }
-        let faults = state.faults;
-        if state.chance(faults.full) {
-            let seconds = state.random.u64(1..4);
-            state.full_until = Instant::now() + Duration::from_secs(seconds);
-        }
-        let broken = state.chance(faults.disconnect);
-        let Placement { last, whole, .. } = placement;
-        let (id, position, commit_time) = (message.id.to_string(), message.position, message.commit_time);
-        let arrived = !state.chance(faults.message_lost);
-        let late = message.headers.get(headers::DEAD_LETTER).is_some();
-        self.batch.push(arrived.then_some(Message { id, position, commit_time, split: !whole, late }));
-        // A batch without its last message is never answered, and never stored.
-        if last && (arrived || state.fence == Fence::Torn) {
-            // Messages that were sent before the connection broke may still arrive, even much later.
-            let delay = if broken { state.random.u64(0..8_000) } else { 1 };
-            let messages = std::mem::take(&mut self.batch);
-            state.wire.push(InFlight {
-                generation,
-                token,
-                expected: self.last_sequence + token + 1 - messages.len() as u64,
-                arrives: Instant::now() + Duration::from_millis(delay),
-                messages,
-            });
-        } else if last {
-            self.batch.clear();
-        }
-        if last {
-            if self.in_flight == 0 {
-                self.heard = Instant::now();
-            }
-            self.in_flight += 1;
-        }
-        if broken {
-            self.generation = None;
-            return Err(fault("disconnected"));
-        }
-        Ok(())
-    }
-
-    async fn flush(&mut self) -> Result<(), Fault> {
-        Ok(())
-    }
-
-    async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        let mut state = self.broker.lock();
-        state.deliver();
-        let all = state.stream.iter().map(|record| IdDigest::of(&record.id)).zip(1..);
-        Ok(all.filter(|(id, stored_at)| *stored_at > sequence && ids.contains(id)).collect())
-    }
-
-    async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        let mut state = self.broker.lock();
-        state.deliver();
-        let found = |(record, sequence): (&Record, u64)| {
-            let position = record.position.filter(|_| !record.removed)?;
-            Some((search.number_of(Some(IdDigest::of(&record.id)), position, record.commit_time)?, sequence))
-        };
-        Ok(state.stream.iter().zip(1..).filter_map(found).collect())
-    }
-
-    async fn ack(&mut self) -> Result<Ack, Rejection> {
-        loop {
-            let Some(generation) = self.generation else {
-                return Err(Rejection { token: None, fault: fault("no-generation") });
-            };
-            {
-                let mut state = self.broker.lock();
-                if generation <= state.ended {
-                    self.generation = None;
-                    return Err(Rejection { token: None, fault: fault("disconnected") });
-                }
-                state.deliver();
-                let now = Instant::now();
-                state.acks.retain(|(of, _, _)| *of >= generation);
-                if let Some(index) = state.acks.iter().position(|(of, at, _)| *of == generation && *at <= now) {
-                    let (_, _, answer) = state.acks.remove(index);
-                    self.heard = now;
-                    self.in_flight = self.in_flight.saturating_sub(1);
-                    if answer.is_err() {
-                        self.generation = None;
-                    }
-                    return answer;
-                }
-            }
-            if Instant::now() >= self.deadline() {
-                self.generation = None;
-                return Err(Rejection { token: None, fault: fault("ack-timeout") });
-            }
-            let soon = Instant::now() + LOOK;
-            let wake = self.broker.lock().next_event(generation).min(self.deadline()).min(soon);
-            tokio::time::sleep_until(wake).await;
-        }
     }
 }

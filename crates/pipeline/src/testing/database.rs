@@ -9,10 +9,11 @@ use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 
-use super::{Broker, MemoryDeadLetters};
+use super::{Broker, MemoryDeadLetters, SimulatedSink};
 use crate::error::{SLOT_MISSING, SLOT_MOVED, WAL_BEHIND};
 use crate::{
-    ColumnLayout, Confirmed, Frame, Horizon, Identity, Moves, Resume, Source, SourceChange, TableLayout, Visible,
+    ColumnLayout, Confirmed, Frame, Horizon, Identity, Moves, PipelineParts, Resume, Source, SourceChange, TableLayout,
+    Visible,
 };
 
 /// The system identifier of every simulated database.
@@ -127,6 +128,12 @@ impl Database {
             queue: VecDeque::new(),
             reported: Lsn::ZERO,
         }
+    }
+
+    /// Connects a new source and a new sink, for a pipeline with these stores.
+    pub fn parts<C, D>(&self, checkpoints: C, dead_letters: D) -> PipelineParts<ScriptedSource, SimulatedSink, C, D> {
+        let sink = self.lock().broker.sink();
+        PipelineParts { source: self.source(), sink, checkpoints, dead_letters }
     }
 
     /// Ends all faults.

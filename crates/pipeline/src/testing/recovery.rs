@@ -12,8 +12,8 @@ use super::database::{OUTBOX, frame, frames, layout, snapshot};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
 use crate::dead_letter::Witnessed;
 use crate::recovery::{
-    Found, KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowId, Rows, Site,
-    SlotPosition, Snapshot,
+    KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowId, Rows, ServerState,
+    Site, SlotPosition, Snapshot,
 };
 use crate::{
     BrokerView, Confirmed, DeadLetterOptions, DeadLetterState, DeadLetters, Frame, IdDigest, Identity, Pipeline,
@@ -132,10 +132,10 @@ impl Site for Repair {
         before == now || self.flaw == Some(Flaw::IgnoresRename)
     }
 
-    async fn look(&mut self) -> Result<Found, Fault> {
+    async fn read_server(&mut self) -> Result<ServerState, Fault> {
         let state = self.database.lock();
         let slot = SlotPosition { confirmed: state.slot_confirmed, usable: true };
-        Ok(Found {
+        Ok(ServerState {
             server: state.identity(),
             slot: (!state.slot_dropped).then_some(slot),
             standby: false,

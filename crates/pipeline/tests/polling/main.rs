@@ -6,6 +6,8 @@
 
 mod client;
 mod recipes;
+#[path = "../seeds/mod.rs"]
+mod seeds;
 mod server;
 mod writers;
 
@@ -21,6 +23,7 @@ use waljet_pipeline::poll::{PollOptions, PollSource};
 use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryDeadLetters, monitor, options};
 use waljet_pipeline::{DeadLetterState, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
 
+use self::seeds::{seeds, with_paused_clock};
 use crate::client::{Client, Own, Stream};
 use crate::recipes::Recipes;
 use crate::server::{Row, Shared, Snapshot};
@@ -197,16 +200,14 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
 }
 
 fn simulate(seed: u64) -> ([Totals; 4], usize) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     // The beats of the pipeline count from their first use in a thread.
-    let ran = std::thread::spawn(move || runtime.block_on(run(seed))).join();
+    let ran = std::thread::spawn(move || with_paused_clock(run(seed))).join();
     ran.unwrap_or_else(|_| panic!("repeat with WALJET_SIM_SEED={seed}"))
 }
 
 #[test]
 fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
-    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let seeds = number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    let seeds = seeds(SEEDS);
     let (runs, mut events, mut found) = (seeds.end - seeds.start, 0, [0; 4]);
     for seed in seeds {
         let ([relay, after_last, horizon, not_durable], committed) = simulate(seed);

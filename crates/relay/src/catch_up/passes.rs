@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
+use waljet_job::{Failure, Progress, Shutdown};
 use waljet_pipeline::error::PUBLICATION_MISSING;
 use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
 use waljet_postgres::error::CATCH_UP;
@@ -14,9 +15,6 @@ use super::site::Servers;
 use super::without_window;
 use crate::assemble::{Gap, Relay, RelayParts, Run, Views, assemble_with};
 use crate::drive::{Ended, drive};
-use waljet_job::Failure;
-use waljet_job::Progress;
-use waljet_job::Shutdown;
 
 /// The relay that reads the tables, and the signal that all their rows are stored.
 pub(super) struct TableRelay {

@@ -4,10 +4,11 @@ use std::collections::{HashMap, HashSet};
 
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Fault, Finding};
+use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::recovery::{KeptSlot, KnownId, Remains, RowId, Rows};
-use waljet_pipeline::{BrokerView, DeadLetters, EventIds, Found, IdDigest, Selection, Visible, survey};
+use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{
     RowOptions, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
@@ -17,7 +18,6 @@ use waljet_postgres::{
 use super::site::{OLDER_TRANSACTIONS, Servers};
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
-use waljet_job::halt;
 
 /// One outbox table.
 struct Table<'a> {
@@ -150,12 +150,14 @@ impl Rows for Servers {
     async fn ids_in_slot(&self, slot: &KeptSlot, mut each: impl FnMut(IdDigest)) -> Result<(), Fault> {
         let to = end_of_wal(&self.config.source.connect).await?;
         let everything = Selection { to, ..Selection::default() };
-        let found = |found: Found<'_>| match found {
-            Found::Event(message) => each(IdDigest::of(&message.id)),
-            Found::Dropped(id) => each(IdDigest::of(id)),
-            Found::Refused(_) => {}
+        let found = |found: SurveyedEvent<'_>| match found {
+            SurveyedEvent::Event(message) => each(IdDigest::of(&message.id)),
+            SurveyedEvent::Dropped(id) => each(IdDigest::of(id)),
+            SurveyedEvent::Refused(_) => {}
         };
-        survey(&mut self.slot_source(slot, to), self.config.making(), &everything, found, |_| {}).await.map(drop)
+        survey(&mut self.slot_source(slot, to), self.config.message_options(), &everything, found, |_| {})
+            .await
+            .map(drop)
     }
 
     async fn repeated_id(&self, stored: Option<&Visible>) -> Result<Option<RowId>, Fault> {

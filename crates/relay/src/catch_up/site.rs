@@ -6,7 +6,8 @@ use std::time::Duration;
 use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
-use waljet_pipeline::recovery::{Found, KeptSlot, Site, SlotPosition, Snapshot};
+use waljet_job::now;
+use waljet_pipeline::recovery::{KeptSlot, ServerState, Site, SlotPosition, Snapshot};
 use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
@@ -16,7 +17,6 @@ use waljet_postgres::{
 
 use super::owner::Owner;
 use crate::RelayOptions;
-use waljet_job::now;
 
 /// How long transactions that are older than the snapshot are waited for.
 pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
@@ -68,7 +68,7 @@ impl Site for Servers {
         are_same_tables(before, now)
     }
 
-    async fn look(&mut self) -> Result<Found, Fault> {
+    async fn read_server(&mut self) -> Result<ServerState, Fault> {
         if !self.config.polls() {
             self.slot = slot::show(&self.config.source.connect, &self.config.source.slot).await?;
         }
@@ -77,7 +77,7 @@ impl Site for Servers {
             Some(SlotPosition { confirmed, usable: slot.invalidated().is_none() })
         });
         let tables = &self.config.outbox.tables;
-        Ok(Found {
+        Ok(ServerState {
             server: self.owner.server().clone(),
             slot,
             standby: self.owner.is_on_standby(),

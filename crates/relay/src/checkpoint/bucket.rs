@@ -2,12 +2,12 @@
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::{CheckpointBucket, Done, NatsOptions, StreamOptions};
+use waljet_job::now;
 use waljet_pipeline::recovery::after_lost_checkpoint;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{ConnectOptions, identify, slot};
 
 use crate::RelayOptions;
-use waljet_job::now;
 
 /// A key of the bucket of checkpoints.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use waljet_fault::Fault;
 use waljet_jetstream::{Arrived, Begin, FollowOptions, Follower, SeekTarget};
 use waljet_postgres::{RowOptions, event_row};
 
-use super::Asked;
+use super::ReplayRequest;
 use crate::RelayOptions;
 
 /// How long the whole search may take.
@@ -26,21 +26,21 @@ pub struct Removed {
 
 /// Returns the events of the range that the stream has and the table does not; `None` if there are none, or if that is not known. `rows`
 /// is the number of selected rows in the table.
-pub(super) async fn count(config: &RelayOptions, asked: &Asked, rows: u64) -> Option<Removed> {
-    if !asked.ids.is_empty() {
+pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Option<Removed> {
+    if !request.ids.is_empty() {
         return None;
     }
     // The replay itself does not depend on it.
-    timeout(LIMIT, Box::pin(in_stream_only(config, asked, rows))).await.ok()?.ok()?
+    timeout(LIMIT, Box::pin(in_stream_only(config, request, rows))).await.ok()?.ok()?
 }
 
-async fn in_stream_only(config: &RelayOptions, asked: &Asked, rows: u64) -> Result<Option<Removed>, Fault> {
+async fn in_stream_only(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Result<Option<Removed>, Fault> {
     // PostgreSQL's epoch is before every commit.
-    let since = asked.since.unwrap_or(Timestamp(0));
+    let since = request.since.unwrap_or(Timestamp(0));
     let (nats, stream, space) = (&config.nats, &config.stream.stream, &config.stream.subject_space);
     let client = waljet_jetstream::connect(nats).await?;
     let begin = waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(since)).await?;
-    let end = match asked.until {
+    let end = match request.until {
         Some(until) => waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(until)).await?.sequence,
         None => begin.last_sequence + 1,
     };
@@ -58,10 +58,10 @@ async fn in_stream_only(config: &RelayOptions, asked: &Asked, rows: u64) -> Resu
         if has_row(config, &id).await? {
             return Ok(None);
         }
-        if asked.aggregates.is_empty() {
+        if request.aggregates.is_empty() {
             return Ok(Some(Removed { events: Some(more) }));
         }
-        let counted = timeout(COUNT_LIMIT, range.count_of(first, &asked.aggregates)).await.ok().flatten();
+        let counted = timeout(COUNT_LIMIT, range.count_of(first, &request.aggregates)).await.ok().flatten();
         let events = counted.map(|events| events.saturating_sub(rows));
         Ok((events != Some(0)).then_some(Removed { events }))
     }

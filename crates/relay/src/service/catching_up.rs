@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tracing::warn;
-use waljet_fault::{Action, Fault};
+use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
 use waljet_pipeline::Part;
 use waljet_pipeline::poll::Compare;
+use waljet_pipeline::recovery::{CatchUps, NextStep};
 use waljet_postgres::Failover;
-use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 
 use super::{Service, staying_alive};
 use crate::assemble::{CatchingUp, Gap, assemble};
@@ -21,25 +21,15 @@ const PREPARING: &str = "finding out which events are missing, and waiting for o
 /// The pause between a failed catch-up and the next one.
 const CATCH_UP_AGAIN: Duration = Duration::from_secs(2);
 
-/// How a catch-up ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CaughtUp {
-    /// Nothing is missing any more.
-    Here,
-    /// Another relay does it, or did.
-    Elsewhere,
-    /// It was stopped.
-    Stopped,
-}
-
 impl Service<'_> {
     /// Publishes the events that the slot lost from the table, and retries as often as necessary.
     pub(super) async fn catch_up(
         &self,
         mut lost: Vec<Fault>,
+        catch_ups: &mut CatchUps,
         shutdown: &mut Shutdown,
         reporter: &dyn Reporter,
-    ) -> Result<CaughtUp, Failure> {
+    ) -> Result<Ended, Failure> {
         for fault in &lost {
             let what = "publishing the missing events from the table";
             warn!(code = %fault.code, error = fault.summary(), "{what}");
@@ -48,20 +38,20 @@ impl Service<'_> {
         let mut last_warned = None;
         loop {
             let failure = match Box::pin(self.catch_up_once(shutdown, reporter)).await {
-                Ok(Ended::Done) => return Ok(CaughtUp::Here),
-                Ok(Ended::Stopped) => return Ok(CaughtUp::Stopped),
+                Ok(ended) => return Ok(ended),
                 Err(failure) => failure,
             };
-            if failure.faults.iter().any(|fault| fault.code == SLOT_ACTIVE) {
-                tokio::time::sleep(CATCH_UP_AGAIN).await;
-                return Ok(CaughtUp::Elsewhere);
-            }
-            let again =
-                |fault: &Fault| fault.action == Action::Retry || fault.code == CATCH_UP && fault.action == Action::Gap;
-            if failure.faults.is_empty() || !failure.faults.iter().all(again) {
-                // Report both the gap and why the catch-up could not close it.
-                lost.extend(failure.faults);
-                return Err(Failure { exit: Exit::Gap, faults: lost });
+            match catch_ups.failed(&failure.faults) {
+                NextStep::Repeat => {}
+                NextStep::StandBy => {
+                    tokio::time::sleep(CATCH_UP_AGAIN).await;
+                    return Ok(Ended::Done);
+                }
+                NextStep::GiveUp => {
+                    // Report both the gap and why the catch-up could not close it.
+                    lost.extend(failure.faults);
+                    return Err(Failure { exit: Exit::Gap, faults: lost });
+                }
             }
             for fault in &failure.faults {
                 // Some faults last until a person fixes them, so do not repeat the warning.
@@ -71,7 +61,7 @@ impl Service<'_> {
                 }
             }
             tokio::select! {
-                () = shutdown.draining() => return Ok(CaughtUp::Stopped),
+                () = shutdown.draining() => return Ok(Ended::Stopped),
                 () = tokio::time::sleep(CATCH_UP_AGAIN) => {}
             }
         }
@@ -86,10 +76,10 @@ impl Service<'_> {
         let prepared = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Ended::Stopped),
-            prepared = staying_alive(&views, Box::pin(prepare)) => prepared?,
+            prepared = staying_alive(&views, prepare) => prepared?,
         };
         let Some(prepared) = prepared else { return Ok(Ended::Done) };
         self.handle.show(prepared.views());
-        Box::pin(prepared.run(shutdown, reporter.begin("catching up"))).await
+        prepared.run(shutdown, reporter.begin("catching up")).await
     }
 }

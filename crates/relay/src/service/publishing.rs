@@ -73,7 +73,8 @@ async fn count_lost(views: &Views) -> Infallible {
     std::future::pending().await
 }
 
-/// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the start.
+/// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the
+/// start.
 async fn checked(config: &RelayOptions, control: SharedControl) -> Result<(), Failure> {
     let preflight = Preflight::make(config, &control).await;
     for (end, check) in preflight.checks() {
@@ -125,7 +126,8 @@ async fn pipeline(
     }
 }
 
-/// Returns the result of a stop. The stream or the subjects may be changed before the next start only if everything is confirmed.
+/// Returns the result of a stop. The stream or the subjects may be changed before the next start only if everything is
+/// confirmed.
 fn confirmed(stopped: Stopped, views: &Views) -> Result<(), Failure> {
     let status = views.snapshot();
     if stopped.drained {

@@ -7,7 +7,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::replay::{self, Commit, Plan};
-use waljet_relay::replay::{Asked, From};
+use waljet_relay::replay::{From, ReplayRequest};
 
 use super::{Global, time, until_stopped};
 use crate::progress::Terminal;
@@ -79,7 +79,7 @@ enum Origin {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let asked = Asked {
+    let asked = ReplayRequest {
         from_lsn: args.from_lsn,
         to_lsn: args.to_lsn,
         since: args.since,

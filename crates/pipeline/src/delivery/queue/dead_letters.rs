@@ -16,7 +16,7 @@ use crate::message::compose::Composer;
 use crate::retry::Backoff;
 use crate::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, FailureLog, IdDigest, KnownDeadLetters, Outcome,
-    PublisherMode, StreamMark,
+    PipelineOptions, PublisherMode, StreamMark,
 };
 
 /// How often to read the decisions of operators while there are dead letters. If reading takes longer, the pause is as long as the
@@ -99,18 +99,18 @@ pub(crate) enum Handling {
 }
 
 impl DeadLetterTracker {
-    pub(crate) fn new(options: DeadLetterOptions, composer: Composer, backoff: Backoff) -> Self {
+    pub(crate) fn new(options: &PipelineOptions, seed: u64) -> Self {
         let now = Instant::now();
         Self {
-            open: OpenLetters::new(options.order),
-            options,
-            composer,
+            open: OpenLetters::new(options.dead_letters.order),
+            options: options.dead_letters,
+            composer: Composer::new(&options.outbox, options.route.clone(), options.headers.clone()),
             known: KnownDeadLetters::default(),
             rows_to_come: HashSet::new(),
             keys_ahead: HashMap::new(),
             handovers: 0,
             in_transit: InTransit::default(),
-            backoff,
+            backoff: Backoff::new(options.retry, seed),
             not_before: now,
             last_kind: 2,
             read_at: now,
@@ -195,12 +195,12 @@ impl DeadLetterTracker {
 
     fn next_put(&mut self) -> Option<Job> {
         let mut room = MAX_BYTES;
-        let fits = |dead_letter: &&DeadLetter| {
-            let fits = room > 0;
+        let has_room = |dead_letter: &&DeadLetter| {
+            let has_room = room > 0;
             room = room.saturating_sub(dead_letter.event.size());
-            fits
+            has_room
         };
-        let most = self.in_transit.to_store.1.iter().take(MAX_DEAD_LETTERS).take_while(fits).count();
+        let most = self.in_transit.to_store.1.iter().take(MAX_DEAD_LETTERS).take_while(has_room).count();
         let next = || {
             Job::Put(
                 self.in_transit.to_store.0.drain(..most).collect(),
@@ -335,9 +335,7 @@ mod tests {
 
     #[tokio::test]
     async fn dead_letters_are_released_even_if_many_new_ones_arrive() {
-        let options = options();
-        let composer = Composer::new(&options.outbox, options.route, options.headers);
-        let mut dead_letters = DeadLetterTracker::new(options.dead_letters, composer, Backoff::new(options.retry, 1));
+        let mut dead_letters = DeadLetterTracker::new(&options(), 1);
         let dead_letter = |number, state| OpenDeadLetter {
             number,
             key: Some(OrderingKey::of("order", "1")),

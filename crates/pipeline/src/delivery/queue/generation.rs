@@ -7,7 +7,7 @@ use super::in_flight::InFlight;
 use crate::delivery::grouping::{Grouping, Readiness, View};
 use crate::delivery::keys::Keys;
 use crate::delivery::window::Window;
-use crate::{Missing, Opened, Placement, PublisherMode, Stored};
+use crate::{Missing, Opened, Placement, PublisherMode, StoredIds};
 
 /// The state of the lane since the stream was last opened. Between two generations, the old state stays.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct Generation {
     /// The maximum number of unacknowledged messages.
     max_in_flight: usize,
     /// Which events the stream held at the start.
-    pub(crate) stored: Stored,
+    pub(crate) stored: StoredIds,
     /// Which information about its past the stream no longer has.
     pub(super) missing: Option<Missing>,
     /// The stream's last sequence at the start: everything that was stored up to there is known.
@@ -61,7 +61,7 @@ impl Generation {
         Self {
             mode: PublisherMode::Serial,
             max_in_flight: 0,
-            stored: Stored::default(),
+            stored: StoredIds::default(),
             missing: None,
             opened_at: 0,
             cursor: 0,
@@ -80,7 +80,7 @@ impl Generation {
     pub(super) fn new(opened: Opened, checkpoint: Option<Lsn>, window: &Window) -> Self {
         let Opened { mode, stored, last_sequence, read_back, max_in_flight, max_batch, .. } = opened;
         let max_in_flight = max_in_flight.max(1);
-        let mut stored = Stored { before: checkpoint, ..stored };
+        let mut stored = StoredIds { before: checkpoint, ..stored };
         for entry in (window.front()..window.end()).filter_map(|number| window.get(number)) {
             if entry.done {
                 stored.take(entry);
@@ -120,7 +120,7 @@ impl Generation {
         if let Some(number) = self.held.take().or_else(|| self.keys.next_ready()) {
             return Some(number);
         }
-        // Stored entries leave the window together with the one before them.
+        // StoredIds entries leave the window together with the one before them.
         self.cursor = self.cursor.max(window.front());
         while let Some(entry) = window.get(self.cursor) {
             let number = self.cursor;

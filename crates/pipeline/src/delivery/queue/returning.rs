@@ -101,7 +101,8 @@ impl Queue {
         let DeadLetterTracker { open, in_transit, rows_to_come, keys_ahead, .. } = &mut self.dead_letters;
         keys_ahead.clear();
         for (letter, (place, id)) in letters.iter().zip(events) {
-            // A row or message with such an id is taken for the other event, so it never shows where the dead letter is.
+            // A row or message with such an id is taken for the other event, so it never shows where the dead letter
+            // is.
             let id = id.filter(|_| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name());
             in_transit.to_compare.add(letter.number, *place, id);
             keys_ahead.extend(id.filter(|id| rows_to_come.contains(id)).zip(letter.key));

@@ -1,6 +1,6 @@
 //! What holds for every pattern. The fuzz target `patterns` calls [`check`], too.
 
-use super::pattern::fits;
+use super::pattern::matches_pattern;
 
 /// [`fits`] takes the first place for each part of the pattern. It must agree with a table that tries all places.
 pub(super) fn check(pattern: &str, text: &str) -> bool {
@@ -14,7 +14,7 @@ pub(super) fn check(pattern: &str, text: &str) -> bool {
         }
         matched = next;
     }
-    assert_eq!(fits(pattern, text), matched[letters.len()], "{pattern:?} {text:?}");
+    assert_eq!(matches_pattern(pattern, text), matched[letters.len()], "{pattern:?} {text:?}");
     matched[letters.len()]
 }
 

@@ -1,0 +1,111 @@
+//! Gaps between the checkpoint and the slot or the publication, and the form in which a checkpoint stores a gap.
+
+use waljet_event::{History, Lsn, headers};
+use waljet_fault::{Code, Fault};
+
+use crate::Checkpoint;
+use crate::error::{GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, SLOT_MOVED};
+
+/// The relay's slot, as a query shows it.
+#[derive(Clone, Copy, Debug)]
+pub struct SlotView<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// The history of its server.
+    pub history: History,
+    /// Its position, if it exists. It must be read before the checkpoint: a relay stores a position first.
+    pub confirmed: Option<Lsn>,
+    /// The present settings of the publication, if they are known.
+    pub publication: Option<&'a str>,
+}
+
+/// Finds a gap without reading the slot. `own_wal` is that of the [store](crate::Checkpoints::own_wal).
+#[must_use]
+pub fn at_slot(stored: &Checkpoint, own_wal: u64, slot: SlotView<'_>) -> Option<Fault> {
+    let (before, confirmed) = (stored.confirmed.history, stored.confirmed.lsn);
+    if slot.history.system_id != before.system_id {
+        return Some(other_cluster(before.system_id, slot.history.system_id));
+    }
+    // After a promotion the timeline's history decides, which a relay reads when it starts.
+    let moved = slot.confirmed.filter(|lsn| slot.history == before && lsn.bytes_since(confirmed) > own_wal);
+    let Some(moved) = moved else { return in_checkpoint(stored, slot.publication) };
+    let mut fault = slot_moved(slot.name, moved, confirmed);
+    add_time(&mut fault, stored);
+    Some(fault)
+}
+
+/// Returns a gap that was detected before, or that of a publication whose settings are not the stored ones.
+pub(crate) fn in_checkpoint(stored: &Checkpoint, publication: Option<&str>) -> Option<Fault> {
+    let has_changed = stored.publication.as_deref().zip(publication).is_some_and(|(before, now)| before != now);
+    stored.gap.as_deref().map(pending_gap).or_else(|| has_changed.then(|| publication_changed(stored.confirmed.lsn)))
+}
+
+/// Adds to the fault of a gap since when events may be missing.
+pub fn add_time(fault: &mut Fault, stored: &Checkpoint) {
+    // The text of a stored gap must end with its code.
+    if let Some(at) = headers::commit_time(stored.at).filter(|_| fault.code != GAP_PENDING) {
+        fault.message.push_str(&format!("; the last checkpoint is from {at}"));
+    }
+}
+
+/// Returns the stored form of a gap.
+pub(crate) fn text(what: &str, code: Code) -> String {
+    format!("{what} [{code}]")
+}
+
+/// Returns whether a stored gap, or the message of its [fault](pending_gap), has this code.
+pub(crate) fn has_code(text: &str, code: Code) -> bool {
+    text.strip_suffix(']').and_then(|text| text.strip_suffix(code.name())).is_some_and(|text| text.ends_with('['))
+}
+
+/// Creates the fault for a gap that was detected before and is not accepted.
+#[must_use]
+pub fn pending_gap(text: &str) -> Fault {
+    Fault::new(GAP_PENDING, format!("a gap was detected before: {text}")).hint(
+        "waljet run --catch-up publishes from the table what the stream lacks; \
+         waljet run --accept-gap continues without it",
+    )
+}
+
+/// Creates the fault of a server that may have skipped rows past a position because the publication was changed.
+pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
+    let what = format!(
+        "the publication was changed: rows that were committed after {confirmed} may have been skipped by the server"
+    );
+    Fault::new(PUBLICATION_CHANGED, what)
+        .hint("waljet run publishes from the table what is missing; waljet run --accept-gap continues without it")
+}
+
+/// Creates the fault for a slot whose position is after the one that its relay confirmed.
+#[must_use]
+pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
+    let message = format!(
+        "slot {slot:?} is at {found}, but its relay confirmed only {confirmed}: another program read or moved the \
+         slot, or it was created again; events between these positions may not be published"
+    );
+    Fault::new(SLOT_MOVED, message).hint(
+        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
+         from the table: waljet run --catch-up; or compare the table with the stream yourself and continue: \
+         waljet run --accept-gap",
+    )
+}
+
+/// Creates the fault for an address that now leads to another cluster.
+#[must_use]
+pub fn other_cluster(before: u64, now: u64) -> Fault {
+    let message = format!("expected the cluster of system identifier {before}, found {now}");
+    Fault::new(OTHER_CLUSTER, message)
+        .hint("correct postgres.url, or find out why the database was replaced; then continue: waljet run --accept-gap")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_gap_is_identified_by_its_code() {
+        let gap = text("what", PUBLICATION_CHANGED);
+        assert!(has_code(&gap, PUBLICATION_CHANGED) && !has_code(&gap, GAP_PENDING));
+        assert!(has_code(&pending_gap(&gap).message, PUBLICATION_CHANGED));
+    }
+}

@@ -1,0 +1,133 @@
+//! Decides when a relay begins a catch-up, and when it tries one again.
+
+use waljet_fault::{Action, Code, Fault};
+
+use crate::error::{
+    CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, POLL_ROWS, POLL_START, PUBLICATION_CHANGED,
+    PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK,
+    WAL_BEHIND, WAL_REMOVED,
+};
+use crate::gap;
+
+/// The gaps that a recovery closes: the missing events are in the tables, or still in the slot.
+const CLOSABLE: [Code; 13] = [
+    POLL_START,
+    POLL_ROWS,
+    SLOT_MISSING,
+    SLOT_INVALIDATED,
+    SLOT_MOVED,
+    WAL_REMOVED,
+    WAL_BEHIND,
+    DATABASE_CHANGED,
+    STREAM_AHEAD,
+    STREAM_WENT_BACK,
+    PUBLICATION_MISSING,
+    PUBLICATION_CHANGED,
+    CATCH_UP,
+];
+
+/// Which gaps are closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy {
+    /// All gaps that a recovery can close.
+    Any,
+    /// Only gaps of the publication, for which no slot is dropped. An operator who repairs the publication has
+    /// confirmed that its rows must be published.
+    Publication,
+}
+
+/// Returns whether a recovery closes all of these gaps under a policy.
+fn closes(faults: &[Fault], policy: Policy) -> bool {
+    let codes = if policy == Policy::Any { &CLOSABLE[..] } else { &[PUBLICATION_CHANGED][..] };
+    let closable = |fault: &Fault| {
+        let noted = |code: &Code| gap::has_code(&fault.message, *code);
+        codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(noted)
+    };
+    !faults.is_empty() && faults.iter().all(|fault| fault.action == Action::Gap && closable(fault))
+}
+
+/// The catch-ups of one process.
+#[derive(Debug)]
+pub struct CatchUps {
+    policy: Policy,
+    accepts_copy: bool,
+    /// The gap of the last catch-up, unless another relay did that one.
+    last: Vec<String>,
+}
+
+/// What follows a catch-up that failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextStep {
+    /// It starts again.
+    Repeat,
+    /// Another relay catches up, or has done so. This one starts as usual.
+    StandBy,
+    /// Only a person can close the gap.
+    GiveUp,
+}
+
+impl CatchUps {
+    /// Begins without any.
+    #[must_use]
+    pub fn new(policy: Policy) -> Self {
+        Self { policy, accepts_copy: false, last: Vec::new() }
+    }
+
+    /// Also catches up a polled database that was copied to another cluster. An operator must ask for that each time:
+    /// a copy for tests must not publish to the stream of the original by itself.
+    #[must_use]
+    pub fn accepting_copy(self) -> Self {
+        Self { accepts_copy: true, ..self }
+    }
+
+    /// Returns whether a catch-up begins after a relay has ended with these faults. If the last one was for the same
+    /// gap, it has not helped, and more would be an endless loop.
+    pub fn begins(&mut self, faults: &[Fault]) -> bool {
+        let is_copy = self.accepts_copy && faults.iter().any(|fault| fault.code == OTHER_CLUSTER);
+        let before = std::mem::replace(&mut self.last, faults.iter().map(Fault::summary).collect());
+        (is_copy || closes(faults, self.policy)) && before != self.last
+    }
+
+    /// Decides about a catch-up that has ended with these faults.
+    pub fn failed(&mut self, faults: &[Fault]) -> NextStep {
+        if faults.iter().any(|fault| fault.code == SLOT_ACTIVE) {
+            self.last.clear();
+            return NextStep::StandBy;
+        }
+        let may_pass =
+            |fault: &Fault| fault.action == Action::Retry || fault.code == CATCH_UP && fault.action == Action::Gap;
+        if !faults.is_empty() && faults.iter().all(may_pass) { NextStep::Repeat } else { NextStep::GiveUp }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pending_gap;
+
+    #[test]
+    fn the_same_gap_is_closed_again_only_after_another_relay_has_tried() {
+        let (mut catch_ups, gap) = (CatchUps::new(Policy::Any), [Fault::new(SLOT_MOVED, "what")]);
+        assert!(catch_ups.begins(&gap));
+        let codes = [CATCH_UP, WAL_REMOVED, SLOT_ACTIVE];
+        let steps = codes.map(|code| catch_ups.failed(&[Fault::new(code, "why")]));
+        assert_eq!(steps, [NextStep::Repeat, NextStep::GiveUp, NextStep::StandBy]);
+        assert!(catch_ups.begins(&gap) && !catch_ups.begins(&gap));
+    }
+
+    #[test]
+    fn only_a_gap_whose_rows_still_exist_is_closed() {
+        let gap = |code| Fault::acting(code, Action::Gap, "what");
+        assert!(closes(&[gap(SLOT_MISSING)], Policy::Any) && closes(&[gap(SLOT_MOVED), gap(WAL_REMOVED)], Policy::Any));
+        assert!(closes(&[gap(STREAM_WENT_BACK)], Policy::Any) && closes(&[gap(DATABASE_CHANGED)], Policy::Any));
+        assert!(!closes(&[], Policy::Any) && !closes(&[gap(SLOT_MOVED), gap(OTHER_CLUSTER)], Policy::Any));
+        // A slot that was never read from is missing, and init makes it.
+        assert!(!closes(&[Fault::new(SLOT_MISSING, "what")], Policy::Any));
+        assert!(closes(&[pending_gap("slot \"w\" was moved [slot-moved]")], Policy::Any));
+        let publication = [gap(PUBLICATION_CHANGED), pending_gap("rows may be missing [publication-changed]")];
+        assert!(closes(&publication, Policy::Publication) && closes(&publication, Policy::Any));
+        assert!(!closes(&[gap(SLOT_MISSING)], Policy::Publication));
+        assert!(!closes(&[gap(PUBLICATION_CHANGED), gap(SLOT_MOVED)], Policy::Publication));
+        assert!(!closes(&[pending_gap("another cluster [other-cluster]")], Policy::Any));
+    }
+}
