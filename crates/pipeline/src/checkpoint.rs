@@ -9,7 +9,7 @@ use std::future::{Future, ready};
 use waljet_event::Timestamp;
 use waljet_fault::{Code, Fault};
 
-use crate::{Confirmed, LastCommit, StreamMark, Visible, gap};
+use crate::{Confirmed, LastCommit, StreamMark, Visible, gap_text};
 
 /// Up to which position all events are stored, and in which stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Checkpoint {
     /// Returns whether it has a gap with this code.
     #[must_use]
     pub fn has_gap(&self, code: Code) -> bool {
-        self.gap.as_deref().is_some_and(|text| gap::has_code(text, code))
+        self.gap.as_deref().is_some_and(|text| gap_text::has_code(text, code))
     }
 }
 
@@ -67,7 +67,7 @@ impl Replace {
     pub fn permits(self, stored: &Checkpoint, new: &Checkpoint) -> Result<bool, Fault> {
         match (self, &stored.gap, &new.gap) {
             (Self::Anything, ..) => Ok(true),
-            (Self::Earlier, Some(text), None) => Err(gap::pending_gap(text)),
+            (Self::Earlier, Some(text), None) => Err(gap_text::pending_gap(text)),
             (Self::Earlier, ..) => Ok(new.confirmed.follows(stored.confirmed)),
         }
     }

@@ -1,10 +1,10 @@
-//! Gaps between the checkpoint and the slot or the publication, and the form in which a checkpoint stores a gap.
+//! Gaps between the checkpoint and the slot or the publication.
 
 use waljet_event::{History, Lsn, headers};
-use waljet_fault::{Code, Fault};
+use waljet_fault::Fault;
 
-use crate::Checkpoint;
 use crate::error::{GAP_PENDING, OTHER_CLUSTER, PUBLICATION_CHANGED, SLOT_MOVED};
+use crate::{Checkpoint, pending_gap};
 
 /// The relay's slot, as a query shows it.
 #[derive(Clone, Copy, Debug)]
@@ -48,25 +48,6 @@ pub fn add_time(fault: &mut Fault, stored: &Checkpoint) {
     }
 }
 
-/// Returns the stored form of a gap.
-pub(crate) fn text(what: &str, code: Code) -> String {
-    format!("{what} [{code}]")
-}
-
-/// Returns whether a stored gap, or the message of its [fault](pending_gap), has this code.
-pub(crate) fn has_code(text: &str, code: Code) -> bool {
-    text.strip_suffix(']').and_then(|text| text.strip_suffix(code.name())).is_some_and(|text| text.ends_with('['))
-}
-
-/// Creates the fault for a gap that was detected before and is not accepted.
-#[must_use]
-pub fn pending_gap(text: &str) -> Fault {
-    Fault::new(GAP_PENDING, format!("a gap was detected before: {text}")).hint(
-        "waljet run --catch-up publishes from the table what the stream lacks; \
-         waljet run --accept-gap continues without it",
-    )
-}
-
 /// Creates the fault of a server that may have skipped rows past a position because the publication was changed.
 pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
     let what = format!(
@@ -96,16 +77,4 @@ pub fn other_cluster(before: u64, now: u64) -> Fault {
     let message = format!("expected the cluster of system identifier {before}, found {now}");
     Fault::new(OTHER_CLUSTER, message)
         .hint("correct postgres.url, or find out why the database was replaced; then continue: waljet run --accept-gap")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stored_gap_is_identified_by_its_code() {
-        let gap = text("what", PUBLICATION_CHANGED);
-        assert!(has_code(&gap, PUBLICATION_CHANGED) && !has_code(&gap, GAP_PENDING));
-        assert!(has_code(&pending_gap(&gap).message, PUBLICATION_CHANGED));
-    }
 }

@@ -36,6 +36,7 @@ pub mod dead_letter;
 mod delivery;
 pub mod error;
 pub mod gap;
+mod gap_text;
 mod id_digest;
 pub mod identity;
 mod message;
@@ -69,7 +70,7 @@ pub use delivery::republish::{Places, Republish, Selection, Survey, SurveyedEven
 pub use delivery::run::{Pipeline, PipelineParts, Stopped};
 pub use delivery::transaction::{Assembler, Operation, RefusedEvent, Step};
 pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
-pub use gap::pending_gap;
+pub use gap_text::pending_gap;
 pub use id_digest::IdDigest;
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::compose::{MessageOptions, preview, samples};

@@ -39,7 +39,7 @@ use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
 use crate::{
     BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, Identity, LastCommit, Replace, StreamMark,
-    Visible, gap,
+    Visible, gap, gap_text,
 };
 
 /// What a recovery finds at its start.
@@ -265,7 +265,7 @@ impl Recovery {
             // The operator has decided about this loss. A repeated recovery must be able to tell it from another one.
             stream: if stream_lost { stream.clone() } else { held.stream.clone() },
             visible: known.clone(),
-            gap: Some(gap::text(&format!("{UNFINISHED}{reason} was not finished"), code)),
+            gap: Some(gap_text::of(&format!("{UNFINISHED}{reason} was not finished"), code)),
             ..held
         };
         site.store().save(&pending, Replace::Anything).await?;

@@ -24,7 +24,6 @@ pub mod error;
 pub mod gap;
 mod metrics;
 pub mod new_slot;
-mod notify;
 mod options;
 pub mod preflight;
 pub mod process_state;

@@ -2,6 +2,7 @@
 //! and begins again.
 
 mod catching_up;
+mod notify;
 mod publishing;
 
 use std::convert::Infallible;
@@ -14,11 +15,11 @@ use waljet_pipeline::beats;
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::{CatchUps, Policy};
 
+use crate::RelayOptions;
 use crate::assemble::{Gap, Views, assemble};
 use crate::drive::Ended;
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;
-use crate::{RelayOptions, notify};
 
 /// What the operator has asked for at the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -28,7 +28,7 @@ pub(crate) use self::state::{Progress, resume};
 use crate::error::{CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD};
 use crate::{
     Backoff, Checkpoint, Checkpoints, Confirmed, Horizon, LastCommit, Monitor, PipelineOptions, Replace, RetryOptions,
-    checkpoint, gap,
+    checkpoint, gap_text,
 };
 
 /// How long the last save before the end may take.
@@ -126,7 +126,7 @@ impl<C: Checkpoints> Keeper<C> {
         let present = if went_back { self.store.load().await.ok().flatten() } else { None };
         let known = || if went_back { self.lock().saved().cloned() } else { self.lock().latest() };
         let Some(checkpoint) = present.or_else(known).filter(|known| !is_stored && known.gap.is_none()) else { return };
-        let checkpoint = Checkpoint { gap: Some(gap::text(&fault.summary(), fault.code)), ..checkpoint };
+        let checkpoint = Checkpoint { gap: Some(gap_text::of(&fault.summary(), fault.code)), ..checkpoint };
         match in_time(self.store.save(&checkpoint, Replace::Earlier)).await {
             Ok(()) => self.lock().gap = Gap::Stored,
             Err(error) => warn!(code = %CHECKPOINT_UNSAVED, error, "the gap was not stored in the checkpoint"),

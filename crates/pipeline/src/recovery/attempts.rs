@@ -7,7 +7,7 @@ use crate::error::{
     PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK,
     WAL_BEHIND, WAL_REMOVED,
 };
-use crate::gap;
+use crate::gap_text;
 
 /// The gaps that a recovery closes: the missing events are in the tables, or still in the slot.
 const CLOSABLE: [Code; 13] = [
@@ -40,7 +40,7 @@ pub enum Policy {
 fn closes(faults: &[Fault], policy: Policy) -> bool {
     let codes = if policy == Policy::Any { &CLOSABLE[..] } else { &[PUBLICATION_CHANGED][..] };
     let closable = |fault: &Fault| {
-        let noted = |code: &Code| gap::has_code(&fault.message, *code);
+        let noted = |code: &Code| gap_text::has_code(&fault.message, *code);
         codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(noted)
     };
     !faults.is_empty() && faults.iter().all(|fault| fault.action == Action::Gap && closable(fault))

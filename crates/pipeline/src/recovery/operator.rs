@@ -4,7 +4,7 @@ use waljet_event::{Lsn, Timestamp};
 
 use crate::error::{DATABASE_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
-use crate::{Checkpoint, Confirmed, LastCommit, gap};
+use crate::{Checkpoint, Confirmed, LastCommit, gap_text};
 
 /// The slot was created at a position. If that is not past the checkpoint, the database has gone back, and a gap is stored: later, this
 /// slot would look like the old one, which has all rows since the restore.
@@ -17,7 +17,7 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
         confirmed: Confirmed { lsn: Lsn::ZERO, ..slot },
         last_commit: None,
         visible: None,
-        gap: Some(gap::text("the slot was created after the database went back", DATABASE_CHANGED)),
+        gap: Some(gap_text::of("the slot was created after the database went back", DATABASE_CHANGED)),
         ..stored
     })
 }
@@ -27,7 +27,7 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
 #[must_use]
 pub fn after_lost_checkpoint(slot: Confirmed, at: Timestamp) -> Checkpoint {
     let what = "events were read from the slot, but the broker has neither a checkpoint nor one of these events";
-    let gap = Some(gap::text(what, STREAM_WENT_BACK));
+    let gap = Some(gap_text::of(what, STREAM_WENT_BACK));
     Checkpoint { last_commit: Some(LastCommit::NONE), gap, ..Checkpoint::new(slot, at) }
 }
 

@@ -9,7 +9,7 @@ use crate::error::{
     SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK, WAL_BEHIND,
 };
 use crate::stream_mark::stream_went_back;
-use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap};
+use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap, gap_text};
 
 /// The beginning of the stored gap while a recovery may have published something.
 pub(super) const UNFINISHED: &str = "a catch-up from the outbox tables";
@@ -191,7 +191,7 @@ fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u6
 /// Returns whether the check of the rows may show that a gap from an earlier run has no missing events. This is not possible after an
 /// unfinished recovery, because its events have other positions in the stream than the slot's; nor after WAL that cannot be decoded.
 fn may_be_nothing(text: &str) -> bool {
-    !text.starts_with("a catch-up") && !gap::has_code(text, PUBLICATION_MISSING)
+    !text.starts_with("a catch-up") && !gap_text::has_code(text, PUBLICATION_MISSING)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::service::RelayHandle;
+use super::RelayHandle;
 
 /// The longest pause between two reports, so that `systemctl status` is up to date.
 const PAUSE: Duration = Duration::from_secs(5);
