@@ -2,21 +2,25 @@
 
 use std::fmt;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
 
+use crate::database::Abandoned;
 use crate::delivery::Events;
 use crate::error::{Error, SETTINGS};
 use crate::keeper::Keeper;
 use crate::nats::Nats;
 use crate::process::Handlers;
 use crate::rules::{Limits, Retries};
-use crate::service::Service;
+use crate::service::{Service, Start};
 use crate::sql::Pool;
+use crate::worker::{Declarer, Worker};
 
 /// The most events that are processed at the same time. Each needs a connection to the database.
 const MOST_LANES: usize = 1000;
@@ -32,7 +36,7 @@ const LONGEST_NAME: usize = 200;
 /// The server cannot be reached, or refuses the login.
 pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<Consumer<P>, Error> {
     let requests = nats.into().connect().await?;
-    let retries = Retries { in_memory: Duration::from_secs(30), attempts: 15 };
+    let retries = Retries::default();
     Ok(Consumer {
         requests,
         pool,
@@ -40,6 +44,7 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
         name: String::new(),
         stream: None,
         subjects: Vec::new(),
+        types: Vec::new(),
         limits: Limits::new(16, retries),
         only_new: false,
         replays: Vec::new(),
@@ -48,7 +53,8 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
     })
 }
 
-/// A consumer that is being set up. It begins with [`run`](Self::run), [`call`](Self::call) or [`events`](Self::events).
+/// A consumer that is being set up. It begins with [`run`](Self::run), [`call`](Self::call) or
+/// [`events`](Self::events).
 #[must_use = "it begins with `run`, `call` or `events`"]
 pub struct Consumer<P> {
     requests: Requests,
@@ -57,6 +63,7 @@ pub struct Consumer<P> {
     name: String,
     stream: Option<String>,
     subjects: Vec<String>,
+    types: Vec<String>,
     limits: Limits,
     only_new: bool,
     replays: Vec<String>,
@@ -71,8 +78,8 @@ impl<P> fmt::Debug for Consumer<P> {
 }
 
 impl<P: Pool + Clone> Consumer<P> {
-    /// Names the consumer. Its position in the stream is kept in the database under this name. Of all processes with the same name, one
-    /// works and the others stand by.
+    /// Names the consumer. Its position in the stream is kept in the database under this name. Of all processes with
+    /// the same name, one works and the others stand by.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
@@ -86,20 +93,30 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
+    /// Makes this process one of the [workers](crate#many-processes) of `waljet dispatch`, for events of this type,
+    /// such as `order.created` or `order.*`. Call it again for more types.
+    ///
+    /// The dispatcher reads the stream then, so `subject`, `stream`, `replay` and `accept_gap` cannot be set.
+    pub fn worker_for(mut self, event_type: impl Into<String>) -> Self {
+        self.types.push(event_type.into());
+        self
+    }
+
     /// Names the stream. Without it, the one stream that has the subject is used.
     pub fn stream(mut self, stream: impl Into<String>) -> Self {
         self.stream = Some(stream.into());
         self
     }
 
-    /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. Each needs a connection
-    /// of the pool, and the consumer keeps one more for itself.
+    /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. Each needs a
+    /// connection of the pool, and the consumer keeps one more for itself.
     pub fn lanes(mut self, lanes: usize) -> Self {
         self.limits.lanes = lanes;
         self
     }
 
-    /// Begins with events that are stored from now on. Without it, a new consumer begins with the oldest event of the stream.
+    /// Begins with events that are stored from now on. Without it, a new consumer begins with the oldest event of the
+    /// stream.
     ///
     /// It has no meaning for a consumer that the database knows.
     pub fn only_new(mut self) -> Self {
@@ -107,14 +124,15 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets how long a failing event is tried in memory, 30 s unless set. Then it is stored in the database, and tried again from there after
-    /// pauses that begin with the same time and double.
+    /// Sets how long a failing event is tried in memory, 30 s unless set. Then it is stored in the database, and tried
+    /// again from there after pauses that begin with the same time and double.
     pub fn waits_after(mut self, time: Duration) -> Self {
         self.limits.retries.in_memory = time;
         self
     }
 
-    /// Sets how long a handler of `run` or `call` may take, 30 s unless set. Then it is cancelled, and the event is stored and tried again later.
+    /// Sets how long a handler of `run` or `call` may take, 30 s unless set. Then it is cancelled, and the event is
+    /// stored and tried again later.
     pub fn timeout(mut self, time: Duration) -> Self {
         self.timeout = time;
         self
@@ -126,7 +144,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Processes the copies that this run of `waljet replay` has made, as events of their own. All other copies are ignored.
+    /// Processes the copies that this run of `waljet replay` has made, as events of their own. All other copies are
+    /// ignored.
     pub fn replay(mut self, run: impl Into<String>) -> Self {
         self.replays.push(run.into());
         self
@@ -138,7 +157,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Stops when this future is ready: events that are being processed are finished, no others begin, and another process can take over at once.
+    /// Stops when this future is ready: events that are being processed are finished, no others begin, and another
+    /// process can take over at once.
     ///
     /// ```no_run
     /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
@@ -187,6 +207,16 @@ impl<P: Pool + Clone> Consumer<P> {
     /// A setting is missing, there is no such stream, or the database refuses what the crate needs.
     pub async fn events(self) -> Result<Events, Error> {
         self.check()?;
+        let (deliveries, receiver) = mpsc::channel(self.limits.lanes);
+        let stop = listen(self.stop);
+        if !self.types.is_empty() {
+            let (name, types, only_new, attempts) =
+                (self.name, self.types, self.only_new, self.limits.retries.attempts);
+            let declarer = Declarer { pool: Arc::new(self.pool), name, types, only_new, attempts };
+            let worker = Worker::declare(self.requests.client().clone(), declarer, self.timeout).await?;
+            let engine = tokio::spawn(worker.run(deliveries, stop).map(Ok));
+            return Ok(Events { deliveries: receiver, engine: Some(engine) });
+        }
         let mut subjects = self.subjects;
         if subjects.is_empty() {
             subjects.push(">".to_owned());
@@ -194,38 +224,29 @@ impl<P: Pool + Clone> Consumer<P> {
         let broker = Broker::find(self.requests, self.stream, subjects).await?;
         let keeper = Keeper::new(self.pool);
         keeper.prepare().await?;
-        let (deliveries, receiver) = mpsc::channel(self.limits.lanes);
-        let (stop, stopped) = watch::channel(false);
-        if let Some(wanted) = self.stop {
-            tokio::spawn(async move {
-                tokio::select! {
-                    () = wanted => drop(stop.send(true)),
-                    () = stop.closed() => {}
-                }
-            });
-        }
-        // Most shells do not export the variable.
-        let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
         let service = Service {
             name: self.name,
-            owner: format!("{}:{}", host.trim(), std::process::id()),
             limits: self.limits,
-            only_new: self.only_new,
+            start: if self.only_new { Start::New } else { Start::First },
+            abandoned: Abandoned::Old,
             replays: self.replays,
             accepted: self.accepted,
             keeper,
             broker,
-            deliveries,
-            stop: stopped,
+            stop,
         };
-        Ok(Events { deliveries: receiver, engine: Some(tokio::spawn(service.run())) })
+        Ok(Events { deliveries: receiver, engine: Some(tokio::spawn(service.run(deliveries))) })
     }
 
     fn check(&self) -> Result<(), Fault> {
         let name = self.name.len();
+        let names_stream = !self.subjects.is_empty() || self.stream.is_some();
+        let reads_stream = names_stream || !self.replays.is_empty() || !self.accepted.is_empty();
         let wrong = if name == 0 || name > LONGEST_NAME || self.name.contains('\0') {
             format!("the consumer's name has {name} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`")
-        } else if self.subjects.is_empty() && self.stream.is_none() {
+        } else if reads_stream && !self.types.is_empty() {
+            "a worker does not read the stream, expected none of `subject`, `stream`, `replay`, `accept_gap`".to_owned()
+        } else if !names_stream && self.types.is_empty() {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
         } else if !(1..=MOST_LANES).contains(&self.limits.lanes) {
             format!("`lanes` is {}, expected 1 to {MOST_LANES}", self.limits.lanes)
@@ -238,4 +259,18 @@ impl<P: Pool + Clone> Consumer<P> {
         };
         Err(Fault::new(SETTINGS, wrong))
     }
+}
+
+/// Returns what becomes true when the future is ready.
+fn listen(wanted: Option<BoxFuture<'static, ()>>) -> watch::Receiver<bool> {
+    let (stop, stopped) = watch::channel(false);
+    if let Some(wanted) = wanted {
+        tokio::spawn(async move {
+            tokio::select! {
+                () = wanted => drop(stop.send(true)),
+                () = stop.closed() => {}
+            }
+        });
+    }
+    stopped
 }

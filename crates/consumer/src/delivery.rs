@@ -11,12 +11,16 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use waljet_fault::Fault;
 
-use crate::database::{Begun, Owned, begin};
+use crate::database::{Claim, Owned, begin};
 use crate::error::{DATABASE, Error, TAKEN_OVER};
 use crate::event::Event;
 use crate::failure;
-use crate::rules::{Failure, Lease, Ticket};
-use crate::sql::Transaction;
+use crate::protocol::{self, Answer};
+use crate::rules::{Failure, Lease, Ticket, Time, Work};
+use crate::sql::{SqlError, Transaction};
+
+/// The longest reason that a worker sends, in characters.
+const LONGEST_REASON: usize = 1000;
 
 /// What became of an event.
 #[derive(Debug)]
@@ -31,12 +35,19 @@ pub(crate) enum Outcome {
 pub(crate) struct Ownership {
     pub(crate) owned: Owned,
     pub(crate) since: Instant,
-    pub(crate) lease: Mutex<Lease>,
-    /// It has room for each event that is processed.
-    pub(crate) outcomes: mpsc::Sender<(Ticket, Outcome)>,
+    lease: Mutex<Lease>,
 }
 
 impl Ownership {
+    pub(crate) fn new(owned: Owned, since: Instant) -> Self {
+        Self { owned, since, lease: Mutex::default() }
+    }
+
+    /// The database has confirmed what was sent at this time.
+    pub(crate) fn confirm(&self, sent: Time) {
+        self.lease.lock().unwrap_or_else(PoisonError::into_inner).confirm(sent);
+    }
+
     /// Returns whether no other process can be the owner yet.
     pub(crate) fn holds(&self) -> bool {
         self.lease.lock().unwrap_or_else(PoisonError::into_inner).holds(self.since.elapsed())
@@ -45,42 +56,69 @@ impl Ownership {
 
 /// An event that [`Events::next`] has returned.
 ///
-/// No later event of the same aggregate is returned before this one is [`done`](Self::done). If it is dropped, or [`failed`](Self::failed), it is
-/// returned again after a while.
+/// No later event of the same aggregate is returned before this one is [`done`](Self::done). If it is dropped, or
+/// [`failed`](Self::failed), it is returned again after a while.
 pub struct Delivery {
     event: Arc<Event>,
-    ticket: Ticket,
-    ownership: Arc<Ownership>,
+    origin: Origin,
     /// What is reported when this is dropped.
     outcome: Option<Outcome>,
 }
 
+/// Who has handed an event out. Each channel has room for all events that are processed.
+enum Origin {
+    /// This process, as the owner.
+    Owner { key: Arc<str>, ticket: Ticket, ownership: Arc<Ownership>, outcomes: mpsc::Sender<(Arc<str>, Outcome)> },
+    /// A dispatcher.
+    Dispatcher { task: String, ticket: String, is_claimed: bool, answers: mpsc::Sender<Answer> },
+}
+
 impl Delivery {
-    pub(crate) fn new(event: Arc<Event>, ticket: Ticket, ownership: Arc<Ownership>) -> Self {
+    pub(crate) fn of_owner(
+        work: Work<Event>,
+        ownership: Arc<Ownership>,
+        outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
+    ) -> Self {
+        Self::new(work.message, Origin::Owner { key: work.key, ticket: work.ticket, ownership, outcomes })
+    }
+
+    pub(crate) fn of_worker(event: Event, (task, ticket): (String, String), answers: mpsc::Sender<Answer>) -> Self {
+        Self::new(Arc::new(event), Origin::Dispatcher { task, ticket, is_claimed: false, answers })
+    }
+
+    fn new(event: Arc<Event>, origin: Origin) -> Self {
         // A service that cannot reach its database drops the event, too. So this does not count as an attempt at once.
         let outcome = Outcome::Failed(Failure::Server, "the service dropped the event".to_owned());
-        Self { event, ticket, ownership, outcome: Some(outcome) }
+        Self { event, origin, outcome: Some(outcome) }
     }
 
     /// Claims the event in the transaction that has its effect, as the first statement.
     ///
     /// Returns false if the event was processed before. Then there is nothing to do but to call [`done`](Self::done).
     ///
-    /// Call it outside of savepoints: if the effect alone is rolled back, the event counts as processed, and its effect is lost.
+    /// Call it outside of savepoints: if the effect alone is rolled back, the event counts as processed, and its effect
+    /// is lost.
     ///
     /// # Errors
     ///
-    /// Another process has taken over, or the database refused the statement. Roll back.
+    /// Another process has taken over, another worker has processed the event, or the database refused the statement.
+    /// Roll back.
     pub async fn begin(&mut self, tx: &mut dyn Transaction) -> Result<bool, Error> {
         self.claim(tx, None).await
     }
 
     /// With a limit, the server ends a statement or a pause of the transaction that takes longer.
     pub(crate) async fn claim(&mut self, tx: &mut dyn Transaction, limit: Option<Duration>) -> Result<bool, Error> {
-        match begin(tx, self.ownership.owned, self.ticket, limit).await {
-            Ok(Begun::New) => Ok(true),
-            Ok(Begun::Done) => Ok(false),
-            Ok(Begun::TakenOver) => {
+        let claim = match &mut self.origin {
+            Origin::Owner { ticket, ownership, .. } => begin(tx, ownership.owned, *ticket, limit).await,
+            Origin::Dispatcher { ticket, is_claimed, .. } => {
+                claim_ticket(tx, ticket).await.inspect(|claim| *is_claimed = *claim == Claim::New)
+            }
+        };
+        match claim {
+            Ok(Claim::New) => Ok(true),
+            Ok(Claim::Done) => Ok(false),
+            Ok(Claim::TakenOver) => {
                 self.outcome = Some(Outcome::TakenOver);
                 Err(Fault::new(TAKEN_OVER, "another process has become the owner of this consumer").into())
             }
@@ -93,14 +131,14 @@ impl Delivery {
 
     /// Reports that the transaction is committed. The next event of the aggregate can follow.
     ///
-    /// Do not call it if a statement of the transaction has failed. PostgreSQL then answers `COMMIT` with a rollback, and the drivers report
-    /// success.
+    /// Do not call it if a statement of the transaction has failed. PostgreSQL then answers `COMMIT` with a rollback,
+    /// and the drivers report success.
     pub fn done(mut self) {
         self.outcome = Some(Outcome::Succeeded);
     }
 
-    /// Reports why the event could not be processed. It is tried again later, and is a dead letter after many attempts, or at once after
-    /// [`Rejected`](crate::Rejected).
+    /// Reports why the event could not be processed. It is tried again later, and is a dead letter after many attempts,
+    /// or at once after [`Rejected`](crate::Rejected).
     ///
     /// Errors of the database's connection do not count as attempts.
     pub fn failed(self, error: impl Into<Box<dyn StdError + Send + Sync>>) {
@@ -115,17 +153,52 @@ impl Delivery {
         }
     }
 
-    /// Returns whether this process still is the owner for certain.
+    /// Returns whether no other process can have got the event yet, as far as this one can know.
     pub(crate) fn is_owned(&self) -> bool {
-        self.ownership.holds()
+        match &self.origin {
+            Origin::Owner { ownership, .. } => ownership.holds(),
+            Origin::Dispatcher { .. } => true,
+        }
     }
+}
+
+/// Claims the event of a worker's task.
+async fn claim_ticket(tx: &mut dyn Transaction, ticket: &str) -> Result<Claim, SqlError> {
+    match tx.rows("SELECT waljet.claim($1)::text", &[ticket.to_owned()]).await {
+        Ok(_) => Ok(Claim::New),
+        // The transaction has failed then, also if the event is done.
+        Err(error) if matches!(error.state.as_deref(), Some("WJ001" | "WJ002")) => Ok(Claim::TakenOver),
+        Err(error) => Err(error),
+    }
+}
+
+fn answer(task: String, outcome: Outcome, is_claimed: bool) -> Answer {
+    let (outcome, reason) = match outcome {
+        Outcome::Succeeded => (protocol::Outcome::Done, None),
+        Outcome::TakenOver => (protocol::Outcome::Returned, Some("the ticket was refused".to_owned())),
+        Outcome::Failed(failure, reason) => {
+            let outcome = match failure {
+                Failure::Event => protocol::Outcome::Failed,
+                Failure::Server if is_claimed => protocol::Outcome::Interrupted,
+                Failure::Server | Failure::Worker => protocol::Outcome::Returned,
+                Failure::TimedOut => protocol::Outcome::TimedOut,
+                Failure::Rejected => protocol::Outcome::Rejected,
+            };
+            (outcome, Some(reason.chars().take(LONGEST_REASON).collect()))
+        }
+    };
+    Answer { task, outcome, reason, sqlstate: None }
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        if let Some(outcome) = self.outcome.take() {
-            // It fails only if there is another owner by now, who needs no answer.
-            let _ = self.ownership.outcomes.try_send((self.ticket, outcome));
+        let Some(outcome) = self.outcome.take() else { return };
+        // It fails only if nobody needs the answer any more.
+        match &mut self.origin {
+            Origin::Owner { key, outcomes, .. } => drop(outcomes.try_send((key.clone(), outcome))),
+            Origin::Dispatcher { task, is_claimed, answers, .. } => {
+                drop(answers.try_send(answer(std::mem::take(task), outcome, *is_claimed)));
+            }
         }
     }
 }
@@ -156,7 +229,8 @@ pub struct Events {
 impl Events {
     /// Returns the next event that can be processed now: never two of one aggregate at once.
     ///
-    /// Returns `None` after [`stop_when`](crate::Consumer::stop_when). It can be dropped at any time without losing an event.
+    /// Returns `None` after [`stop_when`](crate::Consumer::stop_when). It can be dropped at any time without losing an
+    /// event.
     ///
     /// # Errors
     ///

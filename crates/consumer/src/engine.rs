@@ -1,47 +1,63 @@
 //! Stands by until it is the owner, then connects stream, rules and handlers.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
 use waljet_fault::Fault;
 use waljet_stream::Refused;
 
-use crate::database::{STAND_BY, Taken};
+use crate::database::{STAND_BY, Takeover};
+use crate::delivery::{Delivery, Ownership};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
+use crate::event::Event;
 use crate::keeper::{Job, Reply};
-use crate::rules::Position;
+use crate::outlet::{LocalHandlers, Outlet};
 use crate::rules::gap::{Gap, Seen, can_begin};
-use crate::service::{Service, stopped};
+use crate::rules::{Flow, Position};
+use crate::service::{Service, Start, stopped};
 use crate::session::{End, Session};
 
 /// The pause after the broker gave no answer.
 const AGAIN: Duration = Duration::from_secs(1);
 
+/// Why an owner cannot continue.
+#[derive(Debug)]
+pub(crate) struct Halt {
+    pub(crate) fault: Fault,
+    /// The id with which the gap can be accepted.
+    pub(crate) gap: Option<String>,
+}
+
+impl From<Fault> for Halt {
+    fn from(fault: Fault) -> Self {
+        Self { fault, gap: None }
+    }
+}
+
 impl Service {
-    /// Runs until the service stops, or the consumer cannot continue.
-    pub(crate) async fn run(mut self) -> Result<(), Fault> {
+    /// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
+    pub(crate) async fn run(mut self, deliveries: mpsc::Sender<Delivery>) -> Result<(), Fault> {
         let mut may_add = true;
         loop {
-            let (since, taken) = {
-                let mut stop = self.stop.clone();
-                tokio::select! {
-                    taken = self.stand_by(may_add) => taken?,
-                    () = stopped(&mut stop) => return Ok(()),
-                    () = self.deliveries.closed() => return Ok(()),
-                }
+            let mut stop = self.stop.clone();
+            let (ownership, takeover) = tokio::select! {
+                takeover = self.stand_by(may_add, || ()) => takeover?,
+                () = stopped(&mut stop) => return Ok(()),
+                () = deliveries.closed() => return Ok(()),
             };
             may_add = false;
-            let owned = taken.owned;
-            tracing::info!(
-                consumer = self.name,
-                stream = self.broker.stream,
-                after = taken.position.sequence,
-                "owner of the consumer"
-            );
+            let owned = takeover.owned;
             let guard = Box::pin(self.keeper.guard(owned));
+            let own = async {
+                let Some((takeover, flow)) = self.open(takeover).await? else { return Ok(End::TakenOver) };
+                let handlers = LocalHandlers::new(deliveries.clone(), ownership.clone());
+                self.own(ownership, &takeover, flow, handlers).await
+            };
             let end = tokio::select! {
-                end = self.own(since, taken) => end,
+                end = own => end,
                 () = guard => Ok(End::TakenOver),
             };
             if let Ok(End::TakenOver) = end {
@@ -51,10 +67,15 @@ impl Service {
                 );
                 continue;
             }
-            // If it fails, the next owner only waits a little longer.
-            let release = self.keeper.clone().perform(Job::Release(owned));
-            let _ = tokio::time::timeout(AGAIN, release).await;
-            return end.map(drop);
+            self.release([Job::Release(owned)]).await;
+            return end.map(drop).map_err(|halt| halt.fault);
+        }
+    }
+
+    /// Does the last jobs of an owner. If one fails, the next owner only waits a little longer.
+    pub(crate) async fn release(&self, jobs: impl IntoIterator<Item = Job>) {
+        for job in jobs {
+            let _ = timeout(AGAIN, self.perform(job)).await;
         }
     }
 
@@ -63,34 +84,41 @@ impl Service {
     }
 
     /// Waits until nobody owns the consumer, and takes it.
-    async fn stand_by(&self, mut may_add: bool) -> Result<(Instant, Taken), Fault> {
+    pub(crate) async fn stand_by(
+        &self,
+        mut may_add: bool,
+        on_other_owner: impl Fn(),
+    ) -> Result<(Arc<Ownership>, Takeover), Fault> {
         let mut is_logged = false;
         loop {
             let since = Instant::now();
             match self.perform(Job::Look(self.name.clone())).await? {
-                Reply::Looked(Some(looked)) if looked.free => {
-                    let (owner, subjects) = (self.owner.clone(), self.broker.subjects.clone());
-                    let job = Job::TakeOver { consumer: looked.consumer, owner, subjects };
-                    if let Reply::Taken(Some(taken)) = self.perform(job).await? {
-                        return Ok((since, taken));
+                Reply::Listing(Some(listing)) if listing.free => {
+                    let (subjects, abandoned) = (self.broker.subjects.clone(), self.abandoned);
+                    let job = Job::TakeOver { consumer: listing.consumer, subjects, abandoned };
+                    if let Reply::Takeover(Some(takeover)) = self.perform(job).await? {
+                        let (stream, after) = (&self.broker.stream, takeover.position.sequence);
+                        tracing::info!(consumer = self.name, stream, after, "owner of the consumer");
+                        return Ok((Arc::new(Ownership::new(takeover.owned, since)), takeover));
                     }
                 }
-                Reply::Looked(None) if may_add => {
+                Reply::Listing(None) if may_add => {
                     self.add().await?;
                     may_add = false;
                     continue;
                 }
-                Reply::Looked(None) => {
+                Reply::Listing(None) => {
                     let what = format!("consumer {:?} was removed from the database", self.name);
                     return Err(Fault::new(REMOVED, what).hint(
                         "if you start it again, it is a new consumer and processes the events of the stream again",
                     ));
                 }
-                _ if !is_logged => {
-                    is_logged = true;
-                    tracing::info!(consumer = self.name, "another process is the owner, standing by");
+                _ => {
+                    on_other_owner();
+                    if !std::mem::replace(&mut is_logged, true) {
+                        tracing::info!(consumer = self.name, "another process is the owner, standing by");
+                    }
                 }
-                _ => {}
             }
             // It exists. If it is removed now, adding it again would repeat all effects.
             may_add = false;
@@ -101,7 +129,15 @@ impl Service {
     async fn add(&self) -> Result<(), Fault> {
         let seen = self.look(Position::default()).await?;
         let beginning = Position { sequence: seen.first - 1, stored_at: 0 };
-        let position = if self.only_new { seen.last } else { beginning };
+        let position = match self.start {
+            Start::First => beginning,
+            Start::New => seen.last,
+            Start::At(stored_at) => {
+                let time = Position { sequence: 0, stored_at };
+                let found = until_answered(&self.broker.stream, || self.broker.position_at(time)).await?;
+                if found.sequence > beginning.sequence { found } else { beginning }
+            }
+        };
         let (name, stream) = (self.name.clone(), self.broker.stream.clone());
         self.perform(Job::Add { name, stream, created: seen.created, position }).await.map(drop)
     }
@@ -111,38 +147,51 @@ impl Service {
         until_answered(&self.broker.stream, || self.broker.inspect(position)).await
     }
 
-    async fn own(&mut self, since: Instant, mut taken: Taken) -> Result<End, Fault> {
-        if taken.stream != self.broker.stream {
-            let (name, stream) = (&self.name, &taken.stream);
+    /// Checks that the stream continues at the position, and reads what is finished. `None` if there is another owner.
+    pub(crate) async fn open(&self, mut takeover: Takeover) -> Result<Option<(Takeover, Flow<Event>)>, Halt> {
+        if takeover.stream != self.broker.stream {
+            let (name, stream) = (&self.name, &takeover.stream);
             let what =
                 format!("consumer {name:?} reads stream {stream:?}, but its service names {:?}", self.broker.stream);
-            return Err(Fault::new(SETTINGS, what).hint("give the consumer of the other stream another name"));
+            return Err(Fault::new(SETTINGS, what).hint("give the consumer of the other stream another name").into());
         }
-        let seen = self.look(taken.position).await?;
-        if let Err(gap) = can_begin(taken.created, taken.position, &seen) {
-            let id = gap_id(gap, taken.position, seen.created);
+        let seen = self.look(takeover.position).await?;
+        if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
+            let id = gap_id(gap, takeover.position, seen.created);
             if !self.accepted.contains(&id) {
-                return Err(self.fault(gap, Some(&id)));
+                return Err(self.halt(gap, Some(id)));
             }
-            let position = until_answered(&self.broker.stream, || self.broker.position_at(taken.position)).await?;
+            let position = until_answered(&self.broker.stream, || self.broker.position_at(takeover.position)).await?;
             tracing::warn!(
                 consumer = self.name,
                 gap = id,
                 after = position.sequence,
                 "the gap was accepted, continuing after it"
             );
-            (taken.created, taken.position) = (seen.created, position);
-            if let Reply::NotOwner = self.perform(Job::MoveTo(taken.owned, taken.created, position)).await? {
-                return Ok(End::TakenOver);
+            (takeover.created, takeover.position) = (seen.created, position);
+            if let Reply::NotOwner = self.perform(Job::MoveTo(takeover.owned, takeover.created, position)).await? {
+                return Ok(None);
             }
         }
-        let Reply::Opened(opened) = self.perform(Job::Open(taken.owned, taken.position)).await? else {
-            return Ok(End::TakenOver);
+        let Reply::Opened(opened) = self.perform(Job::Open(takeover.owned, takeover.position)).await? else {
+            return Ok(None);
         };
-        match Session::new(self, since, &taken, opened).run(self).await? {
-            End::Gap(gap) => Err(self.fault(gap, None)),
+        Ok(Some((takeover, Flow::new(opened, self.limits))))
+    }
+
+    /// Gives the events to an outlet, for as long as this process is the owner.
+    pub(crate) async fn own(
+        &mut self,
+        ownership: Arc<Ownership>,
+        takeover: &Takeover,
+        flow: Flow<Event>,
+        outlet: impl Outlet,
+    ) -> Result<End, Halt> {
+        let session = Session::new(self, ownership, takeover, (flow, outlet));
+        match Box::pin(session.run(self)).await? {
+            End::Gap(gap) => Err(self.halt(gap, None)),
             End::Removed { from, to } => {
-                Err(self.fault(Gap::Expired { from, to }, Some(&removed_id(taken.created, to))))
+                Err(self.halt(Gap::Expired { from, to }, Some(removed_id(takeover.created, to))))
             }
             end => Ok(end),
         }
@@ -155,7 +204,7 @@ impl Service {
     }
 
     /// Reports a gap. It has an id only if the consumer's position is known to be affected.
-    fn fault(&self, gap: Gap, id: Option<&str>) -> Fault {
+    fn halt(&self, gap: Gap, id: Option<String>) -> Halt {
         let stream = &self.broker.stream;
         let (code, what) = match gap {
             Gap::Recreated => (STREAM_RECREATED, format!("stream {stream:?} was deleted and created again")),
@@ -168,7 +217,7 @@ impl Service {
                 ),
             ),
         };
-        let hint = match id {
+        let hint = match &id {
             Some(id) => format!(
                 "publish them again with `waljet replay`, and continue with `.accept_gap({id:?}).replay(\"RUN\")`"
             ),
@@ -177,7 +226,7 @@ impl Service {
         let hint = format!(
             "{hint}; an event that a replay or a catch-up publishes again has its effect again, after later events"
         );
-        Fault::new(code, format!("events may be missing: {what}")).hint(hint)
+        Halt { fault: Fault::new(code, format!("events may be missing: {what}")).hint(hint), gap: id }
     }
 }
 

@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use waljet_event::headers;
 use waljet_stream::{Message, StreamPosition};
 
-/// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for each other.
+use crate::protocol::EventHead;
+
+/// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for
+/// each other.
 const LONGEST_KEY: usize = 500;
 
 /// An event of the stream.
@@ -55,11 +58,27 @@ impl Event {
         move |message| (message.position, Self::new(message, &stream))
     }
 
+    /// Takes the event of a worker's task.
+    pub(crate) fn of_task(head: EventHead<'_>, payload: Bytes) -> Self {
+        let encode = |(name, value): (Cow<'_, str>, Cow<'_, str>)| (name.into(), headers::encoded(&value).into());
+        let id = match head.headers.get(headers::REPLAY) {
+            Some(run) => waljet_event::replayed_id(&head.id, run).into(),
+            None => head.id.into(),
+        };
+        Self { id, subject: head.subject.into(), headers: head.headers.into_iter().map(encode).collect(), payload }
+    }
+
+    /// Returns the headers with their values as they were sent.
+    pub(crate) fn sent_headers(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+        self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
     fn sent_header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has its own.
+    /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has
+    /// its own.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -96,6 +115,16 @@ impl Event {
         self.header(headers::EVENT_TYPE)
     }
 
+    /// Returns the type by which workers and targets select the event, such as `order.created`.
+    #[must_use]
+    pub fn full_type(&self) -> Cow<'_, str> {
+        let (Some(of), Some(what)) = (self.aggregate_type(), self.event_type()) else {
+            return self.subject.split_once('.').map_or(&*self.subject, |(_, rest)| rest).into();
+        };
+        let is_prefix = |(first, rest): (&str, &str)| first.eq_ignore_ascii_case(&of) && rest.starts_with('.');
+        if what.split_at_checked(of.len()).is_some_and(is_prefix) { what } else { [&*of, ".", &*what].concat().into() }
+    }
+
     /// Returns the tenant, if the event has one.
     #[must_use]
     pub fn tenant_id(&self) -> Option<Cow<'_, str>> {
@@ -127,6 +156,11 @@ impl Event {
     #[must_use]
     pub fn replay(&self) -> Option<Cow<'_, str>> {
         self.header(headers::REPLAY)
+    }
+
+    /// Returns when its transaction was committed, in microseconds since 2000.
+    pub(crate) fn commit_time(&self) -> Option<i64> {
+        self.sent_header(headers::COMMIT_TIME).and_then(headers::parse_commit_time).map(|time| time.0)
     }
 
     pub(crate) fn shared_id(&self) -> Arc<str> {

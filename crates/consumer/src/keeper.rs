@@ -1,5 +1,6 @@
 //! Does what the owner needs from the database, one thing after the other, however long the database is unavailable.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +9,12 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
 
-use crate::database::{Looked, Owned, Taken, add, look, prepare, take_over};
+use crate::database::{Abandoned, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, Takeover, add, look, prepare, take_over};
 use crate::error::DATABASE;
 use crate::event::Event;
 use crate::failure;
-use crate::rules::{Command, Loaded, Opened, Position};
+use crate::rules::dispatch::{Census, Declaration};
+use crate::rules::{Command, Loaded, Opened, Position, Ticket};
 use crate::sql::{Connection, Pool, SqlError};
 
 /// How long one thing may take. A server that needs longer does not answer.
@@ -20,9 +22,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between two tries.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 
-/// Each statement has to see what was committed before it, whatever the database's default is. If the connection is lost and the server does
-/// not notice, the locks of the transaction must not stay.
+/// Each statement has to see what was committed before it, whatever the database's default is. If the connection is
+/// lost and the server does not notice, the locks of the transaction must not stay.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'";
+/// A handler's transaction may have locked the row of an event. Waiting for it would hold back the heartbeat.
+const IMPATIENT: &str = "SET LOCAL lock_timeout = '100ms'; SAVEPOINT unchanged";
 /// The SQLSTATE of a statement that an administrator or a time limit has cancelled.
 const CANCELLED: &str = "57014";
 
@@ -39,8 +43,8 @@ pub(crate) enum Job {
     },
     TakeOver {
         consumer: i32,
-        owner: String,
         subjects: Vec<String>,
+        abandoned: Abandoned,
     },
     Open(Owned, Position),
     MoveTo(Owned, i64, Position),
@@ -48,31 +52,53 @@ pub(crate) enum Job {
         owned: Owned,
         from: Position,
         to: Position,
+        keep: Vec<u64>,
     },
     Command(Owned, Command<Event>),
     /// Look for stored events whose time has come; with `true`, also for those whose predecessor is gone.
     Due(Owned, bool),
     Release(Owned),
+    /// Become able to issue tickets, beginning at this position.
+    Issue(Owned, Position),
+    Declaration(Owned),
+    /// Find out which of these events are done.
+    Check(Owned, Vec<Ticket>),
+    /// End the transactions of the tasks up to `last` that are not `open`.
+    EndOthers {
+        issuer: Issuer,
+        open: Vec<u64>,
+        last: u64,
+    },
+    Report {
+        owned: Owned,
+        census: Census,
+        gap: Option<String>,
+    },
 }
 
 /// What came of it.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    Looked(Option<Looked>),
-    Taken(Option<Taken>),
+    Listing(Option<Listing>),
+    Takeover(Option<Takeover>),
     Opened(Opened),
     Settled(Position),
     Stored,
     Loaded(Arc<str>, Loaded<Event>),
     Due(Vec<Arc<str>>),
+    Issuer(Issuer),
+    Declaration(Declaration),
+    Committed(HashSet<Ticket>),
+    /// A row is locked, so nothing was changed. The job has to be done again.
+    Locked(Option<Box<Job>>),
     Done,
     /// The tables need a newer program.
     Refused(Box<Fault>),
     NotOwner,
 }
 
-/// Does jobs on a connection of its own. So busy handlers cannot hold back the heartbeat, and the end of this connection shows other processes
-/// that the owner is gone.
+/// Does jobs on a connection of its own. So busy handlers cannot hold back the heartbeat, and the end of this
+/// connection shows other processes that the owner is gone.
 #[derive(Clone)]
 pub(crate) struct Keeper {
     pool: Arc<dyn Pool>,
@@ -104,6 +130,7 @@ impl Keeper {
         let mut pause = PAUSES.0;
         loop {
             match self.perform_once(&job).await {
+                Ok(Reply::Locked(_)) => return Ok(Reply::Locked(Some(Box::new(job)))),
                 Ok(reply) => return Ok(reply),
                 Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
                     tracing::warn!(error = failure::text(&error), "the consumer's database is unavailable; retrying");
@@ -123,14 +150,16 @@ impl Keeper {
             let kept = self.connection.lock().await.take();
             let mut connection = match kept {
                 Some(connection) => connection,
-                // After a crash or a failover, the database may lack effects that this process counts as committed. Only the stored
-                // position is right then, and a new owner begins there.
+                // After a crash or a failover, the database may lack effects that this process counts as committed.
+                // Only the stored position is right then, and a new owner begins there.
                 None if job.owned().is_some() && !matches!(job, Job::Release(_)) => return Ok(Reply::NotOwner),
                 None => self.pool.dedicated().await?,
             };
-            connection.rows(BEGIN, &[]).await?;
-            let reply = perform(&mut *connection, job).await?;
-            connection.rows("COMMIT", &[]).await?;
+            let reply = if job.only_reads() {
+                perform(&mut *connection, job).await?
+            } else {
+                in_transaction(&mut *connection, job).await?
+            };
             *self.connection.lock().await = Some(connection);
             Ok(reply)
         };
@@ -154,31 +183,62 @@ impl Job {
             | Self::Settle { owned, .. }
             | Self::Command(owned, _)
             | Self::Due(owned, _)
-            | Self::Release(owned) => Some(*owned),
+            | Self::Release(owned)
+            | Self::Issue(owned, _)
+            | Self::Declaration(owned)
+            | Self::Check(owned, _)
+            | Self::EndOthers { issuer: Issuer { owned, .. }, .. }
+            | Self::Report { owned, .. } => Some(*owned),
         }
+    }
+
+    /// Returns whether it needs no transaction. What a former owner reads does no harm: none of its claims succeeds.
+    fn only_reads(&self) -> bool {
+        matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..) | Self::Command(_, Command::Load(_)))
     }
 }
 
+async fn in_transaction(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
+    tx.rows(BEGIN, &[]).await?;
+    let is_owner = match job.owned() {
+        Some(owned) => owned.lock(tx).await?,
+        None => true,
+    };
+    let reply = if !is_owner {
+        Reply::NotOwner
+    } else if matches!(job, Job::Command(..)) {
+        tx.rows(IMPATIENT, &[]).await?;
+        match perform(tx, job).await {
+            Err(error) if error.state.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
+                tx.rows("ROLLBACK TO unchanged", &[]).await.map(|_| Reply::Locked(None))?
+            }
+            reply => reply?,
+        }
+    } else {
+        perform(tx, job).await?
+    };
+    tx.rows("COMMIT", &[]).await.map(|_| reply)
+}
+
 async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
-    if let Some(owned) = job.owned()
-        && !owned.lock(tx).await?
-    {
-        return Ok(Reply::NotOwner);
-    }
     let done = |()| Reply::Done;
     match job {
         Job::Prepare => Ok(prepare(tx).await?.map_or(Reply::Done, |fault| Reply::Refused(Box::new(fault)))),
-        Job::Look(name) => look(tx, name).await.map(Reply::Looked),
+        Job::Look(name) => look(tx, name).await.map(Reply::Listing),
         Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
-        Job::TakeOver { consumer, owner, subjects } => {
-            take_over(tx, *consumer, owner, subjects).await.map(Reply::Taken)
+        Job::TakeOver { consumer, subjects, abandoned } => {
+            take_over(tx, *consumer, subjects, *abandoned).await.map(Reply::Takeover)
         }
         Job::Open(owned, position) => owned.open(tx, *position).await.map(Reply::Opened),
         Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
-        Job::Settle { owned, from, to } => owned.settle(tx, *from, *to).await.map(|()| Reply::Settled(*to)),
+        Job::Settle { owned, from, to, keep } => {
+            owned.settle(tx, (*from, *to), keep).await.map(|()| Reply::Settled(*to))
+        }
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
         Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
         Job::Command(owned, Command::Load(key)) => Ok(Reply::Loaded(key.clone(), owned.load(tx, key).await?)),
+        Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),
+        Job::Command(owned, Command::Wake) => owned.wake_unserved(tx).await.map(done),
         Job::Due(owned, wake) => {
             if *wake {
                 owned.wake(tx).await?;
@@ -186,5 +246,10 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             owned.due(tx).await.map(Reply::Due)
         }
         Job::Release(owned) => owned.release(tx).await.map(done),
+        Job::Issue(owned, position) => Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer),
+        Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
+        Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
+        Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),
+        Job::Report { owned, census, gap } => owned.report(tx, census, gap.as_deref()).await.map(done),
     }
 }

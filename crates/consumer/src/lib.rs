@@ -1,8 +1,9 @@
 //! Applies each event of a [waljet](https://docs.rs/waljet) stream to your PostgreSQL database: once, and in order.
 //!
-//! waljet stores the events of an outbox table in a NATS JetStream stream. A service that writes invoices for these events has to answer some
-//! questions. What if it crashes after the commit, but before it has acknowledged the event? What if two processes run? What if event 2 of an order is
-//! processed while event 1 has failed? This crate answers them.
+//! waljet stores the events of an outbox table in a NATS JetStream stream. A service that writes invoices for these
+//! events has to answer some questions. What if it crashes after the commit, but before it has acknowledged the event?
+//! What if two processes run? What if event 2 of an order is processed while event 1 has failed? This crate answers
+//! them.
 //!
 //! # Your first consumer
 //!
@@ -20,7 +21,8 @@
 //! }
 //!
 //! async fn bill(tx: &mut PgConnection, order: Order) -> anyhow::Result<()> {
-//!     sqlx::query("INSERT INTO invoice (order_id, total) VALUES ($1, $2)").bind(order.id).bind(order.total).execute(tx).await?;
+//!     let insert = sqlx::query("INSERT INTO invoice (order_id, total) VALUES ($1, $2)");
+//!     insert.bind(order.id).bind(order.total).execute(tx).await?;
 //!     Ok(())
 //! }
 //!
@@ -38,28 +40,48 @@
 //!
 //! With tokio-postgres, the pool is `Database::new("postgres://…", NoTls)?`, and `tx` is that driver's transaction.
 //!
-//! Start it. It creates its tables in schema `waljet`, begins with the oldest event of the stream, and waits for new ones. Stop it in any way, even
-//! with `kill -9`, and start it again: it continues where it was, and no invoice is written twice.
+//! Start it. It creates its tables in schema `waljet`, begins with the oldest event of the stream, and waits for new
+//! ones. Stop it in any way, even with `kill -9`, and start it again: it continues where it was, and no invoice is
+//! written twice.
 //!
 //! # What you can rely on
 //!
-//! - **Once.** The effect and the record that the event was processed are committed in the same transaction. So either both exist or none.
-//! - **In order.** Events of one aggregate are processed one after the other. Events of different aggregates are processed
-//!   [at the same time](Consumer::lanes).
-//! - **Nothing is skipped.** If the stream has lost events that were not read, the consumer ends with an error that says which ones.
-//! - **One owner.** You can start the service on several machines. One process works, and the others stand by. If its machine disappears, another
-//!   one takes over within 15 seconds. A process that was frozen and wakes up cannot commit anything.
+//! - **Once.** The effect and the record that the event was processed are committed in the same transaction. So either
+//!   both exist or none.
+//! - **In order.** Events of one aggregate are processed one after the other. Events of different aggregates are
+//!   processed [at the same time](Consumer::lanes).
+//! - **Nothing is skipped.** If the stream has lost events that were not read, the consumer ends with an error that
+//!   says which ones.
+//! - **One owner.** You can start the service on several machines. One process works, and the others stand by. If its
+//!   machine disappears, another one takes over within 15 seconds. A process that was frozen and wakes up cannot commit
+//!   anything.
 //!
-//! This holds for what the handler writes with `tx`. It does not hold for an e-mail that the handler sends: see [below](#effects-outside-the-database).
+//! This holds for what the handler writes with `tx`. It does not hold for an e-mail that the handler sends: see
+//! [below](#effects-outside-the-database).
+//!
+//! # Many processes
+//!
+//! If one process is not enough, run `waljet init --consumer` and `waljet dispatch`, and name types instead of
+//! subjects:
+//!
+//! ```no_run
+//! # fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
+//! let consumer = consumer.named("billing").worker_for("order.*");
+//! # }
+//! ```
+//!
+//! All processes then work at once, with the same handlers and guarantees, and the consumer keeps its position. After a
+//! gap, `waljet consumers accept-gap` continues.
 //!
 //! # When a handler fails
 //!
-//! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on. Later events of the same
-//! aggregate wait. All others continue.
+//! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on.
+//! Later events of the same aggregate wait. All others continue.
 //!
-//! After [30 seconds](Consumer::waits_after) the event is stored in the database, and tried again from there with longer pauses.
-//! After [15 attempts](Consumer::attempts), about half an hour, it is a dead letter: it is not tried any more, and later events of its aggregate wait for your
-//! decision. Look at the dead letters. When the cause is fixed, try one again, or discard it if its effect is not needed:
+//! After [30 seconds](Consumer::waits_after) the event is stored in the database, and tried again from there with
+//! longer pauses. After [15 attempts](Consumer::attempts), about half an hour, it is a dead letter: it is not tried any
+//! more, and later events of its aggregate wait for your decision. Look at the dead letters. When the cause is fixed,
+//! try one again, or discard it if its effect is not needed:
 //!
 //! ```sh
 //! waljet dead-letters list --consumer billing --database "$DATABASE_URL"
@@ -71,36 +93,44 @@
 //!
 //! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once.
 //!
-//! **A database that is unavailable is no attempt.** Neither is a serialization failure or a deadlock. The consumer tries again until the database is back, however
-//! long that takes.
+//! **A database that is unavailable is no attempt.** Neither is a serialization failure or a deadlock. The consumer
+//! tries again until the database is back, however long that takes.
 //!
 //! # Effects outside the database
 //!
-//! No transaction can undo an e-mail or a payment. Use [`Consumer::call`]: it calls the provider while no transaction is open, and then stores the
-//! answer. A crash between the two repeats the call, so give the provider the event's [original id](Event::original_id) as idempotency key.
+//! No transaction can undo an e-mail or a payment. Use [`Consumer::call`]: it calls the provider while no transaction
+//! is open, and then stores the answer. A crash between the two repeats the call, so give the provider the event's
+//! [original id](Event::original_id) as idempotency key.
 //!
-//! Providers forget their keys after a time, often a day. Before you retry an older dead letter, check with the provider whether the call was made.
+//! Providers forget their keys after a time, often a day. Before you retry an older dead letter, check with the
+//! provider whether the call was made.
 //!
-//! If the provider knows no such keys, write another outbox row in the handler, and let the effect be the only thing that its consumer does.
+//! If the provider knows no such keys, write another outbox row in the handler, and let the effect be the only thing
+//! that its consumer does.
 //!
 //! # Your own transactions
 //!
-//! With [`Consumer::events`] and [`next`](Events::next), you open and commit the transactions, for instance with another isolation level.
+//! With [`Consumer::events`] and [`next`](Events::next), you open and commit the transactions, for instance with
+//! another isolation level.
 //!
-//! Do not roll back the effect to a savepoint and commit the rest. The event would count as processed, without its effect.
+//! Do not roll back the effect to a savepoint and commit the rest. The event would count as processed, without its
+//! effect.
 //!
 //! # Events once more
 //!
-//! `waljet replay` publishes copies of events. A consumer ignores them, so that a replay for one service changes nothing in the others. To process the
-//! copies of one run, name it: [`.replay("emujjsxq")`](Consumer::replay). Each copy of that run has an effect, even if its original had one.
+//! `waljet replay` publishes copies of events. A consumer ignores them, so that a replay for one service changes
+//! nothing in the others. To process the copies of one run, name it: [`.replay("emujjsxq")`](Consumer::replay). Each
+//! copy of that run has an effect, even if its original had one.
 //!
-//! If the stream still has the events, `waljet consumers rewind billing --since 10m --yes` lets their effects happen again. The service can keep running.
+//! If the stream still has the events, `waljet consumers rewind billing --since 10m --yes` lets their effects happen
+//! again. The service can keep running.
 //!
 //! # When the stream has lost events
 //!
-//! A stream keeps its messages for a limited time. If the consumer stood still for longer, or the stream was deleted or restored from a backup, events
-//! may be missing. Then the consumer ends with one of three codes: `consumer-events-expired`, `consumer-stream-recreated`, `consumer-stream-went-back`.
-//! Publish the missing events again with `waljet replay`, and then start the consumer with the id from the error:
+//! A stream keeps its messages for a limited time. If the consumer stood still for longer, or the stream was deleted or
+//! restored from a backup, events may be missing. Then the consumer ends with one of three codes:
+//! `consumer-events-expired`, `consumer-stream-recreated`, `consumer-stream-went-back`. Publish the missing events
+//! again with `waljet replay`, and then start the consumer with the id from the error:
 //!
 //! ```no_run
 //! # fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
@@ -108,19 +138,21 @@
 //! # }
 //! ```
 //!
-//! The id stands for this one gap, so it does no harm if it stays in the code. The copies are at the end of the stream, so they are processed
-//! **after** later events of their aggregates.
+//! The id stands for this one gap, so it does no harm if it stays in the code. The copies are at the end of the stream,
+//! so they are processed **after** later events of their aggregates.
 //!
-//! Messages that were removed behind an older one count, too: by a limit for each subject, a purge of a subject, or one by one.
-//! The stream does not tell their subjects, so the consumer also ends if they were for others.
+//! Messages that were removed behind an older one count, too: by a limit for each subject, a purge of a subject, or one
+//! by one. The stream does not tell their subjects, so the consumer also ends if they were for others.
 //!
-//! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored stream with events that the consumer
-//! may have processed before. After you accept the gap, these have their effects **again**. If that must never happen, let the handler call
-//! `waljet.first_time` (from `waljet init --consumer`) or use a unique index on the event's original id.
+//! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored
+//! stream with events that the consumer may have processed before. After you accept the gap, these have their effects
+//! **again**. If that must never happen, let the handler call `waljet.first_time` (from `waljet init --consumer`) or
+//! use a unique index on the event's original id.
 //!
 //! # Operating it
 //!
-//! - `waljet consumers --database URL` shows the lag, the owner and the waiting events. `waljet consumers remove billing` removes the consumer.
+//! - `waljet consumers --database URL` shows the lag, the owner and the waiting events. `waljet consumers remove
+//!   billing` removes the consumer.
 //! - `waljet test-consumer` kills and stops your service, and checks its effects.
 //! - The database has to be PostgreSQL 14 or later. It need not be the one with the outbox.
 //! - The role creates schema `waljet` at the first start. If it may not do that, run [`SCHEMA`] with another role.
@@ -137,6 +169,8 @@ compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` o
 mod consumer;
 mod database;
 mod delivery;
+#[doc(hidden)]
+pub mod dispatcher;
 mod driver;
 mod engine;
 pub mod error;
@@ -144,7 +178,9 @@ mod event;
 mod failure;
 mod keeper;
 mod nats;
+mod outlet;
 mod process;
+mod protocol;
 #[doc(hidden)]
 pub mod reader;
 mod rules;
@@ -152,6 +188,7 @@ mod service;
 mod session;
 mod sql;
 mod tls;
+mod worker;
 
 pub use consumer::{Consumer, connect};
 pub use database::SCHEMA;

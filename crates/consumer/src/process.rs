@@ -17,7 +17,8 @@ use crate::sql::{SqlError, Transaction};
 
 /// The server's limit is this much longer than the handler's, so that the handler's is the one that is reported.
 const SERVER_MARGIN: Duration = Duration::from_secs(1);
-/// How long an answer of the database may take beyond the handler's limit. A rollback waits for the handler's last statement.
+/// How long an answer of the database may take beyond the handler's limit. A rollback waits for the handler's last
+/// statement.
 const ANSWER_MARGIN: Duration = Duration::from_secs(15);
 
 /// Gives each event to `process`, many at once, until the consumer ends.
@@ -55,7 +56,8 @@ impl<P> Handlers<P> {
         self.request(connecting).await.map_err(|failed| Failed(Failure::Server, failed.1))
     }
 
-    /// Waits for an answer of the database. If the answer to a commit is lost, the next attempt finds the event processed.
+    /// Waits for an answer of the database. If the answer to a commit is lost, the next attempt finds the event
+    /// processed.
     pub(crate) async fn request<T, E>(&self, answer: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,

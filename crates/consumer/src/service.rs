@@ -2,29 +2,43 @@
 
 use std::future::pending;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use waljet_stream::Broker;
 
-use crate::delivery::Delivery;
+use crate::database::Abandoned;
 use crate::keeper::Keeper;
 use crate::rules::Limits;
 
-/// The settings, and the ways to stream, database and handlers.
+/// The settings, and the ways to stream and database.
 #[derive(Debug)]
 pub(crate) struct Service {
     pub(crate) name: String,
-    /// Names this process, for whoever looks at the table.
-    pub(crate) owner: String,
     pub(crate) limits: Limits,
-    pub(crate) only_new: bool,
+    pub(crate) start: Start,
+    pub(crate) abandoned: Abandoned,
     /// Runs of `waljet replay` whose copies are processed.
     pub(crate) replays: Vec<String>,
     /// The gaps that were accepted.
     pub(crate) accepted: Vec<String>,
     pub(crate) keeper: Keeper,
     pub(crate) broker: Broker,
-    pub(crate) deliveries: mpsc::Sender<Delivery>,
     pub(crate) stop: watch::Receiver<bool>,
+}
+
+/// Where a consumer begins that the database does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    First,
+    New,
+    /// With the messages that were stored after this time, in microseconds since 2000.
+    At(i64),
+}
+
+/// Names this process, for whoever looks at a table or a log.
+pub(crate) fn process_name() -> String {
+    // Most shells do not export the variable.
+    let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
+    format!("{}:{}", host.trim(), std::process::id())
 }
 
 /// Waits until the service wants to stop.

@@ -1,20 +1,21 @@
 //! One process as the owner: from the first message to the end of the ownership.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use waljet_fault::Fault;
 use waljet_stream::Refused;
 
-use crate::database::{Taken, WAKE};
-use crate::delivery::{Delivery, Outcome, Ownership};
+use crate::database::{DUE_AT_ONCE, Takeover, WAKE};
+use crate::delivery::Ownership;
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
+use crate::outlet::Outlet;
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
-use crate::rules::{Arrived, Flow, Lease, Opened, Position, REMEMBERED, Read, Ticket, Time};
+use crate::rules::{Arrived, Flow, Position, REMEMBERED, Read, Time};
 use crate::service::{Service, stopped};
 
 /// How often the position moves on.
@@ -42,19 +43,23 @@ pub(crate) enum End {
 /// What the stream looked like, and what was read and finished before it was asked.
 type Look = BoxFuture<'static, (u64, Position, Result<Seen, Refused>)>;
 
-pub(crate) struct Session {
+pub(crate) struct Session<O> {
     flow: Flow<Event>,
+    outlet: O,
     reading: Reading,
     ownership: Arc<Ownership>,
-    outcomes: mpsc::Receiver<(Ticket, Outcome)>,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
     created: i64,
     /// What the database has, and what it is to have.
     settled: (Position, Instant),
     position: Position,
-    /// When stored events were last looked for, and when they were woken.
+    /// When stored events are looked for next, and when they were woken.
     due: (Instant, Instant),
     job: Option<(Time, BoxFuture<'static, Result<Reply, Fault>>)>,
+    /// A command that found a row locked, and when it is tried again. The later ones wait for it.
+    locked: Option<(Instant, Box<Job>)>,
+    /// Whether the outlet has had the last job.
+    has_served_outlet: bool,
     look: Option<Look>,
     /// When the stream was last looked at, and up to where everything was read and finished then.
     looked: (Instant, u64, Position),
@@ -63,37 +68,42 @@ pub(crate) struct Session {
 }
 
 /// Waits for what is under way, if anything is.
-async fn ready<T>(under_way: Option<&mut BoxFuture<'static, T>>) -> T {
+pub(crate) async fn ready<T>(under_way: Option<&mut BoxFuture<'static, T>>) -> T {
     match under_way {
         Some(future) => future.await,
         None => std::future::pending().await,
     }
 }
 
-impl Session {
-    pub(crate) fn new(service: &Service, since: Instant, taken: &Taken, opened: Opened) -> Self {
-        // Each event that is processed has one outcome.
-        let (sender, outcomes) = mpsc::channel(service.limits.lanes + 1);
-        let lease = Mutex::new(Lease::default());
-        let ownership = Arc::new(Ownership { owned: taken.owned, since, lease, outcomes: sender });
+impl<O: Outlet> Session<O> {
+    pub(crate) fn new(
+        service: &Service,
+        ownership: Arc<Ownership>,
+        takeover: &Takeover,
+        (flow, outlet): (Flow<Event>, O),
+    ) -> Self {
+        let since = ownership.since;
         let (sender, messages) = mpsc::channel(READ_AHEAD);
-        // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any more.
-        let (broker, after) = (service.broker.clone(), taken.position.sequence.saturating_sub(REMEMBERED));
+        // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any
+        // more.
+        let (broker, after) = (service.broker.clone(), takeover.position.sequence.saturating_sub(REMEMBERED));
         let convert = Event::of_stream(&broker.stream);
-        tokio::spawn(broker.read(taken.created, taken.position, after, sender, convert));
+        tokio::spawn(broker.read(takeover.created, takeover.position, after, sender, convert));
         Self {
-            flow: Flow::new(opened, service.limits),
-            reading: Reading::new(taken.position),
+            flow,
+            outlet,
+            reading: Reading::new(takeover.position),
             ownership,
-            outcomes,
             messages,
-            created: taken.created,
-            settled: (taken.position, since),
-            position: taken.position,
+            created: takeover.created,
+            settled: (takeover.position, since),
+            position: takeover.position,
             due: (since, since),
             job: None,
+            locked: None,
+            has_served_outlet: false,
             look: None,
-            looked: (since, 0, taken.position),
+            looked: (since, 0, takeover.position),
             stopping: false,
             has_ignored: false,
         }
@@ -111,28 +121,23 @@ impl Session {
             if self.stopping && self.flow.running() == 0 && self.job.is_none() {
                 return Ok(self.finish(service).await);
             }
+            let may_start = !self.stopping && self.ownership.holds();
+            if may_start {
+                self.outlet.start(&mut self.flow);
+            }
+            let can_read = self.can_read();
             self.next_job(service);
-            let now = self.now();
-            let can_read = !self.stopping && self.flow.make_room(now);
-            let start = self.flow.next_start().filter(|_| !self.stopping && self.ownership.holds());
-            let can_start = start.is_some_and(|at| at <= now);
-            let wake = self.ownership.since + start.unwrap_or_default();
             tokio::select! {
-                Some((ticket, outcome)) = self.outcomes.recv() => {
-                    if !self.ended(ticket, outcome) {
-                        return Ok(End::TakenOver);
+                waited = self.outlet.wait(&mut self.flow, may_start) => {
+                    if let Err(end) = waited {
+                        return Ok(end);
                     }
                 }
-                permit = service.deliveries.reserve(), if can_start => {
-                    let Ok(permit) = permit else { return Ok(End::Stopped) };
-                    if let Some(work) = self.flow.start(self.ownership.since.elapsed()) {
-                        permit.send(Delivery::new(work.message, work.ticket, self.ownership.clone()));
+                Some(message) = self.messages.recv(), if can_read => {
+                    if let Err(gap) = self.read_all(message, service) {
+                        return Ok(End::Gap(gap));
                     }
                 }
-                Some(message) = self.messages.recv(), if can_read => match message {
-                    Ok((position, event)) => self.read(position, event, service),
-                    Err(gap) => return Ok(End::Gap(gap)),
-                },
                 reply = ready(self.job.as_mut().map(|(_, job)| job)) => {
                     if !self.answered(reply?) {
                         return Ok(End::TakenOver);
@@ -145,8 +150,6 @@ impl Session {
                     }
                 }
                 _ = tick.tick() => self.look_again(service),
-                () = sleep_until(wake), if start.is_some() && !can_start => {}
-                () = service.deliveries.closed() => return Ok(End::Stopped),
                 () = stopped(&mut service.stop), if !self.stopping => self.stopping = true,
             }
         }
@@ -160,10 +163,24 @@ impl Session {
         if let Err(end) = self.looked(service, read, position, seen) {
             return end;
         }
-        let job = Job::Settle { owned: self.ownership.owned, from: self.settled.0, to: self.position };
+        let job = self.settle();
         // If it fails, the next owner skips what is finished.
         let _ = timeout(TICK, service.keeper.clone().perform(job)).await;
         End::Stopped
+    }
+
+    fn can_read(&mut self) -> bool {
+        !self.stopping && self.outlet.has_room() && self.flow.make_room(self.now())
+    }
+
+    /// Takes a message and those that have arrived with it, so that they can share a batch.
+    fn read_all(&mut self, first: Result<(Position, Event), Gap>, service: &Service) -> Result<(), Gap> {
+        let mut next = Some(first);
+        while let Some((position, event)) = next.transpose()? {
+            self.read(position, event, service);
+            next = self.can_read().then(|| self.messages.try_recv().ok()).flatten();
+        }
+        Ok(())
     }
 
     fn read(&mut self, position: Position, event: Event, service: &Service) {
@@ -173,8 +190,9 @@ impl Session {
         let (key, short_key) = event.keys();
         let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
         let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
-        let (id, size) = (event.shared_id(), event.size());
-        let read = self.flow.read(Arrived { position, id, key, short_key, ignored, size, message: Arc::new(event) });
+        let (id, kind, size) = (event.shared_id(), event.full_type().into(), event.size());
+        let arrived = Arrived { position, id, key, short_key, kind, ignored, size, message: Arc::new(event) };
+        let read = self.outlet.read(&mut self.flow, arrived);
         if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_ignored, true) {
             tracing::info!(
                 consumer = service.name,
@@ -184,36 +202,46 @@ impl Session {
         }
     }
 
-    /// Records what a handler did. Returns false if there is another owner.
-    fn ended(&mut self, ticket: Ticket, outcome: Outcome) -> bool {
-        match outcome {
-            Outcome::Succeeded => self.flow.succeeded(ticket),
-            Outcome::Failed(failure, reason) => self.flow.failed(ticket, failure, reason, self.now()),
-            Outcome::TakenOver => return false,
-        }
-        true
-    }
-
     /// Gives the database something to do, if it does nothing.
     fn next_job(&mut self, service: &Service) {
-        if self.job.is_some() || self.stopping {
+        if self.job.is_some() {
             return;
         }
-        let owned = self.ownership.owned;
         let (settled, at) = self.settled;
         let moved = self.position.sequence > settled.sequence && at.elapsed() >= TICK / 2;
         let job = if moved || at.elapsed() >= HEARTBEAT || !self.ownership.holds() {
-            Job::Settle { owned, from: settled, to: self.position }
-        } else if self.flow.has_stored() && self.due.0.elapsed() >= TICK {
-            let wake = self.due.1.elapsed() >= WAKE;
-            self.due = (Instant::now(), if wake { Instant::now() } else { self.due.1 });
-            Job::Due(owned, wake)
-        } else if let Some(command) = self.flow.command() {
-            Job::Command(owned, command)
+            Some(self.settle())
+        } else if std::mem::take(&mut self.has_served_outlet) {
+            // By turns, so that neither waits for ever.
+            self.storage_job().or_else(|| self.outlet_job())
         } else {
-            return;
+            self.outlet_job().or_else(|| self.storage_job())
         };
-        self.job = Some((self.now(), Box::pin(service.keeper.clone().perform(job))));
+        self.job = job.map(|job| (self.now(), Box::pin(service.keeper.clone().perform(job)) as _));
+    }
+
+    fn settle(&mut self) -> Job {
+        let (from, to) = (self.settled.0, self.position);
+        Job::Settle { owned: self.ownership.owned, from, to, keep: self.outlet.keep(to) }
+    }
+
+    fn outlet_job(&mut self) -> Option<Job> {
+        self.outlet.job(&self.flow).inspect(|_| self.has_served_outlet = true)
+    }
+
+    fn storage_job(&mut self) -> Option<Job> {
+        let (owned, now) = (self.ownership.owned, Instant::now());
+        if self.stopping {
+            None
+        } else if self.locked.is_some() {
+            self.locked.take_if(|(at, _)| *at <= now).map(|(_, job)| *job)
+        } else if self.flow.has_stored() && self.due.0 <= now {
+            let wake = self.due.1.elapsed() >= WAKE;
+            self.due = (now + TICK, if wake { now } else { self.due.1 });
+            Some(Job::Due(owned, wake))
+        } else {
+            self.flow.command().map(|command| Job::Command(owned, command))
+        }
     }
 
     /// Takes the database's answer. Returns false if there is another owner.
@@ -221,14 +249,20 @@ impl Session {
         let sent = self.job.take().map(|(sent, _)| sent).unwrap_or_default();
         match reply {
             Reply::Settled(position) => {
-                self.ownership.lease.lock().unwrap_or_else(PoisonError::into_inner).confirm(sent);
+                self.ownership.confirm(sent);
                 self.settled = (position, Instant::now());
             }
             Reply::Stored => self.flow.stored(),
             Reply::Loaded(key, loaded) => self.flow.loaded(&key, loaded),
-            Reply::Due(keys) => keys.iter().for_each(|key| self.flow.due(key)),
+            Reply::Due(keys) => {
+                if keys.len() >= DUE_AT_ONCE && !self.flow.is_full() {
+                    self.due.0 = Instant::now() + TICK / 10;
+                }
+                keys.iter().for_each(|key| self.flow.due(key));
+            }
+            Reply::Locked(job) => self.locked = job.map(|job| (Instant::now() + TICK, job)),
             Reply::NotOwner => return false,
-            Reply::Looked(_) | Reply::Taken(_) | Reply::Opened(_) | Reply::Done | Reply::Refused(_) => {}
+            reply => self.outlet.answered(&mut self.flow, reply),
         }
         true
     }

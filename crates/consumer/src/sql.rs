@@ -1,7 +1,7 @@
 //! What the crate needs from a database driver.
 //!
-//! Parameters and results are texts, and the statements convert them. So each statement exists once, for all drivers. No statement is prepared
-//! under a name, which a pooler may not support.
+//! Parameters and results are texts, and the statements convert them. So each statement exists once, for all drivers.
+//! No statement is prepared under a name, which a pooler may not support.
 
 use std::error::Error;
 use std::fmt;
@@ -11,8 +11,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 
-/// SQLSTATEs that say nothing about the event, by their beginning: the connection, a server that only reads after a failover, a transaction
-/// that the server has ended, transactions that are in each other's way, the server's resources, and a shutdown.
+/// SQLSTATEs that say nothing about the event, by their beginning: the connection, a server that only reads after a
+/// failover, a transaction that the server has ended, transactions that are in each other's way, the server's
+/// resources, and a shutdown.
 const TEMPORARY: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
 
 /// The connections to your database: a `sqlx::PgPool`, or a `Database` for tokio-postgres.
@@ -25,9 +26,10 @@ pub trait Pool: Send + Sync + 'static {
 /// An open transaction of sqlx or tokio-postgres.
 pub trait Transaction: Connection {}
 
-/// Runs statements. Other crates cannot name it, so they cannot implement [`Pool`] or [`Transaction`].
+/// Runs statements. It is hidden, so that services do not implement [`Pool`] or [`Transaction`].
 pub trait Connection: Send {
-    /// Runs one statement, or several if there are no parameters. With parameters, all columns must have the type `text`.
+    /// Runs one statement, or several if there are no parameters. With parameters, all columns must have the type
+    /// `text`.
     fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>>;
 }
 
@@ -70,6 +72,11 @@ impl SqlError {
         Self { state: None, is_temporary: true, cause: "the database did not answer in time".into() }
     }
 
+    /// Takes the reason why there is no connection.
+    pub fn unreachable(cause: impl Error + Send + Sync + 'static) -> Self {
+        Self { state: None, is_temporary: true, cause: cause.into() }
+    }
+
     /// Takes an error of a driver.
     pub(crate) fn of(cause: impl Error + Send + Sync + 'static) -> Self {
         let state = causes(&cause).find_map(state);
@@ -93,9 +100,14 @@ impl Error for SqlError {
 pub(crate) fn is_temporary(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|cause| {
         cause.downcast_ref::<SqlError>().is_some_and(|error| error.is_temporary)
-            || state(cause).is_some_and(|state| TEMPORARY.iter().any(|begin| state.starts_with(begin)))
+            || state(cause).as_deref().is_some_and(is_temporary_state)
             || is_disconnected(cause)
     })
+}
+
+/// Returns whether an SQLSTATE says nothing about the event.
+pub(crate) fn is_temporary_state(state: &str) -> bool {
+    TEMPORARY.iter().any(|begin| state.starts_with(begin))
 }
 
 /// Returns an error and its causes.

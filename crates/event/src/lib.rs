@@ -11,6 +11,7 @@ pub mod filter;
 pub mod headers;
 mod lsn;
 mod ordering_key;
+mod pattern;
 mod position;
 mod replayed;
 mod subject;
@@ -18,6 +19,7 @@ mod timestamp;
 
 pub use lsn::{Lsn, ParseLsnError};
 pub use ordering_key::OrderingKey;
+pub use pattern::matches_pattern;
 pub use position::{History, ParsePositionError, Position};
 pub use replayed::{original_id, replayed_id};
 pub use subject::{InvalidSubject, Subject};

@@ -29,10 +29,11 @@ pub const INBOX: Part = part! { "inbox", "first_time", 1, [
     "0018_inbox_checks",
 ]};
 
-/// The tables of the crate `waljet-consumer`.
+/// The tables of the crate `waljet-consumer` and of workers.
 pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0010_consumer_tables",
     "0013_consumer_discarded",
+    "0017_workers",
 ]};
 
 /// The targets, and the tables of the deliverer.
@@ -79,7 +80,14 @@ impl Part {
     /// Returns the migrations after a version.
     #[must_use]
     pub fn since(&self, version: usize) -> String {
-        self.migrations.get(version.saturating_add(1).saturating_sub(self.first)..).unwrap_or_default().join("\n")
+        self.between(version, self.latest())
+    }
+
+    /// Returns the migrations after a version, up to another one.
+    #[must_use]
+    pub fn between(&self, from: usize, to: usize) -> String {
+        let count = |version: usize| version.saturating_add(1).saturating_sub(self.first);
+        self.migrations.get(count(from)..count(to)).unwrap_or_default().join("\n")
     }
 }
 

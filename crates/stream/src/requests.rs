@@ -99,6 +99,12 @@ impl Requests {
         Self { client, prefix: prefix.trim_end_matches('.').to_owned() }
     }
 
+    /// Returns the connection.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Returns whether answers may pass a leaf node's connection. One that is larger than `max_payload` ends it, for
     /// all services that share it.
     #[must_use]

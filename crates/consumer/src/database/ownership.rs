@@ -7,28 +7,43 @@ use std::time::Duration;
 use waljet_fault::Fault;
 use waljet_schema::{CONSUMERS, LOCK, State};
 
+use super::tickets::{end_former, list};
 use crate::rules::{LEASE, Opened, Position, Ticket};
+use crate::service::process_name;
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// How long a new owner waits for open transactions of the last one, before it ends the old ones.
 const PATIENCE: &str = "SET LOCAL lock_timeout = '1s'";
 /// The SQLSTATE after this time.
-const LOCK_NOT_AVAILABLE: &str = "55P03";
+pub(crate) const LOCK_NOT_AVAILABLE: &str = "55P03";
+/// The last version of the tables that has nothing for workers.
+const WITHOUT_WORKERS: usize = 2;
 
-/// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease ($2).
+/// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
+/// ($2).
 const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
     OR NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend))";
 
-/// Transactions of a process that is frozen, or has lost its network. They need not be idle: it may have sent half of a statement.
+/// Transactions of a process that is frozen, or has lost its network. They need not be idle: it may have sent half of a
+/// statement.
 const END_ABANDONED: &str = "
     SELECT count(pg_terminate_backend(l.pid))::text FROM pg_locks l JOIN pg_stat_activity a USING (pid)
     WHERE l.locktype = 'advisory' AND l.classid = $1::oid AND l.objid = $2::oid AND l.objsubid = 2 AND l.granted
       AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
       AND a.xact_start < clock_timestamp() - interval '5 s'";
 
+/// Which transactions of the last owner a new one ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Abandoned {
+    /// Those that are older than 5 s.
+    Old,
+    /// All: workers can have another role, and then their age is hidden.
+    All,
+}
+
 /// What there is of a consumer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Looked {
+pub(crate) struct Listing {
     pub(crate) consumer: i32,
     /// Whether nobody owns it.
     pub(crate) free: bool,
@@ -43,7 +58,7 @@ pub(crate) struct Owned {
 
 /// Whether an event is to be processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Begun {
+pub(crate) enum Claim {
     New,
     Done,
     TakenOver,
@@ -55,7 +70,7 @@ pub(crate) async fn begin(
     owned: Owned,
     ticket: Ticket,
     limit: Option<Duration>,
-) -> Result<Begun, SqlError> {
+) -> Result<Claim, SqlError> {
     let event = match ticket {
         Ticket::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
         Ticket::Stored(number) => format!("{number}, NULL"),
@@ -64,9 +79,9 @@ pub(crate) async fn begin(
     // All values are numbers. Without parameters, every driver needs one round trip only.
     let statement = format!("SELECT waljet.begin_event({}, {}, {event}, {limit})", owned.consumer, owned.epoch);
     Ok(match first(tx.rows(&statement, &[]).await?)?.get::<i32>(0)? {
-        1 => Begun::New,
-        0 => Begun::Done,
-        _ => Begun::TakenOver,
+        1 => Claim::New,
+        0 => Claim::Done,
+        _ => Claim::TakenOver,
     })
 }
 
@@ -77,7 +92,9 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
     let found: String = first(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
     let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
     if state.version == 0 {
-        tx.rows(&state.upgrade().ok_or_else(SqlError::unexpected)?, &[]).await?;
+        // Only the schema's owner may create the functions for workers, and this process does not need them.
+        let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, WITHOUT_WORKERS)));
+        tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
         let hint = "as their owner: waljet init --consumer";
         tracing::info!(hint, "the consumer's tables have an older version, which still works");
@@ -97,12 +114,13 @@ async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlErro
 }
 
 /// Looks for a consumer.
-pub(crate) async fn look(tx: &mut dyn Connection, name: &str) -> Result<Option<Looked>, SqlError> {
+pub(crate) async fn look(tx: &mut dyn Connection, name: &str) -> Result<Option<Listing>, SqlError> {
     let statement = format!(
-        "SELECT c.id::text, {FREE}::text FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
+        "SELECT c.id::text, {FREE}::text
+        FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = $1"
     );
     let row = tx.rows(&statement, &[name.to_owned(), LEASE.as_secs().to_string()]).await?.pop();
-    row.map(|row| Ok(Looked { consumer: row.get(0)?, free: row.get(1)? })).transpose()
+    row.map(|row| Ok(Listing { consumer: row.get(0)?, free: row.get(1)? })).transpose()
 }
 
 /// Adds a consumer that begins after this position, unless it exists.
@@ -118,7 +136,8 @@ pub(crate) async fn add(
         "WITH added AS (
             INSERT INTO waljet.consumer (name, stream, stream_created) VALUES ($1, $2, {created})
             ON CONFLICT DO NOTHING RETURNING id)
-        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at) SELECT id, {sequence}, {stored_at}, now() FROM added"
+        INSERT INTO waljet.consumer_position (consumer, done_to, stored_at, seen_at)
+        SELECT id, {sequence}, {stored_at}, now() FROM added"
     );
     tx.rows(&statement, &[name.to_owned(), stream.to_owned()]).await.map(drop)
 }
@@ -127,38 +146,48 @@ pub(crate) async fn add(
 pub(crate) async fn take_over(
     tx: &mut dyn Connection,
     consumer: i32,
-    owner: &str,
     subjects: &[String],
-) -> Result<Option<Taken>, SqlError> {
+    abandoned: Abandoned,
+) -> Result<Option<Takeover>, SqlError> {
     let lock = format!("{PATIENCE}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
     if let Err(error) = tx.rows(&lock, &[]).await {
         if error.state.as_deref() != Some(LOCK_NOT_AVAILABLE) {
             return Err(error);
         }
         tx.rows("ROLLBACK TO unlocked", &[]).await?;
+        if abandoned == Abandoned::All {
+            // Another process may have been faster, and these are its workers.
+            let is_free = format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {FREE}");
+            if !tx.rows(&is_free, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
+                end_former(tx, consumer).await?;
+            }
+            return Ok(None);
+        }
         let ended: u64 = first(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
         tracing::info!(ended, "the last owner has open transactions; those that are older than 5 s were ended");
         return Ok(None);
     }
     let statement = format!(
-        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64') FROM waljet.consumer_position p
+        "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
+        FROM waljet.consumer_position p
         WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
         RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text"
     );
-    let parameters = [owner.to_owned(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
+    let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
     let seen = format!(
-        "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer}"
+        "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid()
+        WHERE consumer = {consumer}"
     );
     tx.rows(&seen, &[]).await?;
     let position = Position { sequence: row.get(3)?, stored_at: row.get(4)? };
     let owned = Owned { consumer, epoch: row.get(0)? };
-    Ok(Some(Taken { owned, stream: row.get(1)?, created: row.get(2)?, position }))
+    Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
 }
 
 /// What a new owner finds.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct Takeover {
     pub(crate) owned: Owned,
     pub(crate) stream: String,
     pub(crate) created: i64,
@@ -166,7 +195,8 @@ pub(crate) struct Taken {
 }
 
 impl Owned {
-    /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely on this.
+    /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely
+    /// on this.
     pub(crate) async fn lock(self, tx: &mut dyn Connection) -> Result<bool, SqlError> {
         let Self { consumer, epoch } = self;
         tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer})"), &[]).await?;
@@ -189,13 +219,22 @@ impl Owned {
     }
 
     /// Reports that the owner is alive, advances its position, and deletes discarded events whose time is over.
-    pub(crate) async fn settle(self, tx: &mut dyn Connection, from: Position, to: Position) -> Result<(), SqlError> {
+    ///
+    /// Of the rows that the position passes, those with the sequences in `keep` stay.
+    pub(crate) async fn settle(
+        self,
+        tx: &mut dyn Connection,
+        (from, to): (Position, Position),
+        keep: &[u64],
+    ) -> Result<(), SqlError> {
+        let keep = list(keep.iter());
         let (consumer, from, Position { sequence, stored_at }) = (self.consumer, from.sequence, to);
         // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
         let statements = format!(
-            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, seen_at = clock_timestamp(),
-                backend = pg_backend_pid() WHERE consumer = {consumer};
-            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} AND sequence <= {sequence};
+            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at},
+                seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer};
+            DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from}
+                AND sequence <= {sequence} AND sequence <> ALL ('{{{keep}}}');
             DO $$ BEGIN
                 IF has_table_privilege('waljet.consumer_discarded', 'DELETE')
                     AND has_column_privilege('waljet.consumer_discarded', 'due', 'SELECT')
@@ -210,14 +249,16 @@ impl Owned {
     /// Continues at another position, or in another stream of the same name.
     pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
         let (consumer, sequence) = (self.consumer, to.sequence);
-        // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events again.
+        // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events
+        // again.
         let statements = format!(
             "UPDATE waljet.consumer_event e SET sequence = NULL FROM waljet.consumer c
-            WHERE c.id = {consumer} AND e.consumer = c.id AND (c.stream_created <> {created} OR e.sequence > {sequence});
+            WHERE c.id = {consumer} AND e.consumer = c.id
+                AND (c.stream_created <> {created} OR e.sequence > {sequence});
             UPDATE waljet.consumer SET stream_created = {created} WHERE id = {consumer}"
         );
         tx.rows(&statements, &[]).await?;
-        self.settle(tx, Position::default(), to).await
+        self.settle(tx, (Position::default(), to), &[]).await
     }
 
     /// Lets another process become the owner at once.

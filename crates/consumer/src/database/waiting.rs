@@ -8,11 +8,13 @@ use waljet_event::headers;
 
 use super::Owned;
 use crate::event::Event;
-use crate::rules::{Loaded, Stored, Tried, Waiting};
+use crate::rules::{Loaded, NO_HANDLER, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, SqlError, base64};
 
 /// How many stored events of a key are read at once.
 const LOADED_AT_ONCE: i64 = 20;
+/// For how many stored events whose time has come is looked at once.
+pub(crate) const DUE_AT_ONCE: usize = 200;
 /// The longest reason that is kept, in characters.
 const LONGEST_REASON: usize = 1000;
 
@@ -59,7 +61,8 @@ impl Owned {
                 INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
                 SELECT {consumer}, sequence, stored_at FROM t ORDER BY sequence
                 ON CONFLICT DO NOTHING RETURNING sequence)
-            INSERT INTO waljet.consumer_event (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason)
+            INSERT INTO waljet.consumer_event
+                (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason)
             SELECT {consumer}, sequence, key, event_id, decode(head, 'base64'), decode(payload, 'base64'), attempts,
                 now() + pause * interval '1 s', dead, {REASON}
             FROM t JOIN fresh USING (sequence) ORDER BY sequence"
@@ -72,10 +75,26 @@ impl Owned {
     pub(crate) async fn postpone(self, tx: &mut dyn Connection, number: i64, tried: &Tried) -> Result<(), SqlError> {
         let statement = format!(
             "UPDATE waljet.consumer_event e
-            SET attempts = t.attempts, due = now() + t.pause * interval '1 s', dead = t.dead, reason = {REASON}, changed_at = now()
+            SET attempts = t.attempts, due = now() + t.pause * interval '1 s', dead = t.dead,
+                reason = {REASON}, changed_at = now()
             FROM json_to_record($1::json) t({ATTEMPTS}) WHERE e.number = {number}"
         );
         tx.rows(&statement, &[attempts(Some(tried)).to_string()]).await.map(drop)
+    }
+
+    /// Deletes a stored event.
+    pub(crate) async fn delete(self, tx: &mut dyn Connection, number: i64) -> Result<(), SqlError> {
+        tx.rows(&format!("DELETE FROM waljet.consumer_event WHERE number = {number}"), &[]).await.map(drop)
+    }
+
+    /// Lets the events that wait for a worker be due now.
+    pub(crate) async fn wake_unserved(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
+        let statement = format!(
+            "UPDATE waljet.consumer_event SET due = now()
+            WHERE consumer = {} AND due > now() AND NOT dead AND starts_with(reason, '{NO_HANDLER}')",
+            self.consumer
+        );
+        tx.rows(&statement, &[]).await.map(drop)
     }
 
     /// Reads the first stored events of a key.
@@ -101,7 +120,8 @@ impl Owned {
                 tracing::error!(number, "this row of waljet.consumer_event cannot be read");
                 break;
             };
-            events.push(Stored { row: number, attempts: row.get(1)?, size: event.size(), message: Arc::new(event) });
+            let (kind, size) = (event.full_type().into(), event.size());
+            events.push(StoredEvent { row: number, attempts: row.get(1)?, kind, size, message: Arc::new(event) });
         }
         Ok(if events.is_empty() { Loaded::Blocked } else { Loaded::Events(events) })
     }
@@ -109,8 +129,8 @@ impl Owned {
     /// Returns keys whose first event can be tried.
     pub(crate) async fn due(self, tx: &mut dyn Connection) -> Result<Vec<Arc<str>>, SqlError> {
         let statement = format!(
-            "SELECT DISTINCT key FROM (
-                SELECT key FROM waljet.consumer_event WHERE consumer = {} AND due <= now() ORDER BY due LIMIT 200) e",
+            "SELECT key FROM waljet.consumer_event WHERE consumer = {} AND due <= now()
+            ORDER BY due LIMIT {DUE_AT_ONCE}",
             self.consumer
         );
         Ok(tx.rows(&statement, &[]).await?.into_iter().flat_map(|row| row.0).map(Arc::from).collect())

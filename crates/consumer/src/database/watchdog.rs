@@ -53,7 +53,8 @@ async fn watch(pool: &dyn Pool, Owned { consumer, epoch }: Owned) -> Result<bool
                 PERFORM set_config('role', 'none', true);
                 PERFORM pg_terminate_backend(l.pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
                 WHERE l.locktype = 'advisory' AND l.classid = {LOCK} AND l.objid = {consumer} AND l.objsubid = 2
-                  AND l.granted AND l.mode = 'ShareLock' AND a.datname = current_database() AND a.usename = session_user;
+                  AND l.granted AND l.mode = 'ShareLock' AND a.datname = current_database()
+                  AND a.usename = session_user;
                 EXIT;
             END IF;
             COMMIT;

@@ -17,8 +17,9 @@ use crate::sql::{self, Connection, Pool, Row, SqlError};
 impl Consumer<PgPool> {
     /// Applies each event to your database, in a transaction that is opened and committed for you.
     ///
-    /// Use `tx` for everything that the handler writes. If it returns an error, the transaction is rolled back, and the event is
-    /// [tried again](crate#when-a-handler-fails). The consumer can run as a task beside the rest of your service:
+    /// Use `tx` for everything that the handler writes. If it returns an error, the transaction is rolled back, and the
+    /// event is [tried again](crate#when-a-handler-fails). The consumer can run as a task beside the rest of your
+    /// service:
     ///
     /// ```no_run
     /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
@@ -47,8 +48,8 @@ impl Consumer<PgPool> {
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
-    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one transaction with the record
-    /// that the event was processed.
+    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one
+    /// transaction with the record that the event was processed.
     ///
     /// ```no_run
     /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
@@ -122,7 +123,8 @@ async fn end(
     mut handled: Result<(), Failed>,
 ) -> Result<(), Failed> {
     if handled.is_ok() {
-        // If the handler has ignored a failed statement, COMMIT would roll back and report success. Any other statement fails.
+        // If the handler has ignored a failed statement, COMMIT would roll back and report success. Any other statement
+        // fails.
         handled = handlers.request(tx.rows("SELECT", &[])).await.map(drop);
     }
     match handled {

@@ -20,8 +20,9 @@ use crate::sql::{self, Connection, Pool, Row, SqlError};
 impl Consumer<Database> {
     /// Applies each event to your database, in a transaction that is opened and committed for you.
     ///
-    /// Use `tx` for everything that the handler writes. If it returns an error, the transaction is rolled back, and the event is
-    /// [tried again](crate#when-a-handler-fails). The consumer can run as a task beside the rest of your service:
+    /// Use `tx` for everything that the handler writes. If it returns an error, the transaction is rolled back, and the
+    /// event is [tried again](crate#when-a-handler-fails). The consumer can run as a task beside the rest of your
+    /// service:
     ///
     /// ```no_run
     /// # async fn example(consumer: waljet_consumer::Consumer<waljet_consumer::Database>) {
@@ -50,8 +51,8 @@ impl Consumer<Database> {
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
-    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one transaction with the record
-    /// that the event was processed.
+    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one
+    /// transaction with the record that the event was processed.
     ///
     /// ```no_run
     /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
@@ -129,7 +130,8 @@ async fn end(
     mut handled: Result<(), Failed>,
 ) -> Result<(), Failed> {
     if handled.is_ok() {
-        // If the handler has ignored a failed statement, COMMIT alone would roll back and report success. Any other statement fails.
+        // If the handler has ignored a failed statement, COMMIT alone would roll back and report success. Any other
+        // statement fails.
         handled = handlers.request(tx.batch_execute("SELECT; COMMIT")).await;
     }
     if let Err(failed) = handled {
@@ -140,7 +142,8 @@ async fn end(
     Ok(())
 }
 
-/// Keeps the connection, unless the database has failed: it may not answer any more, or lead to a server that has become a standby.
+/// Keeps the connection, unless the database has failed: it may not answer any more, or lead to a server that has
+/// become a standby.
 fn give_back(handlers: &Handlers<Database>, client: Client, ended: Result<(), Failed>) -> Result<(), Failed> {
     if !ended.as_ref().is_err_and(Failed::is_of_server) {
         handlers.pool.give_back(client);

@@ -23,6 +23,8 @@ pub(crate) struct Arrived<M> {
     pub(crate) key: Arc<str>,
     /// The key that the event has without its aggregate type: older messages do not state it.
     pub(crate) short_key: Option<Arc<str>>,
+    /// Its type, such as `order.created`.
+    pub(crate) kind: Arc<str>,
     /// A copy by `waljet replay` that nobody asked for.
     pub(crate) ignored: bool,
     pub(crate) size: usize,
@@ -42,9 +44,10 @@ pub(crate) struct Waiting<M> {
 
 /// An event that comes from the database.
 #[derive(Debug)]
-pub(crate) struct Stored<M> {
+pub(crate) struct StoredEvent<M> {
     pub(crate) row: i64,
     pub(crate) attempts: u32,
+    pub(crate) kind: Arc<str>,
     pub(crate) size: usize,
     pub(crate) message: Arc<M>,
 }
@@ -53,7 +56,7 @@ pub(crate) struct Stored<M> {
 #[derive(Debug)]
 pub(crate) enum Loaded<M> {
     /// These can be processed now, in this order.
-    Events(Vec<Stored<M>>),
+    Events(Vec<StoredEvent<M>>),
     /// The first one is a dead letter, or has to wait.
     Blocked,
     /// There are none.
@@ -64,9 +67,12 @@ pub(crate) enum Loaded<M> {
 #[derive(Debug)]
 pub(super) struct Item<M> {
     pub(super) ticket: Ticket,
+    pub(super) kind: Arc<str>,
     pub(super) size: usize,
     pub(super) message: Arc<M>,
     pub(super) tries: Tries,
+    /// It was in a batch that failed.
+    pub(super) is_single: bool,
 }
 
 /// What happens in a lane right now.
@@ -77,8 +83,8 @@ pub(super) enum State {
     Idle,
     /// Its first event can start.
     Ready,
-    /// Its first event is with a handler.
-    Running,
+    /// So many of its first events are with a handler.
+    Running(usize),
     /// Its first event has failed, and is tried again at this time.
     Paused(super::Time),
 }
@@ -90,6 +96,8 @@ pub(super) struct Lane<M> {
     pub(super) state: State,
     /// Set while the database has events of this key. They come before all that arrive, which are stored, too.
     pub(super) held: Option<Held>,
+    /// Its events go to the database when the handler has ended.
+    pub(super) is_in_the_way: bool,
 }
 
 /// A lane whose first events are in the database.
@@ -99,12 +107,12 @@ pub(super) struct Held {
     pub(super) unstored: usize,
     /// The database was asked for the first events.
     pub(super) loading: bool,
-    /// It had none, but some were on their way to it.
+    /// Its first event is on its way to the database, and can be tried as soon as it is there.
     pub(super) load_again: bool,
 }
 
 impl<M> Default for Lane<M> {
     fn default() -> Self {
-        Self { events: VecDeque::new(), state: State::Idle, held: None }
+        Self { events: VecDeque::new(), state: State::Idle, held: None, is_in_the_way: false }
     }
 }

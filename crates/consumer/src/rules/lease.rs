@@ -7,8 +7,8 @@ pub(crate) const LEASE: Time = waljet_schema::CONSUMER_LEASE;
 
 /// When the owner last told the database that it is alive.
 ///
-/// The database refuses every commit of an old owner, whatever this says. But it cannot refuse what happens outside of it, so a process that
-/// was frozen has to ask first.
+/// The database refuses every commit of an old owner, whatever this says. But it cannot refuse what happens outside of
+/// it, so a process that was frozen has to ask first.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lease {
     confirmed: Time,

@@ -12,13 +12,16 @@
 //! - [`Recent`](recent::Recent): whether the stream has an event twice.
 //! - [`Tries`]: when a failed event is tried again.
 //! - [`Lease`]: whether this process still is the owner.
+//! - [`dispatch`]: which worker gets an event, and what its answer means.
 //! - [`gap`]: whether the stream still has what was not read.
 //!
 //! The simulation runs all of it with crashes at each step.
 
+pub(crate) mod dispatch;
 mod flow;
 mod lane;
 mod lease;
+mod ready;
 mod recent;
 mod retry;
 #[cfg(test)]
@@ -27,8 +30,8 @@ mod window;
 
 use std::time::Duration;
 
-pub(crate) use flow::{Command, Flow, Limits, Opened, Read};
-pub(crate) use lane::{Arrived, Loaded, Stored, Ticket, Waiting};
+pub(crate) use flow::{Command, Flow, Limits, NO_HANDLER, Opened, Read, Work};
+pub(crate) use lane::{Arrived, Loaded, StoredEvent, Ticket, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use recent::REMEMBERED;
 pub(crate) use retry::{Failure, Retries, Tried, Tries};

@@ -22,6 +22,19 @@ pub(crate) struct Retries {
     pub(crate) attempts: u32,
 }
 
+impl Retries {
+    /// Returns how many attempts take about `in_memory`, with pauses that double.
+    fn attempts_in_memory(self) -> u32 {
+        (self.in_memory.as_millis() / FIRST_PAUSE.as_millis()).max(1).ilog2()
+    }
+}
+
+impl Default for Retries {
+    fn default() -> Self {
+        Self { in_memory: Duration::from_secs(30), attempts: 15 }
+    }
+}
+
 /// What kind of failure it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -29,6 +42,8 @@ pub(crate) enum Failure {
     Event,
     /// The database was unavailable, or refused the transaction because of others. This says nothing about the event.
     Server,
+    /// The worker could not begin, or may be at fault itself. This never counts.
+    Worker,
     /// The handler has used up its time. Another attempt in memory would hold back the position for as long again.
     TimedOut,
     /// The handler says that the event can never be processed.
@@ -82,8 +97,8 @@ impl Tries {
     /// Decides about a failed event. `succeeded` is the number of events that have succeeded so far.
     pub(crate) fn failed(&mut self, failure: Failure, now: Time, succeeded: u64, retries: Retries) -> Next {
         let others_succeed = self.succeeded.replace(succeeded).is_some_and(|before| before < succeeded);
-        if failure == Failure::Server {
-            self.doubtful += u32::from(others_succeed);
+        if matches!(failure, Failure::Server | Failure::Worker) {
+            self.doubtful += u32::from(others_succeed && failure == Failure::Server);
             if self.doubtful < DOUBTFUL {
                 self.uncounted += 1;
                 return Next::Again(pause(FIRST_PAUSE, self.uncounted, LONGEST_PAUSE));
@@ -95,7 +110,16 @@ impl Tries {
             return Next::Dead;
         }
         let since = *self.since.get_or_insert(now);
-        if self.stored || failure == Failure::TimedOut || now.saturating_sub(since) >= retries.in_memory {
+        if self.stored || failure == Failure::TimedOut {
+            // It may have had no attempts in memory: it has waited for a worker, or its handler takes long.
+            let is_early = self.attempts <= retries.attempts_in_memory();
+            return Next::Store(if is_early {
+                pause(FIRST_PAUSE, self.attempts, LONGEST_WAIT)
+            } else {
+                self.wait(retries)
+            });
+        }
+        if now.saturating_sub(since) >= retries.in_memory {
             return Next::Store(self.wait(retries));
         }
         Next::Again(pause(FIRST_PAUSE, self.attempts, LONGEST_PAUSE.min(retries.in_memory)))
@@ -103,8 +127,7 @@ impl Tries {
 
     /// Returns the pause before a stored event is tried again.
     pub(crate) fn wait(self, retries: Retries) -> Duration {
-        // By then it has been tried for about `in_memory`, with pauses that doubled.
-        let before = (retries.in_memory.as_millis() / FIRST_PAUSE.as_millis()).max(1).ilog2();
+        let before = retries.attempts_in_memory();
         pause(retries.in_memory.max(FIRST_PAUSE), self.attempts.saturating_sub(before), LONGEST_WAIT)
     }
 }
@@ -147,6 +170,15 @@ mod tests {
         let decisions = fail(Tries::stored(9), Failure::Event, 0, 6);
         assert!(decisions[..5].iter().all(|(_, next)| matches!(next, Next::Store(_))), "{decisions:?}");
         assert!(decisions[5].0 > Duration::from_secs(1800) && decisions[5].1 == Next::Dead, "{decisions:?}");
+    }
+
+    #[test]
+    fn an_event_that_was_stored_without_attempts_has_the_same_pauses() {
+        for (tries, failure) in [(Tries::stored(0), Failure::Event), (Tries::default(), Failure::TimedOut)] {
+            let decisions = fail(tries, failure, 0, 15);
+            assert_eq!(decisions[0].1, Next::Store(FIRST_PAUSE));
+            assert!(decisions[14].0 > Duration::from_secs(1800) && decisions[14].1 == Next::Dead, "{decisions:?}");
+        }
     }
 
     #[test]

@@ -53,6 +53,11 @@ impl Window {
         self.done_to
     }
 
+    /// Returns the first message that is not finished.
+    pub(crate) fn first(&self) -> Option<Position> {
+        self.read.front().map(|(position, _)| *position)
+    }
+
     /// Returns how many messages lie after [`Window::done_to`]. As many rows are in the database.
     pub(crate) fn len(&self) -> usize {
         self.read.len()

@@ -1,15 +1,14 @@
 //! Chooses the subject that an event is published to.
 
-mod pattern;
 #[cfg(test)]
 mod properties;
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
+pub use waljet_event::matches_pattern;
 use waljet_event::{InvalidSubject, Subject};
 
-pub use self::pattern::matches_pattern;
 use crate::OutboxEvent;
 
 /// How subjects are made: a template such as `outbox.{aggregate_type}.{event_type}`, other templates for some tables, and rules that come

@@ -31,7 +31,8 @@ type Connecting = BoxFuture<'static, Result<Client, tokio_postgres::Error>>;
 /// # Ok::<(), waljet_consumer::Error>(())
 /// ```
 ///
-/// For TLS, give it what you would give to [`tokio_postgres::connect`], such as `MakeRustlsConnect` of the crate `tokio-postgres-rustls`.
+/// For TLS, give it what you would give to [`tokio_postgres::connect`], such as `MakeRustlsConnect` of the crate
+/// `tokio-postgres-rustls`.
 #[derive(Clone)]
 pub struct Database(Arc<Shared>);
 

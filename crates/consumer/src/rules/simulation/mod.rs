@@ -5,16 +5,23 @@
 #![allow(clippy::print_stdout, reason = "a test reports by printing")]
 
 mod counts;
+mod crew;
 mod database;
+mod directed;
+mod dispatcher;
 mod process;
 mod stream;
 mod world;
 
+use std::collections::BTreeMap;
+
 use self::counts::Counts;
+use self::crew::Incident;
 use self::world::World;
 
 /// How many seeds a test run has. Together they take a few seconds.
 const SEEDS: u64 = 2_000;
+const SEEDS_WITH_WORKERS: u64 = 400;
 
 /// Names the seed if the rules themselves panic.
 struct Named(u64);
@@ -31,21 +38,37 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-#[test]
-fn each_event_has_its_effect_once_and_in_order() {
-    let seeds = number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
-    let mut total = Counts::default();
+/// Runs the seeds, and shows each finished world to `add`. Returns whether they were at least the usual number.
+fn run(usual: u64, new: impl Fn(u64) -> World, mut add: impl FnMut(&World)) -> bool {
+    let seeds = number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(usual), |seed| seed..seed + 1);
     for seed in seeds.clone() {
         let _named = Named(seed);
-        let mut world = World::new(seed);
+        let mut world = new(seed);
         if let Err(error) = world.run() {
             panic!("WALJET_SIM_SEED={seed}: {error}");
         }
-        total.add(&world.counts);
+        add(&world);
     }
+    seeds.count() as u64 >= usual
+}
+
+#[test]
+fn each_event_has_its_effect_once_and_in_order() {
+    let mut total = Counts::default();
+    let is_whole = run(SEEDS, World::new, |world| total.add(&world.counts));
     println!("{total:?}");
     // A simulation in which nothing happens proves nothing.
-    if seeds.count() as u64 >= SEEDS {
-        assert!(total.all().iter().all(|count| *count > 0), "{total:?}");
-    }
+    assert!(!is_whole || total.all().iter().all(|count| *count > 0), "{total:?}");
+}
+
+#[test]
+fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
+    let mut total = BTreeMap::<Incident, u64>::new();
+    let add = |world: &World| {
+        let incidents = world.crew.iter().flat_map(|crew| &crew.incidents);
+        incidents.for_each(|incident| *total.entry(*incident).or_default() += 1);
+    };
+    let is_whole = run(SEEDS_WITH_WORKERS, |seed| World::new(seed).with_workers(), add);
+    println!("{total:?}");
+    assert!(!is_whole || total.len() == Incident::COUNT, "{total:?}");
 }

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use super::super::gap::{Reading, Seen, same_stream};
-use super::super::{Arrived, Command, Failure, Flow, Limits, Opened, Position, Read, Retries, Ticket, Time};
+use super::super::{Command, Failure, Flow, Limits, Opened, Position, Read, Retries, Ticket, Time};
 use super::counts::Counts;
-use super::database::{Begun, Database, Transaction};
+use super::crew::Crew;
+use super::database::{Claim, Database, Transaction};
+use super::dispatcher::Dispatcher;
 use super::stream::{Message, Stream};
 
 /// Few lanes and short times, so that every limit is met.
-const LIMITS: Limits =
+pub(super) const LIMITS: Limits =
     Limits { lanes: 4, retries: Retries { in_memory: Time::from_millis(200), attempts: 5 }, queued: 8, window: 12 };
 
 /// Why a process stops.
@@ -22,6 +24,7 @@ pub(super) enum End {
 /// An event with its handler.
 #[derive(Debug)]
 struct Handler {
+    key: Arc<str>,
     ticket: Ticket,
     message: Arc<Message>,
     /// Set once the event is claimed.
@@ -40,6 +43,8 @@ pub(super) struct Process {
     last: Position,
     restarts: u32,
     handlers: Vec<Handler>,
+    /// Set if it gives its events to workers.
+    dispatcher: Option<Dispatcher>,
     /// What the stream looked like, with what was read and finished before it was asked.
     asked: Option<(u64, Position, Seen)>,
     /// A command whose reply got lost: it is sent again.
@@ -60,9 +65,23 @@ impl Process {
             // A few messages before, whose ids are remembered.
             cursor: position.sequence.saturating_sub(super::super::REMEMBERED),
             handlers: Vec::new(),
+            dispatcher: None,
             asked: None,
             unanswered: None,
             frozen: false,
+        }
+    }
+
+    /// Lets it give its events to workers.
+    pub(super) fn dispatching(mut self, database: &Database) -> Self {
+        self.dispatcher = Some(Dispatcher::new(self.epoch, &mut self.flow, database));
+        self
+    }
+
+    /// Does one thing for the workers.
+    pub(super) fn dispatch(&mut self, database: &mut Database, crew: &mut Crew, now: Time, random: &mut fastrand::Rng) {
+        if let Some(dispatcher) = &mut self.dispatcher {
+            dispatcher.step(&mut self.flow, (database, crew), now, random);
         }
     }
 
@@ -89,6 +108,7 @@ impl Process {
     ) -> Result<(), End> {
         match random.u8(..10) {
             0..=2 => self.read(stream, now, random, chaos, counts),
+            3..=6 if self.dispatcher.is_some() => Ok(()),
             3..=6 => {
                 self.start(now);
                 self.handle(database, now, random, chaos, counts)
@@ -123,22 +143,22 @@ impl Process {
         if message.position.sequence > self.reading.read() {
             self.reading.received(message.position.sequence);
         }
-        let read = self.flow.read(Arrived {
-            position: message.position,
-            id: message.id.clone(),
-            key: message.event.unwrap_or_default().0.to_string().into(),
-            short_key: None,
-            ignored: message.copy,
-            size: 1,
-            message: Arc::new(message.clone()),
-        });
+        let read = match &mut self.dispatcher {
+            Some(dispatcher) => dispatcher.rules.read(&mut self.flow, message.arrived(), message.position.stored_at),
+            None => self.flow.read(message.arrived()),
+        };
         counts.known += u64::from(read != Read::New);
         Ok(())
     }
 
     fn start(&mut self, now: Time) {
         if let Some(work) = self.flow.start(now) {
-            self.handlers.push(Handler { ticket: work.ticket, message: work.message, transaction: None });
+            self.handlers.push(Handler {
+                key: work.key,
+                ticket: work.ticket,
+                message: work.message,
+                transaction: None,
+            });
         }
     }
 
@@ -157,15 +177,16 @@ impl Process {
         let index = random.usize(..self.handlers.len());
         let handler = &mut self.handlers[index];
         let (ticket, event) = (handler.ticket, handler.message.event.unwrap_or_default());
+        let key = &handler.key.clone();
         let Some(transaction) = handler.transaction else {
-            let transaction = Transaction { epoch: self.epoch, ticket };
+            let transaction = Transaction { epoch: self.epoch, task: 0, ticket };
             match database.begin(transaction) {
-                Begun::TakenOver => return Err(End::TakenOver),
-                Begun::Waits => {}
-                Begun::New => handler.transaction = Some(transaction),
-                Begun::Done => {
+                Claim::TakenOver => return Err(End::TakenOver),
+                Claim::Waits => {}
+                Claim::New => handler.transaction = Some(transaction),
+                Claim::Done => {
                     self.handlers.swap_remove(index);
-                    self.flow.succeeded(ticket);
+                    self.flow.succeeded(key, 1);
                 }
             }
             return Ok(());
@@ -177,12 +198,12 @@ impl Process {
         if is_poison || dice < 2 {
             database.roll_back(transaction);
             let failure = if is_poison || dice == 0 { Failure::Event } else { Failure::Server };
-            self.flow.failed(ticket, failure, String::new(), now);
+            self.flow.failed(key, failure, String::new(), now);
         } else if !database.commit(transaction, event) || dice == 3 {
             counts.lost_replies += 1;
-            self.flow.failed(ticket, Failure::Server, String::new(), now);
+            self.flow.failed(key, Failure::Server, String::new(), now);
         } else {
-            self.flow.succeeded(ticket);
+            self.flow.succeeded(key, 1);
         }
         Ok(())
     }
@@ -201,26 +222,22 @@ impl Process {
             }
             return Ok(());
         };
-        let mut loaded = None;
-        let is_owner = match &command {
-            Command::Store(events) => database.store(self.epoch, events, now),
-            Command::Postpone(row, tried) => database.postpone(self.epoch, *row, tried, now),
-            Command::Load(key) => {
-                loaded = Some(database.load(key, now));
-                true
-            }
-        };
+        if database.is_locked(&command) {
+            self.unanswered = Some(command);
+            return Ok(());
+        }
+        let loaded = database.perform(self.epoch, &command, now);
         if chaos && random.u8(..10) == 0 {
             self.unanswered = Some(command);
             return Ok(());
         }
         match command {
-            _ if !is_owner => return Err(End::TakenOver),
+            _ if self.epoch != database.epoch => return Err(End::TakenOver),
             Command::Store(events) => {
                 counts.stored += events.len() as u64;
                 self.flow.stored();
             }
-            Command::Postpone(..) => {}
+            Command::Postpone(..) | Command::Delete(_) | Command::Wake => {}
             Command::Load(key) => self.flow.loaded(&key, loaded.unwrap()),
         }
         Ok(())
@@ -238,6 +255,7 @@ impl Process {
         if let Some(last) = idle {
             self.flow.skip_to(last);
         }
-        if database.settle(self.epoch, position) { Ok(()) } else { Err(End::TakenOver) }
+        let keep = self.dispatcher.as_mut().map(|dispatcher| dispatcher.rules.keep(position.sequence));
+        if database.settle(self.epoch, position, &keep.unwrap_or_default()) { Ok(()) } else { Err(End::TakenOver) }
     }
 }

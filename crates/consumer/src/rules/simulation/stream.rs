@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::Position;
 use super::super::gap::Seen;
+use super::super::{Arrived, Position};
 
 /// One message.
 #[derive(Clone, Debug)]
@@ -17,6 +17,31 @@ pub(super) struct Message {
     pub(super) copy: bool,
 }
 
+/// The types of events. Workers never declare the last one, and the one before it only after a while.
+pub(super) const KINDS: [&str; 5] = ["order.created", "order.paid", "user.created", "late", "foreign"];
+
+/// Returns the type of an event of an aggregate.
+pub(super) fn kind((aggregate, event): (usize, u32)) -> &'static str {
+    KINDS[[0, 0, 1, 1, 0, 2, 3, 1, 4, 2, 2][(3 * aggregate + event as usize) % 11]]
+}
+
+impl Message {
+    /// Returns it as the reader passes it on.
+    pub(super) fn arrived(&self) -> Arrived<Self> {
+        let event = self.event.unwrap_or_default();
+        Arrived {
+            position: self.position,
+            id: self.id.clone(),
+            key: event.0.to_string().into(),
+            short_key: None,
+            kind: kind(event).into(),
+            ignored: self.copy,
+            size: 1,
+            message: Arc::new(self.clone()),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) created: i64,
@@ -24,7 +49,7 @@ pub(super) struct Stream {
     pub(super) restarts: u32,
     pub(super) messages: VecDeque<Message>,
     pub(super) last: Position,
-    clock: i64,
+    pub(super) clock: i64,
     /// How many events each aggregate has.
     pub(super) events: Vec<u32>,
 }

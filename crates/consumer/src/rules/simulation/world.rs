@@ -1,27 +1,37 @@
-//! Everything together: what happens next is chosen by the seed, and at the end the effects are compared with the events.
+//! Everything together: what happens next is chosen by the seed, and at the end the effects are compared with the
+//! events.
 
 use std::collections::BTreeSet;
 
 use super::super::Time;
+use super::super::dispatch::DeclaredType;
 use super::super::gap::can_begin;
 use super::counts::Counts;
+use super::crew::Crew;
 use super::database::Database;
 use super::process::{End, Process};
-use super::stream::{Message, Stream};
+use super::stream::{KINDS, Message, Stream, kind};
 
 const AGGREGATES: usize = 5;
 /// How many steps have faults. After them, everything has to be finished in a bounded number of steps.
 const STEPS: usize = 600;
-const STEPS_TO_THE_END: usize = 200_000;
+/// They take less than the hour after which an event that waits for a worker is tried without being woken.
+const STEPS_TO_THE_END: usize = 30_000;
 
 pub(super) struct World {
     random: fastrand::Rng,
     stream: Stream,
     database: Database,
-    /// The last one is the owner, unless it has noticed a gap. Earlier ones are frozen, or have not noticed that they are none.
+    /// The last one is the owner, unless it has noticed a gap. Earlier ones are frozen, or have not noticed that they
+    /// are none.
     processes: Vec<Process>,
+    /// Set if the processes are dispatchers.
+    pub(super) crew: Option<Crew>,
+    /// The events whose type was not declared when they were stored.
+    undeclared: BTreeSet<(usize, u32)>,
     now: Time,
-    /// What the stream has lost from its beginning, and from its end. Nobody can know of the latter but those who had read it.
+    /// What the stream has lost from its beginning, and from its end. Nobody can know of the latter but those who had
+    /// read it.
     lost: BTreeSet<(usize, u32)>,
     taken_back: BTreeSet<(usize, u32)>,
     /// Whether this seed's stream loses messages.
@@ -36,6 +46,8 @@ impl World {
             stream: Stream::new(AGGREGATES),
             database: Database::new(1),
             processes: Vec::new(),
+            crew: None,
+            undeclared: BTreeSet::new(),
             now: Time::ZERO,
             lost: BTreeSet::new(),
             taken_back: BTreeSet::new(),
@@ -44,13 +56,28 @@ impl World {
         }
     }
 
+    /// Lets workers process the events.
+    pub(super) fn with_workers(mut self) -> Self {
+        let declared = |pattern: &str| DeclaredType { pattern: pattern.to_owned(), since: None };
+        self.database.types = vec![declared("order.*"), declared("user.created")];
+        self.crew = Some(Crew::new(&mut self.random));
+        self
+    }
+
     pub(super) fn run(&mut self) -> Result<(), String> {
         for _ in 0..STEPS {
             self.now += Time::from_millis(self.random.u64(..20));
             self.happen();
-            self.step(true);
+            // The way of an event through a worker has more steps.
+            (0..if self.crew.is_some() { 3 } else { 1 }).for_each(|_| self.step(true));
         }
-        self.processes.clear();
+        self.processes.iter_mut().for_each(|process| process.frozen = false);
+        if self.crew.is_none() || self.random.bool() {
+            self.processes.clear();
+        }
+        if let Some(crew) = &mut self.crew {
+            crew.calm_down();
+        }
         for _ in 0..STEPS_TO_THE_END {
             self.now += Time::from_millis(100);
             self.step(false);
@@ -68,7 +95,7 @@ impl World {
     /// Something happens to the stream or to a process.
     fn happen(&mut self) {
         match self.random.u16(..1000) {
-            0..400 => self.stream.publish(self.random.usize(..AGGREGATES)),
+            0..400 => self.publish(),
             400..450 => self.stream.publish_for_others(),
             450..480 => self.stream.publish_again(&mut self.random, self.loses),
             480..485 if !self.processes.is_empty() => {
@@ -96,7 +123,22 @@ impl World {
                 let lost = self.stream.recreate();
                 self.lose(lost);
             }
+            529..533 if self.database.types.len() == 2 => {
+                let (pattern, since) = (KINDS[3].to_owned(), Some(self.stream.clock + 1));
+                self.database.types.push(DeclaredType { pattern, since });
+            }
+            533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
             _ => {}
+        }
+    }
+
+    fn publish(&mut self) {
+        let aggregate = self.random.usize(..AGGREGATES);
+        self.stream.publish(aggregate);
+        let event = (aggregate, self.stream.events[aggregate]);
+        let is_declared = |declared: &DeclaredType| waljet_event::matches_pattern(&declared.pattern, kind(event));
+        if self.crew.is_some() && !self.database.types.iter().any(is_declared) {
+            self.undeclared.insert(event);
         }
     }
 
@@ -111,8 +153,14 @@ impl World {
         }
         let index = self.random.usize(..self.processes.len());
         let process = &mut self.processes[index];
+        if let Some(crew) = &mut self.crew {
+            crew.step(&mut self.database, &mut self.random);
+        }
         if process.frozen {
             return;
+        }
+        if let Some(crew) = &mut self.crew {
+            process.dispatch(&mut self.database, crew, self.now, &mut self.random);
         }
         let (stream, database) = (&self.stream, &mut self.database);
         let end = process.step(stream, database, self.now, &mut self.random, chaos, &mut self.counts);
@@ -134,7 +182,8 @@ impl World {
             self.accept_gap();
             (epoch, opened) = self.database.take_over();
         }
-        self.processes.push(Process::new(epoch, &self.stream, opened));
+        let process = Process::new(epoch, &self.stream, opened);
+        self.processes.push(if self.crew.is_some() { process.dispatching(&self.database) } else { process });
         self.counts.taken_over += 1;
     }
 
@@ -157,7 +206,11 @@ impl World {
             if !effects.is_sorted_by(|a, b| a < b) {
                 return Err(format!("effects of aggregate {aggregate} are duplicated or reordered: {effects:?}"));
             }
-            let is_missing = |event: &u32| !effects.contains(event);
+            let is_declared = |event: &u32| !self.undeclared.contains(&(aggregate, *event));
+            if !effects.iter().all(is_declared) {
+                return Err(format!("an event of aggregate {aggregate} has an effect, but its type was not declared"));
+            }
+            let is_missing = |event: &u32| is_declared(event) && !effects.contains(event);
             let missing: Vec<u32> = (1..=*events).filter(is_missing).collect();
             let is_unknown = |event: &u32| !self.taken_back.contains(&(aggregate, *event));
             let missing: Vec<u32> = missing.into_iter().filter(is_unknown).collect();

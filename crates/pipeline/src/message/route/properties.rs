@@ -1,6 +1,6 @@
 //! What holds for every pattern. The fuzz target `patterns` calls [`check`], too.
 
-use super::pattern::matches_pattern;
+use super::matches_pattern;
 
 /// [`fits`] takes the first place for each part of the pattern. It must agree with a table that tries all places.
 pub(super) fn check(pattern: &str, text: &str) -> bool {

@@ -1,6 +1,6 @@
-//! Patterns for the types of events, in routes and in targets.
+//! Patterns for the types of events, in routes, targets and workers.
 
-/// Returns whether a text matches a pattern, in which `*` stands for any characters.
+/// Returns whether a type matches a pattern, in which `*` stands for any characters.
 #[must_use]
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == text };

@@ -1,0 +1,124 @@
+//! The engine as `waljet dispatch` runs it for one consumer. Not for services: it may change in any version.
+
+mod post;
+mod remote;
+
+use std::sync::Arc;
+
+use async_nats::Client;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use waljet_fault::Fault;
+use waljet_stream::Broker;
+
+use self::remote::RemoteWorkers;
+use crate::database::Abandoned;
+use crate::engine::Halt;
+use crate::keeper::{Job, Keeper, Reply};
+pub use crate::rules::dispatch::Census;
+use crate::rules::{Limits, Retries};
+use crate::service::{Service, Start, stopped};
+use crate::session::End;
+use crate::sql::Pool;
+pub use crate::sql::{Connection, Row, SqlError};
+
+/// Event and stream have their times from different clocks, which may be so many microseconds apart.
+const CLOCK_SKEW: i64 = 300_000_000;
+
+/// A consumer that workers have declared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeclaredConsumer {
+    /// Its name.
+    pub name: String,
+    /// Where its workers ask.
+    pub subject: String,
+    /// From when its oldest type counts, in microseconds since 2000; `None` if it counts for all events.
+    pub since: Option<i64>,
+    /// The gaps that an operator has accepted.
+    pub accepted_gaps: Vec<String>,
+    /// The runs of `waljet replay` whose copies it gets.
+    pub replays: Vec<String>,
+}
+
+/// What this process does for a consumer. It is renewed each second while the servers answer.
+#[derive(Clone, Debug, Default)]
+pub enum Role {
+    /// It looks at the database or the stream.
+    #[default]
+    Starting,
+    /// Another process is the owner.
+    StandBy,
+    /// It is the owner, and cannot read the stream for this reason.
+    Blocked(String),
+    /// It is the owner.
+    Owner(Census),
+}
+
+/// What is needed to serve a consumer.
+#[derive(Debug)]
+pub struct Dispatcher {
+    /// The consumer.
+    pub consumer: DeclaredConsumer,
+    /// The connection to the workers.
+    pub client: Client,
+    /// The stream.
+    pub broker: Broker,
+    /// Lets open tasks end, and then gives the consumer up.
+    pub stop: watch::Receiver<bool>,
+    /// Gets each change of the role.
+    pub role: watch::Sender<Role>,
+}
+
+impl Dispatcher {
+    /// Stands by, and serves the consumer until this process stops or is not its owner any more.
+    ///
+    /// # Errors
+    ///
+    /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
+    pub fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
+        Box::pin(self.serve(Keeper::new(database)))
+    }
+
+    async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
+        let Self { consumer, client, broker, mut stop, role } = self;
+        let mut service = Service {
+            name: consumer.name,
+            limits: Limits::new(usize::MAX, Retries::default()),
+            start: consumer.since.map_or(Start::First, |since| Start::At(since.saturating_sub(CLOCK_SKEW))),
+            abandoned: Abandoned::All,
+            replays: consumer.replays,
+            accepted: consumer.accepted_gaps,
+            keeper,
+            broker,
+            stop: stop.clone(),
+        };
+        let (ownership, takeover) = tokio::select! {
+            takeover = service.stand_by(true, || drop(role.send_replace(Role::StandBy))) => takeover?,
+            () = stopped(&mut stop) => return Ok(()),
+        };
+        role.send_replace(Role::Starting);
+        let (owned, keeper) = (takeover.owned, service.keeper.clone());
+        let ended = async {
+            let Some((takeover, mut flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
+            let Reply::Issuer(issuer) = keeper.clone().perform(Job::Issue(owned, takeover.position)).await? else {
+                return Ok(End::TakenOver);
+            };
+            let Reply::Declaration(declaration) = keeper.clone().perform(Job::Declaration(owned)).await? else {
+                return Ok(End::TakenOver);
+            };
+            let post = post::Post::open(client, consumer.subject, issuer).await?;
+            let workers = RemoteWorkers::new(
+                post,
+                (&mut flow, declaration),
+                Arc::clone(&ownership),
+                service.broker.clone(),
+                role,
+            );
+            service.own(ownership, &takeover, flow, workers).await
+        };
+        let ended: Result<End, Halt> = ended.await;
+        let gap = ended.as_ref().err().and_then(|halt| halt.gap.clone());
+        service.release([Job::Report { owned, census: Census::default(), gap }, Job::Release(owned)]).await;
+        ended.map(drop).map_err(|halt| halt.fault)
+    }
+}

@@ -1,0 +1,206 @@
+//! The owner's messages to and from workers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_nats::{Client, Message, StatusCode, Subscriber};
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt};
+use serde_json::value::{RawValue, to_raw_value};
+use waljet_event::headers;
+use waljet_fault::Fault;
+
+use crate::database::Issuer;
+use crate::error::BROKER;
+use crate::event::Event;
+use crate::protocol::{self, EventHead, Outcome, Reply, Task};
+use crate::rules::dispatch::{Answer, Assignment, Handler, Inbox, Request};
+use crate::rules::{Failure, Retries, Work};
+use crate::sql::is_temporary_state;
+
+/// The bytes of a reply around its tasks.
+const ENVELOPE: usize = 64;
+/// The end of the subject at which the owner hears itself.
+const ECHO: &str = "echo";
+
+/// What has arrived.
+#[derive(Debug)]
+pub(super) enum Mail {
+    /// A request, with the name of its worker.
+    Request(Inbox, String, Request),
+    /// A request that cannot be used, and why.
+    Refused(Inbox, String),
+    /// Nobody listens where this task was sent.
+    Undelivered(u64),
+    /// The owner's own message: the broker works.
+    Echo,
+}
+
+/// Two subscriptions, which end when this is dropped.
+pub(super) struct Post {
+    client: Client,
+    pub(super) issuer: Issuer,
+    /// Tells this owner's tasks from those of others.
+    task_prefix: String,
+    requests: Subscriber,
+    inbox: String,
+    signals: Subscriber,
+    /// The broker's limit for a message.
+    pub(super) max_payload: usize,
+}
+
+impl Post {
+    pub(super) async fn open(client: Client, subject: String, issuer: Issuer) -> Result<Self, Fault> {
+        let failed = |cause| Fault::new(BROKER, "could not subscribe to the requests of workers").cause(cause);
+        let inbox = client.new_inbox();
+        let signals = client.subscribe(format!("{inbox}.*")).await.map_err(failed)?;
+        let requests = client.subscribe(subject).await.map_err(failed)?;
+        let (task_prefix, max_payload) = (format!("{:x}-", issuer.token as u32), client.server_info().max_payload);
+        Ok(Self { client, issuer, task_prefix, requests, inbox, signals, max_payload })
+    }
+
+    /// Waits for the next message. Cancel safe. `None` if the connection is closed for good.
+    pub(super) async fn next(&mut self) -> Option<Mail> {
+        loop {
+            let mail = tokio::select! {
+                message = self.requests.next() => self.request(&message?),
+                message = self.signals.next() => signal(&message?),
+            };
+            if mail.is_some() {
+                return mail;
+            }
+        }
+    }
+
+    fn request(&self, message: &Message) -> Option<Mail> {
+        let inbox = Inbox::from(message.reply.as_deref()?);
+        let request =
+            serde_json::from_slice::<protocol::Request<'_>>(&message.payload).map_err(|error| error.to_string());
+        let request = match request.and_then(|request| request.check().map(|()| request)) {
+            Ok(request) => request,
+            Err(error) => return Some(Mail::Refused(inbox, error)),
+        };
+        let number = |task: &str| task.strip_prefix(&self.task_prefix)?.parse().ok();
+        let handler = |handler: protocol::Handler| Handler {
+            types: handler.types,
+            timeout: handler.timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis),
+            batch: handler.batch.unwrap_or(1),
+        };
+        let heard = Request {
+            concurrency: request.concurrency,
+            handlers: request.handlers.into_iter().map(handler).collect(),
+            working: request.working.iter().map(|task| number(task)).collect(),
+            answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),
+        };
+        Some(Mail::Request(inbox, request.worker.into_owned(), heard))
+    }
+
+    /// Sends a message to the owner itself.
+    pub(super) fn echo(&mut self) {
+        self.max_payload = self.client.server_info().max_payload;
+        at_once(self.client.publish(format!("{}.{ECHO}", self.inbox), Bytes::new()));
+    }
+
+    /// Sends a reply without tasks.
+    pub(super) fn reply(&self, inbox: &str, declare: bool, error: Option<String>) {
+        let reply = Reply::<()> { tasks: Vec::new(), declare, error };
+        at_once(self.client.publish(inbox.to_owned(), reply.encode(std::iter::empty())));
+    }
+
+    /// Sends tasks, in as few messages as possible. Returns those that fit into none, with their sizes.
+    pub(super) fn send(&self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
+        let (mut letters, mut too_large) = (BTreeMap::<&str, Letter<'_>>::new(), Vec::new());
+        for assignment in assignments {
+            let Ok(task) = to_raw_value(&self.task(assignment)) else { continue };
+            let payloads = assignment.events.iter().map(|work| work.message.payload());
+            let size = task.get().len() + 1 + payloads.clone().map(<[u8]>::len).sum::<usize>();
+            if ENVELOPE + size > self.max_payload {
+                too_large.push((assignment.task, ENVELOPE + size));
+                continue;
+            }
+            let letter = letters.entry(&assignment.inbox).or_default();
+            if ENVELOPE + letter.size + size > self.max_payload {
+                self.send_letter(&assignment.inbox, std::mem::take(letter));
+            }
+            letter.first.get_or_insert(assignment.task);
+            letter.size += size;
+            letter.tasks.push(task);
+            letter.payloads.extend(payloads);
+        }
+        letters.into_iter().for_each(|(inbox, letter)| self.send_letter(inbox, letter));
+        too_large
+    }
+
+    fn send_letter(&self, inbox: &str, letter: Letter<'_>) {
+        let body = Reply { tasks: letter.tasks, declare: false, error: None }.encode(letter.payloads.into_iter());
+        // The server says there if the worker is gone.
+        let reply = format!("{}.{}", self.inbox, letter.first.unwrap_or_default());
+        at_once(self.client.publish_with_reply(inbox.to_owned(), reply, body));
+    }
+
+    fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
+        let tickets: Vec<_> = assignment.events.iter().map(|work| work.ticket).collect();
+        Task {
+            id: format!("{}{}", self.task_prefix, assignment.task),
+            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &tickets),
+            handler: assignment.handler,
+            events: assignment.events.iter().map(head).collect(),
+        }
+    }
+}
+
+/// The tasks of one message.
+#[derive(Default)]
+struct Letter<'a> {
+    first: Option<u64>,
+    tasks: Vec<Box<RawValue>>,
+    payloads: Vec<&'a [u8]>,
+    size: usize,
+}
+
+/// Publishes, unless the client's buffer is full. The owner must not wait for a broker that is away, and the rules
+/// expect messages to get lost.
+fn at_once<T>(publish: impl Future<Output = T>) {
+    tokio::task::unconstrained(publish).now_or_never();
+}
+
+fn signal(message: &Message) -> Option<Mail> {
+    match message.subject.rsplit('.').next()? {
+        ECHO => Some(Mail::Echo),
+        task if message.status == Some(StatusCode::NO_RESPONDERS) => task.parse().ok().map(Mail::Undelivered),
+        _ => None,
+    }
+}
+
+fn head(work: &Work<Event>) -> EventHead<'_> {
+    let event = &*work.message;
+    EventHead {
+        id: event.original_id().into(),
+        kind: (&*work.kind).into(),
+        aggregate_type: event.aggregate_type(),
+        aggregate_id: event.aggregate_id(),
+        tenant_id: event.tenant_id(),
+        schema_version: event.header(headers::SCHEMA_VERSION).and_then(|version| version.parse().ok()),
+        committed_at: event.header(headers::COMMIT_TIME),
+        attempt: work.attempt,
+        subject: event.subject().into(),
+        // Of several with one name, the first one counts.
+        headers: event.sent_headers().rev().map(|(name, value)| (name.into(), headers::decoded(value))).collect(),
+        size: event.payload().len(),
+    }
+}
+
+fn answer(answer: protocol::Answer) -> Answer {
+    let failure = match answer.outcome {
+        Outcome::Done => return Answer::Done,
+        Outcome::Returned if answer.reason.is_none() => return Answer::Returned,
+        Outcome::Returned => Failure::Worker,
+        Outcome::Rejected => Failure::Rejected,
+        Outcome::TimedOut => Failure::TimedOut,
+        Outcome::Interrupted => Failure::Server,
+        Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_temporary_state) => Failure::Server,
+        Outcome::Failed => Failure::Event,
+    };
+    let unsaid = if failure == Failure::TimedOut { "the handler did not finish in time" } else { "the handler failed" };
+    Answer::Failed(failure, answer.reason.unwrap_or_else(|| unsaid.to_owned()))
+}

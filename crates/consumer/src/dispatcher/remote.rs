@@ -1,0 +1,194 @@
+//! Connects the rules for workers with messages, the clock and the database.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
+use waljet_stream::Broker;
+
+use super::Role;
+use super::post::{Mail, Post};
+use crate::delivery::Ownership;
+use crate::event::Event;
+use crate::keeper::{Job, Reply};
+use crate::outlet::Outlet;
+use crate::rules::dispatch::{Answer, Beat, Census, Declaration, Dispatch};
+use crate::rules::{Arrived, Failure, Flow, Position, Read};
+use crate::session::End;
+
+/// The time between two beats.
+const BEAT: Duration = Duration::from_secs(1);
+/// So many messages are taken at once, so that their answers share a query.
+const MAIL_AT_ONCE: usize = 256;
+
+/// The workers of a consumer, in any processes.
+pub(super) struct RemoteWorkers {
+    rules: Dispatch<Event>,
+    post: Post,
+    ownership: Arc<Ownership>,
+    broker: Broker,
+    role: watch::Sender<Role>,
+    ticks: Interval,
+    last_beat: Instant,
+    /// The beats since the declaration was read.
+    declaration_age: Beat,
+    /// What the database has, and what it is to have.
+    reported: Option<(usize, Vec<String>)>,
+    to_report: Option<Census>,
+    is_sweep_due: bool,
+}
+
+impl RemoteWorkers {
+    pub(super) fn new(
+        post: Post,
+        (flow, declaration): (&mut Flow<Event>, Declaration),
+        ownership: Arc<Ownership>,
+        broker: Broker,
+        role: watch::Sender<Role>,
+    ) -> Self {
+        let mut ticks = interval(BEAT);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (rules, last_beat) = (Dispatch::new(flow, declaration), ownership.since - BEAT);
+        let (reported, to_report) = (None, None);
+        Self {
+            rules,
+            post,
+            ownership,
+            broker,
+            role,
+            ticks,
+            last_beat,
+            declaration_age: 0,
+            reported,
+            to_report,
+            is_sweep_due: false,
+        }
+    }
+
+    fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
+        let now = self.ownership.since.elapsed();
+        match mail {
+            Mail::Request(inbox, worker, request) => {
+                for (_, answer) in &request.answers {
+                    if let Answer::Failed(_, reason) = answer {
+                        tracing::debug!(worker, reason, "a task has failed");
+                    }
+                }
+                // A worker declares again if it hears nothing, though it may only be busy.
+                let needs_reply = self.rules.is_first_in_beat(&inbox);
+                let declare = needs_reply && !self.rules.knows(&request.handlers);
+                // Commands rely on the report when they refuse to remove what a worker needs.
+                if self.rules.hear(flow, &inbox, request, now) {
+                    self.report();
+                }
+                if needs_reply {
+                    self.post.reply(&inbox, declare, None);
+                }
+            }
+            Mail::Refused(inbox, error) => {
+                tracing::warn!(error, "refused the request of a worker");
+                self.post.reply(&inbox, false, Some(error));
+            }
+            Mail::Undelivered(task) => self.rules.undelivered(task),
+            // After an outage, the echoes of all its seconds arrive together.
+            Mail::Echo if self.last_beat.elapsed() < BEAT / 2 => {}
+            Mail::Echo => self.beat(flow),
+        }
+    }
+
+    fn beat(&mut self, flow: &mut Flow<Event>) {
+        if std::mem::replace(&mut self.last_beat, Instant::now()).elapsed() > BEAT * 3 / 2 {
+            self.rules.outage_is_over();
+        }
+        let workers = self.rules.beat(flow, self.ownership.since.elapsed());
+        if workers > 0 {
+            tracing::warn!(workers, "workers have died or are frozen; their events go to others");
+        }
+        self.declaration_age += 1;
+        self.is_sweep_due = true;
+        self.report();
+    }
+
+    fn report(&mut self) {
+        let census = self.rules.census();
+        let report = Some((census.workers, census.unserved_types.clone()));
+        if self.reported != report {
+            (self.reported, self.to_report) = (report, Some(census.clone()));
+        }
+        if self.ownership.holds() {
+            self.role
+                .send_replace(self.broker.obstacle().map_or(Role::Owner(census), |why| Role::Blocked(why.to_string())));
+        }
+    }
+}
+
+impl Outlet for RemoteWorkers {
+    async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+        if self.rules.is_worn_out(flow) {
+            return Err(End::TakenOver);
+        }
+        let resumption = flow.next_resumption().filter(|_| may_start);
+        tokio::select! {
+            mail = self.post.next() => {
+                self.take(flow, mail.ok_or(End::TakenOver)?);
+                for _ in 1..MAIL_AT_ONCE {
+                    let Some(Some(mail)) = self.post.next().now_or_never() else { break };
+                    self.take(flow, mail);
+                }
+            }
+            _ = self.ticks.tick() => self.post.echo(),
+            () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, flow: &mut Flow<Event>) {
+        let limit = self.post.max_payload;
+        let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), limit);
+        for (task, size) in self.post.send(&assignments) {
+            let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
+            self.rules.end(task, Answer::Failed(Failure::Rejected, reason));
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.rules.has_room()
+    }
+
+    fn read(&mut self, flow: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
+        // Declarations have their time from a database, too, and mostly from the same one.
+        let committed = arrived.message.commit_time().unwrap_or(arrived.position.stored_at);
+        self.rules.read(flow, arrived, committed)
+    }
+
+    fn job(&mut self, flow: &Flow<Event>) -> Option<Job> {
+        let issuer = self.post.issuer;
+        if let Some(census) = self.to_report.take() {
+            return Some(Job::Report { owned: issuer.owned, census, gap: None });
+        }
+        if std::mem::take(&mut self.is_sweep_due)
+            && let Some(open) = self.rules.open_tasks(flow)
+        {
+            return Some(Job::EndOthers { issuer, open, last: self.rules.last_task() });
+        }
+        if self.rules.needs_declaration(flow, self.declaration_age) {
+            self.declaration_age = 0;
+            return Some(Job::Declaration(issuer.owned));
+        }
+        self.rules.check().map(|events| Job::Check(issuer.owned, events))
+    }
+
+    fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {
+        match reply {
+            Reply::Declaration(declaration) => self.rules.declared(flow, declaration),
+            Reply::Committed(events) => self.rules.checked(flow, &events, self.ownership.since.elapsed()),
+            _ => {}
+        }
+    }
+
+    fn keep(&mut self, to: Position) -> Vec<u64> {
+        self.rules.keep(to.sequence)
+    }
+}

@@ -1,0 +1,163 @@
+//! The messages between a worker and the dispatcher, as `docs/worker-protocol.md` describes them.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The most tasks that a worker runs at once, and the most events of a task.
+pub(crate) const MOST: usize = 1000;
+/// The longest time limit of a handler.
+pub(crate) const LONGEST_TIMEOUT_MS: u64 = 86_400_000;
+
+/// What a worker sends.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Request<'a> {
+    #[serde(default, borrow)]
+    pub(crate) worker: Cow<'a, str>,
+    pub(crate) concurrency: usize,
+    pub(crate) handlers: Vec<Handler>,
+    #[serde(default)]
+    pub(crate) working: Vec<String>,
+    #[serde(default)]
+    pub(crate) answers: Vec<Answer>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Handler {
+    pub(crate) types: Vec<String>,
+    pub(crate) timeout_ms: Option<u64>,
+    pub(crate) batch: Option<usize>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Answer {
+    pub(crate) task: String,
+    pub(crate) outcome: Outcome,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sqlstate: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Outcome {
+    Done,
+    Rejected,
+    TimedOut,
+    Interrupted,
+    Returned,
+    /// Also what a later version of the protocol adds.
+    #[serde(other)]
+    Failed,
+}
+
+/// The first line of what the dispatcher sends. The payloads follow it.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(bound(deserialize = "T: Deserialize<'de>"))]
+pub(crate) struct Reply<T> {
+    pub(crate) tasks: Vec<T>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) declare: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Task<'a> {
+    pub(crate) id: String,
+    pub(crate) ticket: String,
+    pub(crate) handler: usize,
+    pub(crate) events: Vec<EventHead<'a>>,
+}
+
+/// All of an event but its payload.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct EventHead<'a> {
+    pub(crate) id: Cow<'a, str>,
+    #[serde(rename = "type")]
+    pub(crate) kind: Cow<'a, str>,
+    pub(crate) aggregate_type: Option<Cow<'a, str>>,
+    pub(crate) aggregate_id: Option<Cow<'a, str>>,
+    pub(crate) tenant_id: Option<Cow<'a, str>>,
+    pub(crate) schema_version: Option<i32>,
+    pub(crate) committed_at: Option<Cow<'a, str>>,
+    pub(crate) attempt: u32,
+    pub(crate) subject: Cow<'a, str>,
+    pub(crate) headers: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+    pub(crate) size: usize,
+}
+
+impl Request<'_> {
+    /// Returns which limit it exceeds.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.concurrency > MOST {
+            return Err(format!("concurrency is {}, expected at most {MOST}", self.concurrency));
+        }
+        let types: usize = self.handlers.iter().map(|handler| handler.types.len().max(1)).sum();
+        if types > MOST {
+            return Err(format!("the handlers have {types} types, expected at most {MOST}"));
+        }
+        for Handler { timeout_ms, batch, .. } in &self.handlers {
+            if let Some(timeout) = timeout_ms.filter(|timeout| !(1..=LONGEST_TIMEOUT_MS).contains(timeout)) {
+                return Err(format!("timeout_ms is {timeout}, expected 1 to {LONGEST_TIMEOUT_MS}"));
+            }
+            if let Some(batch) = batch.filter(|batch| !(1..=MOST).contains(batch)) {
+                return Err(format!("batch is {batch}, expected 1 to {MOST}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<T: Serialize> Reply<T> {
+    /// Returns the body of the message.
+    pub(crate) fn encode<'a>(&self, payloads: impl Iterator<Item = &'a [u8]>) -> Bytes {
+        // Texts and numbers have no values that JSON cannot hold.
+        let mut body = serde_json::to_vec(self).unwrap_or_default();
+        body.push(b'\n');
+        payloads.for_each(|payload| body.extend_from_slice(payload));
+        body.into()
+    }
+}
+
+impl Reply<Task<'static>> {
+    /// Reads the body of a message. Returns the payloads, too.
+    pub(crate) fn decode(body: &Bytes) -> Option<(Self, Bytes)> {
+        let end = body.iter().position(|byte| *byte == b'\n')?;
+        let (reply, payloads): (Self, _) = (serde_json::from_slice(&body[..end]).ok()?, body.slice(end + 1..));
+        let mut sizes = reply.tasks.iter().flat_map(|task| &task.events).map(|event| event.size);
+        (sizes.try_fold(0, usize::checked_add)? == payloads.len()).then_some((reply, payloads))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(request: &str) -> Result<(), String> {
+        serde_json::from_str::<Request<'_>>(request).map_err(|error| error.to_string())?.check()
+    }
+
+    #[test]
+    fn a_request_beyond_a_limit_is_refused() {
+        let with =
+            |handler: &str| check(&format!(r#"{{"concurrency": 1, "handlers": [{{"types": ["a"]{handler}}}]}}"#));
+        assert_eq!(with(""), Ok(()));
+        assert_eq!(with(r#", "batch": 1000, "timeout_ms": 86400000, "later": true"#), Ok(()));
+        assert!(with(r#", "batch": 0"#).unwrap_err().contains("batch is 0"));
+        assert!(with(r#", "timeout_ms": 86400001"#).unwrap_err().contains("timeout_ms"));
+        assert!(check(r#"{"concurrency": 1001, "handlers": []}"#).unwrap_err().contains("at most 1000"));
+    }
+
+    #[test]
+    fn a_reply_whose_payloads_have_another_size_is_not_read() {
+        let line = r#"{"tasks":[{"id":"1","ticket":"1","handler":0,"events":[
+            {"id":"e","type":"a","attempt":1,"subject":"s","headers":{},"size":3}]}]}"#;
+        let decode = |payloads: &str| Reply::decode(&format!("{}\n{payloads}", line.replace('\n', "")).into());
+        assert_eq!(decode("a\nb").unwrap().1, "a\nb");
+        assert!(decode("ab").is_none() && Reply::decode(&Bytes::new()).is_none());
+    }
+}
