@@ -249,6 +249,49 @@ groups:
             Their other alerts may not fire. waljet consumers prints the reason.
           runbook: docs/monitoring.md#waljetconsumersunreadable
 
+  # These need a scrape of waljet dispatch.
+  - name: waljet workers
+    rules:
+      - alert: WaljetDispatcherStopped
+        expr: >-
+          max without (instance, pod) (waljet_dispatch_active) == 0
+          or max without (instance, pod) (waljet_dispatch_ready) == 0
+          or (max without (instance, pod) (max_over_time(waljet_dispatch_ready[1d]))
+          unless max without (instance, pod) (waljet_dispatch_ready))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No dispatcher serves {{ or $labels.consumer "all consumers" }}
+          description: >-
+            Workers get no events. /readyz and the log of waljet dispatch say why.
+          runbook: docs/monitoring.md#waljetdispatcherstopped
+
+      - alert: WaljetNoWorkers
+        expr: max without (instance, pod) (waljet_dispatch_workers) == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has no worker
+          description: >-
+            All its events are waiting. Start its workers. If it is not needed any more: waljet consumers remove NAME.
+          runbook: docs/monitoring.md#waljetnoworkers
+
+      - alert: WaljetTypeWithoutWorker
+        expr: >-
+          max without (instance, pod) (waljet_dispatch_unserved_type) == 1
+          and on (consumer, database) max without (instance, pod) (waljet_dispatch_workers) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: No worker of consumer {{ $labels.consumer }} has a handler for {{ $labels.type }}
+          description: >-
+            Such events wait, with the later ones of their aggregates. Deploy a handler, or:
+            waljet consumers drop-type NAME TYPE.
+          runbook: docs/monitoring.md#waljettypewithoutworker
+
   # These need a scrape of waljet deliver.
   - name: waljet webhooks
     rules:

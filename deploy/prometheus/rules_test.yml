@@ -273,6 +273,34 @@ tests:
           - { labels: '{alertname="WaljetConsumerGap"}', value: 1 }
           - { labels: '{alertname="WaljetConsumersUnreadable"}', value: 1 }
 
+  - name: workers are deployed, then lack a handler, then end, and then the dispatcher stops and disappears
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_ready{job="dispatch", instance="a:9466"}'
+        values: 1x59 stale
+      - series: 'waljet_dispatch_active{job="dispatch", instance="a:9466", consumer="billing", database="shop"}'
+        values: 1x4 0 1x43 0x9 stale
+      - series: 'waljet_dispatch_workers{job="dispatch", instance="a:9466", consumer="billing", database="shop"}'
+        values: 2x9 0 2x18 0x19 stale
+      - series: 'waljet_dispatch_unserved_type{instance="a:9466", consumer="billing", database="shop", type="a.b"}'
+        values: _x14 1x34 stale
+    promql_expr_test:
+      - expr: &workers sum by (alertname) (ALERTS{alertstate="firing", alertname=~"Waljet(Dispatcher.*|.*Workers?)"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: *workers
+        eval_time: 28m
+        exp_samples: [{ labels: '{alertname="WaljetTypeWithoutWorker"}', value: 1 }]
+      - expr: *workers
+        eval_time: 45m
+        exp_samples: [{ labels: '{alertname="WaljetNoWorkers"}', value: 1 }]
+      - expr: *workers
+        eval_time: 55m
+        exp_samples: [{ labels: '{alertname="WaljetDispatcherStopped"}', value: 1 }]
+      - expr: *workers
+        eval_time: 70m
+        exp_samples: [{ labels: '{alertname="WaljetDispatcherStopped"}', value: 1 }]
+
   - name: a target has a short outage, then a long one, and then the deliverer disappears
     interval: 1m
     input_series:

@@ -38,3 +38,4 @@ mod status_page;
 mod tracing;
 mod verify;
 mod webhooks;
+mod workers;

@@ -119,6 +119,7 @@ async fn page_alerts_and_dashboard_name_what_a_relay_reports() -> Result<()> {
     let mut families = all_metrics(newest().await?).await?;
     add_scrape(&mut families, &crate::consumer_crate::watched("billing").await?.get("/metrics").await?.body);
     add_scrape(&mut families, &crate::webhooks::with_problems("acme").await?.get("/metrics")?.body);
+    add_scrape(&mut families, &crate::workers::metrics_without_workers().await?);
     assert_eq!(families, documented()?, "docs/metrics.md, on the right, says something else than the relay");
     let mut wrong = Vec::new();
     for expression in expressions()? {

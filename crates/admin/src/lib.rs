@@ -23,7 +23,7 @@ use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::halt;
-use waljet_ops::process::{MainPart, Process};
+use waljet_ops::process::{CompanionHandles, MainPart, Process};
 
 use crate::error::ADMIN_LISTEN;
 use crate::listener::{LIFETIME, LimitedListener, Remote};
@@ -48,8 +48,25 @@ impl Admin {
     ///
     /// The address is taken, or not one of this machine.
     pub fn start(config: &Arc<Config>, main: MainPart) -> Result<Option<Self>, Fault> {
+        Self::start_with(config, main, CompanionHandles::default())
+    }
+
+    /// Like [`start`](Self::start), and also shows the parts that run beside the main one.
+    ///
+    /// # Errors
+    ///
+    /// As for `start`.
+    pub fn start_with(config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Option<Self>, Fault> {
         let (key, listen, is_optional) = match main {
             MainPart::Relay(_) => ("admin.listen", config.admin_listen.as_ref(), false),
+            MainPart::Dispatcher(_) => {
+                let listen = config.dispatch.listen.as_ref();
+                (
+                    "dispatch.listen",
+                    listen.map(|listen| &listen.address),
+                    listen.is_some_and(|listen| listen.is_default),
+                )
+            }
             MainPart::Deliverer(_) => {
                 let listen = config.deliver.listen.as_ref();
                 // A standby on the same machine works without further settings.
@@ -70,7 +87,8 @@ impl Admin {
             }
         };
         let has_token = matches!(main, MainPart::Relay(_)) && config.admin_token.is_some();
-        let admin = Self::serve(listener, listen, Arc::clone(config), main);
+        let config = Arc::clone(config);
+        let admin = Self::serve(listener, listen, || Process::start(config, main, others));
         let admin = admin.map_err(|error| halt(START, "start the admin endpoint").cause(error))?;
         let address = admin.address;
         info!(%address, "admin endpoint listens");
@@ -86,7 +104,11 @@ impl Admin {
         self.address
     }
 
-    fn serve(listener: TcpListener, listen: &str, config: Arc<Config>, main: MainPart) -> io::Result<Self> {
+    fn serve(
+        listener: TcpListener,
+        listen: &str,
+        process: impl FnOnce() -> Process + Send + 'static,
+    ) -> io::Result<Self> {
         let address = listener.local_addr()?;
         // If only this machine can reach the endpoint, requests have to use its name.
         let only_name =
@@ -96,7 +118,7 @@ impl Admin {
         let ((stop, stopped), (ending, ended)) = (oneshot::channel(), mpsc::sync_channel(0));
         let answer = async move {
             let listener = LimitedListener::new(tokio::net::TcpListener::from_std(listener)?, LIFETIME);
-            let router = routes::router(Process::start(config, main), only_name);
+            let router = routes::router(process(), only_name);
             let server = axum::serve(listener, router.into_make_service_with_connect_info::<Remote>());
             server.with_graceful_shutdown(async { drop(stopped.await) }).await
         };

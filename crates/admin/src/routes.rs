@@ -15,6 +15,8 @@ use waljet_ops::status::STANDBY_TOO;
 
 use crate::{actions, guard, page};
 
+/// The query with which a dispatcher is ready although a consumer has stopped.
+const STOPPED_TOO: &str = "stopped=ok";
 const TEXT: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
 pub(crate) const JSON: &str = "application/json";
@@ -23,6 +25,7 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
     let of_part = match &process.main {
         MainPart::Relay(relay) => page::routes(page::OF_RELAY).merge(actions::routes(&process.config, relay)),
+        MainPart::Dispatcher(_) => Router::new(),
         MainPart::Deliverer(_) => page::routes(page::OF_DELIVERER),
     };
     Router::new()
@@ -60,6 +63,9 @@ async fn livez(State(process): State<Arc<Process>>, headers: HeaderMap) -> Respo
 
 /// Says whether events flow, or why not.
 async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMap) -> Response {
+    if uri.query() == Some(STOPPED_TOO) && process.dispatcher_has_its_servers() {
+        return health(&headers, "ready", None, None);
+    }
     match process.health() {
         Health { standby: true, .. } if uri.query() == Some(STANDBY_TOO) => health(&headers, "ready", None, None),
         Health { not_ready, code, .. } => health(&headers, "ready", not_ready.as_deref(), code.as_deref()),

@@ -127,6 +127,7 @@ pub(super) fn build(effective: &Effective) -> Config {
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
     Config {
+        dispatch: crate::dispatch::build(effective, &values, &relay),
         relay,
         redact: values.list("dead_letter.redact"),
         consumer_databases: values.urls("consumers.databases").iter().flat_map(|url| libpq::typed(url)).collect(),

@@ -43,7 +43,7 @@ pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
     if rules.duration("nats.max_age").is_some_and(|age| !age.is_zero()) {
         faults.extend(rules.order("nats.duplicate_window", "nats.max_age"));
     }
-    faults.extend(rules.consumer_databases());
+    faults.extend(["consumers.databases", "dispatch.databases"].into_iter().filter_map(|path| rules.databases(path)));
     faults.extend(rules.order("deliver.retry_initial", "deliver.retry_max"));
     faults.extend(super::deliver::check(effective));
     faults.extend(rules.admin_token());
@@ -392,8 +392,7 @@ impl Rules<'_> {
     }
 
     /// Each database of consumers has a valid URL.
-    fn consumer_databases(&self) -> Option<Fault> {
-        let path = "consumers.databases";
+    fn databases(&self, path: &'static str) -> Option<Fault> {
         let Some(Value::Urls(urls)) = self.value(path) else { return None };
         // Not shown: what follows a comma may be the rest of a password.
         if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {

@@ -481,6 +481,20 @@ pub const KEYS: &[Key] = &[
         "The databases of services that use the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their consumers in its metrics and on the status page.",
     ),
     unset(
+        "dispatch.databases",
+        Kind::Urls,
+        "The databases whose workers the dispatcher serves, as `postgres://` URLs without a pooler. `postgres.url` if \
+         it is not set.",
+    ),
+    unset("dispatch.subjects", Kind::List, "The subjects that the dispatcher reads. All of waljet's if it is not set."),
+    key(
+        "dispatch.listen",
+        Kind::Listen,
+        "127.0.0.1:9466",
+        "The address of the dispatcher's `/livez`, `/readyz`, `/status` and `/metrics`. The default is not used if \
+         `admin.listen` is \"off\".",
+    ),
+    unset(
         "deliver.master_key_file",
         Kind::Path,
         "The file with the key from which the secrets of all targets are derived: at least 24 bytes, for instance from `openssl rand -hex 32`. Webhooks need it.",

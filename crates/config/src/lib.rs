@@ -7,6 +7,7 @@
 mod build;
 mod check;
 mod deliver;
+mod dispatch;
 mod environment;
 pub mod error;
 mod file;
@@ -30,6 +31,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use self::dispatch::Dispatch;
 pub use deliver::Deliver;
 pub use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};
@@ -67,6 +69,8 @@ pub struct Config {
     pub redact: Vec<String>,
     /// `consumers.databases`.
     pub consumer_databases: Vec<ConnectOptions>,
+    /// `[dispatch]`.
+    pub dispatch: Dispatch,
     /// `[deliver]` and `[[targets]]`.
     pub deliver: Deliver,
     /// `admin.listen`; `None` if it is off.

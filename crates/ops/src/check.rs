@@ -8,7 +8,7 @@ use waljet_postgres::SharedControl;
 use waljet_relay::preflight::Preflight;
 
 use crate::status::client;
-use crate::{Operation, Outcome, deliverer};
+use crate::{Operation, Outcome, deliverer, dispatcher};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -73,6 +73,7 @@ pub fn check(config: &Config) -> Operation<'_, Checks> {
             };
             preflight.deliver = deliverer::checks::check(config).await.into_iter().filter(is_new).collect();
         }
+        preflight.postgres.extend(dispatcher::check(config).await);
         let runs = match &config.admin_listen {
             Some(listen) => client::probe(listen, "/livez").await.is_ok(),
             None => false,

@@ -1,7 +1,8 @@
-//! The consumers of the crate `waljet-consumer`: list, rewind and remove.
+//! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
 
 pub(crate) mod monitor;
 pub(crate) mod reading;
+mod workers;
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -11,9 +12,10 @@ use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
 
-pub use self::reading::ConsumerState;
-use self::reading::{Reader, database_name, find, gap, stream_of};
-use crate::error::CONSUMER;
+pub use self::reading::{ConsumerState, WorkersState};
+use self::reading::{Location, Reader, database_name, find, gap, locate, stream_of};
+pub use self::workers::{GapAcceptance, TypeRemoval};
+use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::{Effect, Operation, Outcome};
 
 /// The consumers of some databases.
@@ -57,11 +59,18 @@ pub struct Removal {
 }
 
 impl Consumers {
-    /// Takes those of `database`, or else of `consumers.databases`, or else of `postgres.url`.
+    /// Takes those of `database`, or else of `consumers.databases` and `dispatch.databases`, or else of `postgres.url`.
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
         let databases = match database {
-            None if !config.consumer_databases.is_empty() => config.consumer_databases.clone(),
-            named => vec![named.unwrap_or_else(|| config.relay.source.connect.clone())],
+            Some(named) => vec![named],
+            None if config.consumer_databases.is_empty() => config.dispatch.options.databases.clone(),
+            None => {
+                let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
+                let is_new =
+                    |database: &&_| watched.iter().all(|known| database_name(known) != database_name(database));
+                let served = served.iter().filter(|_| config.dispatch.names_databases).filter(is_new);
+                watched.iter().chain(served).cloned().collect()
+            }
         };
         Self { databases, nats: config.relay.nats.clone() }
     }
@@ -84,6 +93,7 @@ impl Consumers {
             if all.iter().any(|consumer| consumer.dead_letters > 0) {
                 remarks.push("waljet dead-letters list --consumer NAME shows the dead letters".to_owned());
             }
+            remarks.extend(all.iter().filter_map(workers::remark));
             Ok(Outcome::of(all).remarks(remarks).missing(faults))
         })
     }
@@ -126,13 +136,22 @@ impl Consumers {
     /// Removes a consumer with its position, its waiting events and its dead letters.
     pub fn remove<'a>(&'a self, name: &'a str, effect: Effect) -> Operation<'a, Removal> {
         Box::pin(async move {
-            let (tables, consumer) = find(&self.databases, name).await?;
-            let removed = effect.is_confirmed();
-            if removed {
-                tables.remove(&consumer).await?;
+            let Location { tables, consumer, declaration } = locate(&self.databases, name).await?;
+            if declaration.as_ref().is_some_and(|declaration| declaration.has_workers()) {
+                let hint = "stop them first: they would declare it again, and process the whole stream again";
+                return Err(halt(CONSUMER_IN_USE, format!("workers of consumer {name:?} ask for events"))
+                    .hint(hint)
+                    .into());
             }
-            let (waiting, dead_letters) = (consumer.waiting, consumer.dead_letters);
-            let report = Removal { name: consumer.name, owner: consumer.owner, waiting, dead_letters, removed };
+            let removed = effect.is_confirmed();
+            match &consumer {
+                Some(consumer) if removed => tables.remove(consumer, declaration.is_some()).await?,
+                None if removed => tables.remove_declaration(name).await?,
+                _ => {}
+            }
+            let (owner, waiting, dead_letters) =
+                consumer.map(|consumer| (consumer.owner, consumer.waiting, consumer.dead_letters)).unwrap_or_default();
+            let report = Removal { name: name.to_owned(), owner, waiting, dead_letters, removed };
             let again = "if the service starts after the removal, it is a new consumer and processes the events of the \
                 stream again";
             let what = format!("consumer {name:?} would be removed with {} unprocessed events", waiting + dead_letters);

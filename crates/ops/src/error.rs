@@ -6,6 +6,10 @@ use waljet_fault::Code;
 pub const DEAD_LETTER: Code = Code::halt("dead-letter");
 /// A command about a consumer of the crate cannot be done.
 pub const CONSUMER: Code = Code::halt("consumer");
+/// Workers still need what a command would remove.
+pub const CONSUMER_IN_USE: Code = Code::halt("consumer-in-use");
+/// There is no gap to accept.
+pub const NO_GAP: Code = Code::halt("consumer-no-gap");
 /// The reason of the dead letters of a consumer.
 pub const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
 
@@ -18,6 +22,15 @@ pub const CODES: &[(Code, &str)] = &[
     (
         CONSUMER,
         "A command about a consumer of the crate `waljet-consumer` cannot be done, and nothing was changed. No database has a consumer of that name, several have one, or the stream is not the one that it has read. `waljet consumers --database URL` lists the consumers of a database.",
+    ),
+    (
+        CONSUMER_IN_USE,
+        "Workers ask for events of the consumer or the type that the command would remove, and would declare it again. \
+         Stop them, or deploy them without the handler. A worker that was killed counts for 10 s.",
+    ),
+    (
+        NO_GAP,
+        "No dispatcher has stopped at a gap of this consumer, or the gap is accepted already. Nothing was changed.",
     ),
     (
         CONSUMER_HANDLER,

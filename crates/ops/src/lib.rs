@@ -10,6 +10,7 @@ pub mod check;
 pub mod consumers;
 pub mod dead_letters;
 pub mod deliverer;
+mod dispatcher;
 pub mod error;
 pub mod init;
 mod json;

@@ -1,11 +1,14 @@
 //! The parts that run in this process: their health, status and metrics, and the pause of the relay.
 
+mod companions;
+
 use std::pin::Pin;
 use std::sync::Arc;
 
 use prometheus::TextEncoder;
 use serde::Serialize;
 use waljet_config::Config;
+use waljet_dispatch::Monitor;
 use waljet_fault::Code;
 use waljet_job::now;
 use waljet_pipeline::{Part, Paused};
@@ -13,10 +16,12 @@ use waljet_relay::assemble::RelayStatus;
 use waljet_relay::process_state::ProcessHistory;
 use waljet_relay::service::RelayHandle;
 
-use crate::Caller;
+use self::companions::CompanionsStatus;
+pub use self::companions::{CompanionHandles, Companions};
 use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
 use crate::deliverer::DelivererHandle;
 use crate::deliverer::monitor::{TargetMonitor, WebhooksStatus};
+use crate::{Caller, dispatcher};
 
 /// A reading that may wait for a server, for a limited time.
 type Reading<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -25,6 +30,8 @@ type Reading<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub enum MainPart {
     /// `waljet run`.
     Relay(RelayHandle),
+    /// `waljet dispatch`.
+    Dispatcher(Monitor),
     /// `waljet deliver`.
     Deliverer(Box<DelivererHandle>),
 }
@@ -35,6 +42,7 @@ pub struct Process {
     pub config: Arc<Config>,
     /// What it was started for.
     pub main: MainPart,
+    companions: CompanionHandles,
     consumers: ConsumerMonitor,
     targets: TargetMonitor,
 }
@@ -58,6 +66,8 @@ pub struct ProcessStatus {
     #[serde(flatten)]
     main: MainStatus,
     #[serde(flatten)]
+    companions: CompanionsStatus,
+    #[serde(flatten)]
     consumers: Option<ConsumersStatus>,
 }
 
@@ -72,6 +82,13 @@ enum MainStatus {
         #[serde(skip_serializing_if = "Option::is_none")]
         webhooks: Option<WebhooksStatus>,
         actions: bool,
+    },
+    Dispatcher {
+        version: &'static str,
+        ready: bool,
+        reason: Option<String>,
+        code: Option<String>,
+        dispatch: waljet_dispatch::Status,
     },
     Deliverer {
         version: &'static str,
@@ -92,12 +109,12 @@ pub struct PauseResult {
 
 impl Process {
     /// Begins to watch what the process shows besides its own part. The tasks for this run on the caller's runtime.
-    pub fn start(config: Arc<Config>, main: MainPart) -> Self {
+    pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
         let (consumers, targets) = match main {
             MainPart::Relay(_) => (ConsumerMonitor::start(&config), TargetMonitor::start(&config)),
-            MainPart::Deliverer(_) => Default::default(),
+            MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Default::default(),
         };
-        Self { config, main, consumers, targets }
+        Self { config, main, companions, consumers, targets }
     }
 
     /// Answers from memory.
@@ -108,8 +125,16 @@ impl Process {
                 let (dead, not_ready, standby) = (status.dead(), status.not_ready(), status.is_standby());
                 Health { dead, not_ready, code: status.pipeline.code, standby }
             }
+            MainPart::Dispatcher(monitor) => dispatcher::health(monitor),
             MainPart::Deliverer(deliverer) => deliverer.health(),
         }
+    }
+
+    /// Returns whether it is a dispatcher that reaches all its servers, even if a consumer has stopped.
+    pub fn dispatcher_has_its_servers(&self) -> bool {
+        let MainPart::Dispatcher(monitor) = &self.main else { return false };
+        let status = monitor.status();
+        status.ready || (status.problems.is_empty() && !status.consumers.is_empty())
     }
 
     /// Returns the whole state.
@@ -125,6 +150,11 @@ impl Process {
                         actions: self.config.admin_token.is_some(),
                     }
                 }
+                MainPart::Dispatcher(monitor) => {
+                    let (Health { not_ready: reason, code, .. }, dispatch) = (self.health(), monitor.status());
+                    let version = env!("CARGO_PKG_VERSION");
+                    MainStatus::Dispatcher { version, ready: reason.is_none(), reason, code, dispatch }
+                }
                 MainPart::Deliverer(deliverer) => {
                     let webhooks = deliverer.webhooks().await;
                     let Health { not_ready: reason, code, standby, .. } = deliverer.health();
@@ -132,7 +162,7 @@ impl Process {
                     MainStatus::Deliverer { version, ready: reason.is_none(), standby, reason, code, webhooks }
                 }
             };
-            ProcessStatus { main, consumers: self.consumers.status() }
+            ProcessStatus { main, companions: self.companions.status(), consumers: self.consumers.status() }
         })
     }
 
@@ -140,18 +170,23 @@ impl Process {
     pub fn metrics(&self) -> Reading<'_, Result<String, prometheus::Error>> {
         Box::pin(async move {
             let mut text = String::new();
-            let families = match &self.main {
+            let mut families = match &self.main {
                 MainPart::Relay(relay) => {
                     let views = relay.views();
                     // A snapshot sets the gauges, so that they cannot disagree with the status.
                     views.snapshot();
                     views.registry.gather()
                 }
+                MainPart::Dispatcher(monitor) => {
+                    dispatcher::write_metrics(monitor, &mut text);
+                    Vec::new()
+                }
                 MainPart::Deliverer(deliverer) => {
                     deliverer.write_target_metrics(&mut text).await;
                     deliverer.registry().gather()
                 }
             };
+            self.companions.add_metrics(&mut text, &mut families).await;
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             self.consumers.write_metrics(&mut text);
             Ok(text)

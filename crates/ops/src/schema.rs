@@ -51,6 +51,11 @@ pub fn script(purposes: &[Purpose], since: Option<&str>) -> Result<String, Failu
     Ok(text)
 }
 
+/// Writes the statements for a service that processes events.
+pub(crate) fn of_consumer() -> String {
+    upgrade(INBOX, 0) + &upgrade(CONSUMERS, 0)
+}
+
 /// Returns the version of a part in the SQL of a release.
 fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
     let this = env!("CARGO_PKG_VERSION");

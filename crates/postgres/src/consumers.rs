@@ -1,5 +1,6 @@
 //! What an operator reads and changes in the tables of the crate `waljet-consumer`, which creates them in a service's database.
 
+mod declarations;
 mod waiting;
 
 use std::time::Duration;
@@ -12,6 +13,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
+pub use self::declarations::{Crew, DeclarationRow};
 pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
@@ -26,10 +28,12 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 /// A process is the owner while its connection exists and its lease ($1, in seconds) has not ended.
+const IS_OWNED: &str = "p.seen_at >= now() - $1::float8 * interval '1 s'
+    AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)";
+
 const CONSUMERS: &str = "
     SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, e.waiting, e.dead,
-        CASE WHEN p.seen_at >= now() - $1::float8 * interval '1 s' AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)
-            THEN c.owner END AS owner
+        CASE WHEN IS_OWNED THEN c.owner END AS owner
     FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id,
         LATERAL (SELECT count(*) FILTER (WHERE NOT dead) AS waiting, count(*) FILTER (WHERE dead) AS dead
             FROM waljet.consumer_event WHERE consumer = c.id) e
@@ -89,7 +93,7 @@ impl ConsumerTables {
         if usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version == 0 {
             return Ok(Vec::new());
         }
-        self.query(context, CONSUMERS, &[&CONSUMER_LEASE.as_secs_f64()], consumer).await
+        self.query(context, &CONSUMERS.replace("IS_OWNED", IS_OWNED), &[&CONSUMER_LEASE.as_secs_f64()], consumer).await
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
@@ -117,16 +121,19 @@ impl ConsumerTables {
         self.exclusively("rewind", consumer, &statements).await
     }
 
-    /// Removes a consumer with its waiting events.
+    /// Removes a consumer with its waiting events, and with its declaration if workers have made one.
     ///
     /// # Errors
     ///
     /// Any fault of the connection or the statements. Nothing is changed then.
-    pub async fn remove(self, consumer: &ConsumerRow) -> Result<(), Fault> {
+    pub async fn remove(self, consumer: &ConsumerRow, is_declared: bool) -> Result<(), Fault> {
         let id = consumer.id;
-        let statements = format!(
-            "DELETE FROM waljet.consumer_done WHERE consumer = {id}; DELETE FROM waljet.consumer WHERE id = {id}"
-        );
+        let mut statements = format!("DELETE FROM waljet.consumer_done WHERE consumer = {id};");
+        if is_declared {
+            let name = format!("SELECT name FROM waljet.consumer WHERE id = {id}");
+            statements += &format!("DELETE FROM waljet.consumer_declaration WHERE name = ({name});");
+        }
+        statements += &format!("DELETE FROM waljet.consumer WHERE id = {id}");
         self.exclusively("remove", consumer, &statements).await
     }
 

@@ -38,11 +38,11 @@ pub use outbox::row::{
 pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
 pub use setup::check::check;
-pub use setup::consumer::{CONSUMER_SQL, init_consumer};
+pub use setup::consumer::{check_dispatcher, init_consumer};
 pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::{
-    CLEAN_UP, CleansUp, Grant, RoleKind, check_clean_up, consumer_grants, deliverer_grants, grant, let_replicate,
-    producer_grants, relay_grants, target_grants,
+    CLEAN_UP, CleansUp, Grant, RoleKind, check_clean_up, consumer_grants, deliverer_grants, dispatcher_grants, grant,
+    let_replicate, producer_grants, relay_grants, signal_grant, target_grants,
 };
 pub use setup::held_back::WalHolder;
 pub use setup::install::{Done, Outcome, ownership_warning};

@@ -153,10 +153,12 @@ pub(crate) enum Command {
     Verify(verify::Verify),
     /// Find the first event after an LSN or a time in the stream, and let a consumer start there
     Seek(seek::Seek),
-    /// Show lag, owner and waiting events of the consumers that use the crate waljet-consumer; rewind or remove one
+    /// Show lag, owner and waiting events of the consumers of workers and of the crate waljet-consumer; change one
     Consumers(consumers::Consumers),
     /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if not
     TestConsumer(test_consumer::TestConsumer),
+    /// Give the events of the stream to the workers of all declared consumers, until a signal stops it
+    Dispatch,
     /// Send the events of the stream to HTTP endpoints as signed webhooks, until a signal stops it
     Deliver(run::Deliver),
     /// List, show, test, pause, resume or remove the endpoints of webhooks; print a secret; send events again
@@ -192,6 +194,7 @@ pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
         Command::Seek(args) => seek::run(&cli.global, args),
         Command::Consumers(args) => consumers::run(&cli.global, args),
         Command::TestConsumer(args) => test_consumer::run(&cli.global, args),
+        Command::Dispatch => run::dispatch(&cli.global),
         Command::Deliver(args) => run::deliver(&cli.global, args),
         Command::Targets(args) => targets::run(&cli.global, args),
         Command::Config(command) => config::run(&cli.global, command),

@@ -24,7 +24,7 @@ pub(crate) const CODES: &[(Code, &str)] = &[
 ];
 
 /// Returns the codes of all crates, by the sections of their page.
-pub(crate) fn codes() -> [(&'static str, Vec<(Code, &'static str)>); 5] {
+pub(crate) fn codes() -> [(&'static str, Vec<(Code, &'static str)>); 6] {
     let commands = [
         waljet_config::error::CODES,
         waljet_job::error::CODES,
@@ -40,6 +40,7 @@ pub(crate) fn codes() -> [(&'static str, Vec<(Code, &'static str)>); 5] {
         ("PostgreSQL", waljet_postgres::CODES.to_vec()),
         ("NATS", waljet_jetstream::CODES.to_vec()),
         ("Delivery", waljet_pipeline::error::CODES.to_vec()),
+        ("Workers", waljet_dispatch::error::CODES.to_vec()),
         ("Webhooks", waljet_deliver::error::CODES.to_vec()),
     ]
 }

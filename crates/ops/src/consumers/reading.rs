@@ -5,14 +5,17 @@ use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, Gap, NatsOptions, StreamTimes};
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
+use waljet_stream::{Broker, Requests, StreamPosition};
 
 use crate::error::CONSUMER;
 use waljet_job::halt;
 use waljet_job::now;
 
+const EVENTS_EXPIRED: &str = "consumer-events-expired";
+
 /// The state of a consumer, for `waljet consumers`, the metrics and the status page. Scripts rely on the member names.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct ConsumerState {
     /// Its name.
     pub name: String,
@@ -36,6 +39,34 @@ pub struct ConsumerState {
     pub lag_seconds: Option<f64>,
     /// The code with which the crate reports that events may be missing.
     pub gap: Option<&'static str>,
+    /// Set if workers have declared it.
+    #[serde(flatten)]
+    pub of_workers: Option<WorkersState>,
+}
+
+/// What a consumer of workers has besides.
+#[derive(Clone, Debug, Serialize)]
+pub struct WorkersState {
+    /// The declared types and patterns.
+    pub types: Vec<String>,
+    /// How many workers ask; `None` without a dispatcher.
+    pub workers: Option<u32>,
+    /// The declared types for which none of them has a handler.
+    pub unserved_types: Vec<String>,
+}
+
+impl From<DeclarationRow> for WorkersState {
+    fn from(DeclarationRow { types, crew, .. }: DeclarationRow) -> Self {
+        let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
+        Self { types, workers, unserved_types: unserved_types.unwrap_or_default() }
+    }
+}
+
+/// What a database has under a name. Until a dispatcher has served it, a consumer of workers is only a declaration.
+pub(crate) struct Location {
+    pub(crate) tables: ConsumerTables,
+    pub(crate) consumer: Option<ConsumerRow>,
+    pub(crate) declaration: Option<DeclarationRow>,
 }
 
 impl ConsumerState {
@@ -43,24 +74,18 @@ impl ConsumerState {
     pub(crate) fn new(database: &ConnectOptions, row: &ConsumerRow) -> Self {
         let ConsumerRow { name, stream, subjects, owner, position, waiting, dead_letters, .. } = row.clone();
         let database = database_name(database);
-        Self {
-            name,
-            database,
-            stream,
-            subjects,
-            owner,
-            position,
-            waiting,
-            dead_letters,
-            lag_messages: None,
-            lag_seconds: None,
-            gap: None,
-        }
+        Self { name, database, stream, subjects, owner, position, waiting, dead_letters, ..Self::default() }
     }
 
     /// Adds the lag, or the gap.
-    async fn compare(&mut self, row: &ConsumerRow, stream: &StreamTimes) -> Result<(), Fault> {
+    async fn compare(&mut self, row: &ConsumerRow, client: &Client, nats: &NatsOptions) -> Result<(), Fault> {
+        let stream = &stream_of(client, nats, row).await?;
         self.gap = gap(row, stream).await?;
+        // An owner may have read the messages after its stored position before they were removed. It stops if not.
+        let may_have_holes = self.gap.is_none() && row.owner.is_none() && row.position < stream.last;
+        if may_have_holes && Box::pin(has_holes(Requests::new(client.clone(), &nats.js_prefix()), row)).await? {
+            self.gap = Some(EVENTS_EXPIRED);
+        }
         if self.gap.is_some() {
             return Ok(());
         }
@@ -100,9 +125,19 @@ impl<'a> Reader<'a> {
             Some(tables) => tables,
             None => connect(self.database).await?,
         };
-        let rows = tables.consumers().await?;
+        let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
         self.tables = Some(tables);
         reports.extend(rows.iter().map(|row| ConsumerState::new(self.database, row)));
+        for declaration in declarations {
+            let name = declaration.name.clone();
+            match reports.iter_mut().find(|report| report.name == name) {
+                Some(report) => report.of_workers = Some(declaration.into()),
+                None => {
+                    let (database, of_workers) = (database_name(self.database), Some(declaration.into()));
+                    reports.push(ConsumerState { name, database, of_workers, ..ConsumerState::default() });
+                }
+            }
+        }
         if rows.is_empty() {
             return Ok(());
         }
@@ -113,8 +148,7 @@ impl<'a> Reader<'a> {
         // A stream that is missing must not hide the lag of other streams' consumers.
         let mut result = Ok(());
         for (report, row) in reports.iter_mut().zip(&rows) {
-            let compared = async { report.compare(row, &stream_of(&client, self.nats, row).await?).await };
-            result = result.and(compared.await);
+            result = result.and(report.compare(row, &client, self.nats).await);
         }
         self.client = result.is_ok().then_some(client);
         result
@@ -126,18 +160,34 @@ pub(crate) async fn gap(row: &ConsumerRow, stream: &StreamTimes) -> Result<Optio
     Ok(stream.gap(row.stream_created, row.position, row.stored_at).await?.map(|gap| match gap {
         Gap::Recreated => "consumer-stream-recreated",
         Gap::WentBack => "consumer-stream-went-back",
-        Gap::Expired { .. } => "consumer-events-expired",
+        Gap::Expired { .. } => EVENTS_EXPIRED,
     }))
 }
 
-/// Finds the one consumer of this name.
+/// Returns whether messages after the consumer's position were removed behind an older one that stays.
+async fn has_holes(requests: Requests, row: &ConsumerRow) -> Result<bool, Fault> {
+    let broker = Broker::find(requests, Some(row.stream.clone()), row.subjects.clone()).await?;
+    let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;
+    Ok(!seen.map_err(|refused| refused.fault("look for removed messages"))?.removed.is_empty())
+}
+
+/// Finds the one consumer of this name, which must have a position.
 pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
+    let Location { tables, consumer, .. } = locate(databases, name).await?;
+    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint("waljet dispatch");
+    Ok((tables, consumer.ok_or_else(is_new)?))
+}
+
+/// Finds the one database that knows this name.
+pub(crate) async fn locate(databases: &[ConnectOptions], name: &str) -> Result<Location, Fault> {
     let (mut found, mut others) = (None, Vec::new());
     for database in databases {
         let tables = connect(database).await?;
         let rows = tables.consumers().await?;
-        if let Some(row) = rows.iter().find(|row| row.name == name)
-            && found.replace((tables, row.clone())).is_some()
+        let consumer = rows.iter().find(|row| row.name == name).cloned();
+        let declaration = tables.declarations().await?.into_iter().find(|row| row.name == name);
+        if (consumer.is_some() || declaration.is_some())
+            && found.replace(Location { tables, consumer, declaration }).is_some()
         {
             let what = format!("several databases have a consumer {name:?}");
             return Err(halt(CONSUMER, what).hint("name one of them with --database URL"));

@@ -54,6 +54,11 @@ impl DelivererHandle {
         }
     }
 
+    /// Shows in the metrics that it has ended, while its process continues.
+    pub(crate) fn has_stopped(&self) {
+        self.observer.active.set(0);
+    }
+
     /// Reads the targets, unless that takes too long.
     pub(crate) async fn webhooks(&self) -> Option<WebhooksStatus> {
         timeout(SERVER_TIMEOUT, WebhooksStatus::read(&self.targets)).await.ok()

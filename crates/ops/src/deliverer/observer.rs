@@ -16,7 +16,7 @@ pub(crate) struct ProcessObserver {
     /// `None` while it starts.
     state: Mutex<Option<State>>,
     alive_at: Mutex<Instant>,
-    active: IntGauge,
+    pub(super) active: IntGauge,
     requests: IntCounterVec,
     delivered: IntCounter,
     seconds: Histogram,

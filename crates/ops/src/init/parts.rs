@@ -4,9 +4,10 @@ use waljet_config::Config;
 use waljet_deliver::Targets;
 use waljet_fault::Fault;
 use waljet_job::Job;
+use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
-    CONSUMER_SQL, ConnectOptions, DELIVER_SQL, Grant, Grantee, RoleKind, consumer_grants, deliverer_grants,
-    init_consumer, init_deliver, ownership_warning, target_grants,
+    ConnectOptions, DELIVER_SQL, Grant, Grantee, RoleKind, consumer_grants, deliverer_grants, dispatcher_grants,
+    init_consumer, init_deliver, ownership_warning, signal_grant, target_grants,
 };
 
 use super::StepReporter;
@@ -19,15 +20,28 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
         for done in init_consumer(database, &grantees).await? {
             reporter.step((&done).into());
         }
-        Ok(grant(database, &grantees, roles.grant_to.as_deref(), reporter).await?)
+        grant(database, &grantees, roles.grant_to.as_deref(), reporter).await?;
+        let Some(dispatcher) = signalling(roles) else { return Ok(()) };
+        match grant_missing(database, &dispatcher, reporter).await {
+            // The owner of a database cannot grant it, and a dispatcher works without it.
+            Err(fault) if fault.code == PRIVILEGE => {
+                let (what, hint) = (fault.message, fault.hint.unwrap_or_default());
+                reporter.remark(&format!("warning: {what}, so it cannot end transactions of frozen workers; {hint}"));
+            }
+            granted => granted?,
+        }
+        Ok(())
     })
 }
 
 /// Writes the same as SQL.
 pub fn consumer_sql(roles: &Roles) -> String {
     // None of these grants names the database.
-    let grants = consumer_grantees(roles).into_iter().map(|grantee| format!("\n{}", statements(&grantee, "")));
-    CONSUMER_SQL.to_owned() + &grants.collect::<String>()
+    let grants = consumer_grantees(roles)
+        .into_iter()
+        .chain(signalling(roles))
+        .map(|grantee| format!("\n{}", statements(&grantee, "")));
+    crate::schema::of_consumer() + &grants.collect::<String>()
 }
 
 /// Creates the tables of webhooks, and the rows of the configured targets.
@@ -48,7 +62,11 @@ pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
 }
 
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
-    grantees([(&roles.grant_to, consumer_grants())])
+    grantees([(&roles.grant_to, consumer_grants()), (&roles.dispatcher, dispatcher_grants())])
+}
+
+fn signalling(roles: &Roles) -> Option<Grantee<'_>> {
+    grantees([(&roles.dispatcher, vec![signal_grant()])]).pop()
 }
 
 fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {

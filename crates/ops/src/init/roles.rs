@@ -18,6 +18,8 @@ pub struct Roles {
     pub grant_to: Option<String>,
     /// The role of the service, which inserts events and manages targets.
     pub producer: Option<String>,
+    /// The role of the dispatcher.
+    pub dispatcher: Option<String>,
 }
 
 impl Roles {

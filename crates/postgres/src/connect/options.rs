@@ -274,6 +274,12 @@ impl ConnectOptions {
         &self.user
     }
 
+    /// Returns whether sessions may be shared by a pooler.
+    #[must_use]
+    pub fn is_pooled(&self) -> bool {
+        self.pooled
+    }
+
     /// Returns the database. The default is the name of the role.
     #[must_use]
     pub fn dbname(&self) -> &str {

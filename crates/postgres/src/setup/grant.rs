@@ -47,6 +47,8 @@ enum Object {
     Sequences(Sequences),
     /// A function in waljet's schema, with the types of its arguments.
     Function(&'static str, &'static str),
+    /// A role of which one can be a member.
+    Role(&'static str),
 }
 
 /// What a relay does with rows that are stored in the stream.
@@ -127,7 +129,25 @@ pub fn consumer_grants() -> Vec<Grant> {
     all.add(Object::Function("check_marked", "text, text"), &["EXECUTE"]);
     all.add(Object::Function("check_start", "text"), &["EXECUTE"]);
     all.add(Object::Function("forget", "text, interval, integer"), &["EXECUTE"]);
+    all.add(Object::Function("add_consumer", "text, text[], text, integer"), &["EXECUTE"]);
+    all.add(Object::Function("claim", "text, boolean"), &["EXECUTE"]);
     all.0
+}
+
+/// Returns what the role of `waljet dispatch` needs. It also suffices for the commands about consumers of workers.
+#[must_use]
+pub fn dispatcher_grants() -> Vec<Grant> {
+    let mut all = Grants::default();
+    for table in ["", "_position", "_done", "_event", "_discarded", "_declaration", "_type", "_dispatch"] {
+        all.table(TableName::new(OWN_SCHEMA, format!("consumer{table}")), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+    }
+    all.0
+}
+
+/// Returns what a dispatcher needs to end the transactions of workers that have another role.
+#[must_use]
+pub fn signal_grant() -> Grant {
+    Grant { object: Object::Role("pg_signal_backend"), privileges: vec!["USAGE"] }
 }
 
 /// Returns what the role of `waljet deliver` and `waljet targets` needs. It cannot change where events are sent.
@@ -194,6 +214,7 @@ impl Grant {
             }
             Object::Sequence(name) => format!("has_sequence_privilege({role}, {}, '{privilege}')", name.oid()),
             Object::Sequences(_) => "NULL::boolean".to_owned(),
+            Object::Role(name) => format!("pg_has_role({role}, '{name}', '{privilege}')"),
             // A cast to regprocedure would need a privilege on the schema.
             Object::Function(name, types) => format!(
                 "has_function_privilege({role}, (SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
@@ -211,6 +232,7 @@ impl Grant {
             Object::Table(table) | Object::Column(table, _) => table.quoted(),
             Object::Sequence(name) => format!("SEQUENCE {}", name.quoted()),
             Object::Sequences(used) => return used.grant_statement(&self.privileges.join(", "), role),
+            Object::Role(name) => return format!("GRANT {name} TO {};", quote_ident(role)),
             Object::Function(name, types) => format!("FUNCTION {OWN_SCHEMA}.{name}({types})"),
         };
         let (privileges, role) = (self.privileges.join(", "), quote_ident(role));
@@ -223,7 +245,7 @@ impl Grant {
     }
 
     /// Returns the part of it that a role lacks. `role` is SQL.
-    async fn lacking(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
+    pub(super) async fn lacking(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
         // An older version of the schema lacks some functions. The migration that adds one passes the privileges on.
         let if_missing = matches!(self.object, Object::Function(..));
         self.without(control, |privilege| format!("coalesce({}, {if_missing})", self.has(role, privilege))).await
@@ -259,6 +281,7 @@ impl fmt::Display for Grant {
             Object::Schema(schema) => write!(f, "{privileges} on schema {schema}"),
             Object::Table(table) => write!(f, "{privileges} on table {table}"),
             Object::Column(table, column) => write!(f, "{privileges} on column {column} of table {table}"),
+            Object::Role(name) => write!(f, "role {name}"),
             Object::Sequence(name) => write!(f, "{privileges} on sequence {name}"),
             Object::Sequences(used) => write!(f, "{privileges} on the sequences of table {}", used.table()),
             Object::Function(name, types) => write!(f, "{privileges} on function {OWN_SCHEMA}.{name}({types})"),

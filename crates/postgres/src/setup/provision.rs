@@ -460,7 +460,6 @@ fn substitute(migration: &str, table: &TableName) -> String {
 #[allow(clippy::unwrap_used, reason = "a failed parse fails the test")]
 mod tests {
     use super::*;
-    use crate::setup::consumer::CONSUMER_SQL;
 
     #[test]
     fn another_name_takes_the_place_of_every_relation() {
@@ -487,7 +486,9 @@ mod tests {
     /// would end a comment.
     #[test]
     fn migrations_are_ascii_and_name_the_table_in_statements_only() {
-        for migration in [OUTBOX, OUTBOX_PARTITIONED, CHECKPOINT, DEAD_LETTER, EMIT, CONSUMER_SQL, objects::MIGRATION] {
+        for migration in
+            [OUTBOX, OUTBOX_PARTITIONED, CHECKPOINT, DEAD_LETTER, EMIT, waljet_schema::INBOX.sql, objects::MIGRATION]
+        {
             assert!(migration.is_ascii());
             let comments = migration.lines().filter_map(|line| line.split_once("--"));
             assert!(comments.into_iter().all(|(_, comment)| !comment.contains(MIGRATION_TABLE)));

@@ -1,4 +1,4 @@
-//! `waljet consumers`: list, rewind and remove the consumers of the crate `waljet-consumer`.
+//! `waljet consumers`: list and change the consumers of workers and of the crate `waljet-consumer`.
 
 use clap::{Args, Subcommand};
 use waljet_config::{Config, typed_database};
@@ -12,7 +12,8 @@ use crate::render::{lines, print, table_of};
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]
 pub(crate) struct Consumers {
-    /// The database of the consumers, as a URL [default: consumers.databases, or else postgres.url]
+    /// The database of the consumers, as a URL [default: consumers.databases and dispatch.databases,
+    /// or else postgres.url]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
     /// Print JSON
@@ -28,6 +29,28 @@ enum Command {
     Rewind(Rewind),
     /// Remove a consumer with its position, its waiting events and its dead letters
     Remove(Named),
+    /// Let a consumer of workers continue after the stream has lost events that it had not read
+    AcceptGap(AcceptGap),
+    /// Give a consumer of workers no more events of a declared type, and skip those that wait
+    DropType(DropType),
+}
+
+#[derive(Debug, Args)]
+struct AcceptGap {
+    /// Let the copies of this run of waljet replay take effect; can be repeated
+    #[arg(long, value_name = "RUN")]
+    replay: Vec<String>,
+    #[command(flatten)]
+    consumer: Named,
+}
+
+#[derive(Debug, Args)]
+struct DropType {
+    #[command(flatten)]
+    consumer: Named,
+    /// The type or pattern, as it was declared
+    #[arg(value_name = "TYPE")]
+    pattern: String,
 }
 
 #[derive(Debug, Args)]
@@ -60,6 +83,17 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
         Some(Command::Remove(Named { name, yes })) => {
             print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
         }
+        Some(Command::AcceptGap(AcceptGap { replay, consumer: Named { name, yes } })) => {
+            print(wait(consumers.accept_gap(name, replay, effect(*yes)))?, args.json, |of| {
+                lines([("consumer", of.name.clone()), (if of.accepted { "accepted" } else { "gap" }, of.gap.clone())])
+            })
+        }
+        Some(Command::DropType(DropType { consumer: Named { name, yes }, pattern })) => {
+            print(wait(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
+                let dropped = (if of.dropped { "dropped" } else { "type" }, of.pattern.clone());
+                lines([("consumer", of.name.clone()), dropped, ("other types", of.types.join(", "))])
+            })
+        }
     }
 }
 
@@ -88,7 +122,10 @@ fn list(all: &[ConsumerState]) -> String {
             (None, Some((messages, seconds))) => format!("{messages} messages, {seconds:.0} s"),
             (None, None) => "-".to_owned(),
         };
-        let owner = of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned();
+        let mut owner = of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned();
+        if let Some(workers) = of.of_workers.as_ref().and_then(|of| of.workers) {
+            owner += &format!(", {workers} worker{}", if workers == 1 { "" } else { "s" });
+        }
         let [position, waiting, dead] = [of.position, of.waiting, of.dead_letters].map(|number| number.to_string());
         [of.name.clone(), of.database.clone(), of.stream.clone(), owner, position, lag, waiting, dead]
     })

@@ -27,7 +27,7 @@ pub(crate) struct Init {
     /// Create only the tables of webhooks; without this flag, they are created with the rest if deliver.master_key_file is set
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "consumer"])]
     deliver: bool,
-    /// Create only the SQL functions for a service that consumes events, waljet.first_time and waljet.forget
+    /// Create only the tables and SQL functions for a service that consumes events, with workers or without
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "producer"])]
     consumer: bool,
     /// The database of that service, as a URL [default: postgres.url]
@@ -39,11 +39,15 @@ pub(crate) struct Init {
     /// Allow this role to insert events, and to manage the targets of webhooks; use it for the role of your service
     #[arg(long, value_name = "ROLE")]
     producer: Option<String>,
+    /// With `--consumer`: grant this role the privileges that waljet dispatch needs
+    #[arg(long, value_name = "ROLE", requires = "consumer")]
+    dispatcher: Option<String>,
 }
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
-    let roles = Roles { grant_to: args.grant_to.clone(), producer: args.producer.clone() };
+    let roles =
+        Roles { grant_to: args.grant_to.clone(), producer: args.producer.clone(), dispatcher: args.dispatcher.clone() };
     if args.consumer {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }

@@ -1,14 +1,15 @@
-//! `waljet run` and `waljet deliver`: the processes that run until a signal stops them.
+//! `waljet run`, `waljet dispatch` and `waljet deliver`: the processes that run until a signal stops them.
 
 use std::sync::Arc;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use tracing::error;
 use waljet_admin::Admin;
 use waljet_config::Config;
+use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::deliverer;
-use waljet_ops::process::MainPart;
+use waljet_ops::process::{Companions, MainPart};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
 
@@ -25,6 +26,15 @@ pub(crate) struct Run {
     /// Publish missing events from the table first, as postgres.on_gap = "catch-up" does
     #[arg(long, conflicts_with = "accept_gap")]
     catch_up: bool,
+    /// Also run these parts, each on a thread of its own; if one has to stop, the relay continues
+    #[arg(long, value_name = "PARTS", value_delimiter = ',')]
+    with: Vec<Part>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Part {
+    Dispatch,
+    Deliver,
 }
 
 /// Send events to HTTP endpoints.
@@ -44,8 +54,22 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
     };
     process(global, "relay", async |config, traces, shutdown| {
         let relay = Service::new(&config.relay, on_gap)?;
-        let _admin = Admin::start(config, MainPart::Relay(relay.handle()))?;
-        relay.run(shutdown, traces, &Log).await
+        let deliverer =
+            || deliverer::Service::new(Arc::clone(config), global.inputs(), waljet_deliver::OnGap::Stop, traces);
+        let deliverer = args.with.contains(&Part::Deliver).then(deliverer).transpose()?;
+        let (companions, handles) =
+            Companions::start(args.with.contains(&Part::Dispatch).then_some(config), deliverer)?;
+        let _admin = Admin::start_with(config, MainPart::Relay(relay.handle()), handles)?;
+        companions.beside(relay.run(shutdown.clone(), traces, &Log), shutdown).await
+    })
+}
+
+/// Runs the dispatcher.
+pub(crate) fn dispatch(global: &Global) -> Result<Exit, Failure> {
+    process(global, "dispatcher", async |config, _, shutdown| {
+        let monitor = Monitor::default();
+        let _admin = Admin::start(config, MainPart::Dispatcher(monitor.clone()))?;
+        Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?)
     })
 }
 

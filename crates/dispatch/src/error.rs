@@ -1,0 +1,25 @@
+//! The error codes of the dispatcher. Those of a single consumer are the ones of `waljet-consumer`.
+
+use waljet_fault::Code;
+
+/// The database has no functions for workers.
+pub const TABLES: Code = Code::retry("dispatch-tables");
+/// A database is reached through a pooler.
+pub const POOLER: Code = Code::halt("dispatch-pooler");
+/// A consumer makes no progress.
+pub const STALLED: Code = Code::retry("dispatch-stalled");
+
+/// All codes of this crate, each with what it means and what to do.
+pub const CODES: &[(Code, &str)] = &[
+    (TABLES, "A database of `dispatch.databases` has no functions for workers. Run `waljet init --consumer` for it."),
+    (
+        POOLER,
+        "The dispatcher holds a lock for as long as its session lasts, so it cannot use a pooler. Set \
+         `dispatch.databases` to a direct connection. Workers can use a pooler.",
+    ),
+    (
+        STALLED,
+        "The dispatcher gives out no events of a consumer: NATS or the database does not answer, or the dispatcher \
+         may not publish to inboxes. The log has the cause. It continues by itself.",
+    ),
+];

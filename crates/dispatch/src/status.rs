@@ -1,0 +1,149 @@
+//! What a dispatcher shows: one snapshot for readiness, the status and the metrics.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_nats::Client;
+use async_nats::connection::State;
+use serde::Serialize;
+use waljet_fault::Fault;
+
+use crate::error::STALLED;
+
+/// After this time without a sign of life, the process should be restarted.
+const DEAD_AFTER: Duration = Duration::from_secs(30);
+
+/// The state of a dispatcher. Other programs rely on the keys of its JSON.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Status {
+    /// Whether nothing keeps it from giving events to the workers that ask.
+    pub ready: bool,
+    /// What is wrong with the servers.
+    pub problems: Vec<Problem>,
+    /// The declared consumers of all databases.
+    pub consumers: Vec<ConsumerStatus>,
+}
+
+/// A fault that lasts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// Its error code.
+    pub code: String,
+    /// What is wrong, with the causes.
+    pub message: String,
+    /// What to do.
+    pub hint: Option<String>,
+}
+
+/// The state of one consumer in this process.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ConsumerStatus {
+    /// Its name.
+    pub name: String,
+    /// Its database.
+    pub database: String,
+    /// What this process does for it. Only the owner knows the figures.
+    pub state: ConsumerState,
+    /// Why it is stopped.
+    pub problem: Option<Problem>,
+    /// The workers that ask for events.
+    pub workers: usize,
+    /// Those of them that have no task.
+    pub idle_workers: usize,
+    /// The tasks that are not answered.
+    pub tasks: usize,
+    /// The declared types for which no worker has a handler.
+    pub unserved_types: Vec<String>,
+    /// The events that have had their effect since this process became the owner.
+    pub succeeded: u64,
+    /// The tasks that have failed since then.
+    pub failed: u64,
+}
+
+/// What a process does for a consumer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConsumerState {
+    /// It has not looked for an owner yet, or is becoming the owner.
+    #[default]
+    Starting,
+    /// Another process is the owner.
+    Standby,
+    /// It gives the events to workers.
+    Owner,
+    /// It cannot continue now.
+    Stopped,
+}
+
+/// Has the current [`Status`]. Clones share it, also between threads.
+#[derive(Clone, Debug, Default)]
+pub struct Monitor(Arc<Mutex<Observations>>);
+
+#[derive(Debug, Default)]
+struct Observations {
+    alive_at: Option<Instant>,
+    nats: Option<Result<Client, Problem>>,
+    /// The consumers of each database, and why it cannot be read.
+    databases: BTreeMap<String, (Vec<ConsumerStatus>, Option<Problem>)>,
+}
+
+impl Monitor {
+    /// Returns the state.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let observations = self.lock();
+        let nats = match &observations.nats {
+            Some(Ok(client)) if client.connection_state() == State::Connected => None,
+            Some(Ok(_)) => Some(Problem::from(&Fault::new(STALLED, "the connection to the NATS server is lost"))),
+            Some(Err(problem)) => Some(problem.clone()),
+            None => None,
+        };
+        let databases = observations.databases.values();
+        let problems: Vec<_> =
+            nats.into_iter().chain(databases.clone().filter_map(|(_, problem)| problem.clone())).collect();
+        let consumers: Vec<_> = databases.flat_map(|(consumers, _)| consumers.clone()).collect();
+        let is_stopped = |consumer: &ConsumerStatus| consumer.state == ConsumerState::Stopped;
+        let ready = !observations.databases.is_empty() && problems.is_empty() && !consumers.iter().any(is_stopped);
+        Status { ready, problems, consumers }
+    }
+
+    /// Returns whether the dispatcher's thread runs its tasks.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        self.lock().alive_at.is_none_or(|at| at.elapsed() < DEAD_AFTER)
+    }
+
+    /// Never ends.
+    pub(crate) async fn show_life(self) {
+        loop {
+            self.lock().alive_at = Some(Instant::now());
+            tokio::time::sleep(DEAD_AFTER / 10).await;
+        }
+    }
+
+    pub(crate) fn connected(&self, client: Client) {
+        self.lock().nats = Some(Ok(client));
+    }
+
+    pub(crate) fn not_connected(&self, fault: &Fault) {
+        let problem = Problem::from(fault);
+        if !matches!(self.lock().nats.replace(Err(problem.clone())), Some(Err(known)) if known == problem) {
+            tracing::warn!(code = problem.code, error = problem.message, hint = problem.hint, "waiting for NATS");
+        }
+    }
+
+    pub(crate) fn observe(&self, database: &str, consumers: Vec<ConsumerStatus>, problem: Option<Problem>) {
+        self.lock().databases.insert(database.to_owned(), (consumers, problem));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Observations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl From<&Fault> for Problem {
+    fn from(fault: &Fault) -> Self {
+        Self { code: fault.code.to_string(), message: fault.summary(), hint: fault.hint.clone() }
+    }
+}

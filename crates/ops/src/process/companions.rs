@@ -1,0 +1,164 @@
+//! The dispatcher and the deliverer beside a relay, each on a thread of its own. If one stops, the others continue.
+
+use std::sync::{Arc, OnceLock};
+
+use prometheus::proto::MetricFamily;
+use serde::Serialize;
+use tokio::sync::mpsc;
+use waljet_config::Config;
+use waljet_dispatch::{Monitor, Problem, Status};
+use waljet_fault::Fault;
+use waljet_job::error::START;
+use waljet_job::{Failure, Job, Shutdown, Trigger, halt};
+
+use super::Health;
+use crate::deliverer::{self, DelivererHandle};
+use crate::dispatcher;
+
+/// Why a part has stopped for good, once it has.
+type Ending = Arc<OnceLock<Problem>>;
+
+/// Starts and stops the parts beside a relay.
+pub struct Companions {
+    trigger: Trigger,
+    shutdown: Shutdown,
+    /// Each thread has a sender until it ends.
+    running: (mpsc::Sender<()>, mpsc::Receiver<()>),
+}
+
+/// Shows the parts beside a relay.
+#[derive(Default)]
+pub struct CompanionHandles {
+    dispatcher: Option<(Monitor, Ending)>,
+    deliverer: Option<(DelivererHandle, Ending)>,
+}
+
+/// The members that they add to a status.
+#[derive(Debug, Serialize)]
+pub(super) struct CompanionsStatus {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    parts: Vec<PartStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dispatch: Option<Status>,
+}
+
+#[derive(Debug, Serialize)]
+struct PartStatus {
+    name: &'static str,
+    ready: bool,
+    standby: bool,
+    reason: Option<String>,
+    code: Option<String>,
+}
+
+impl Companions {
+    /// Starts the parts that are wanted.
+    ///
+    /// # Errors
+    ///
+    /// A thread cannot be started.
+    pub fn start(
+        dispatcher: Option<&Arc<Config>>,
+        deliverer: Option<deliverer::Service>,
+    ) -> Result<(Self, CompanionHandles), Fault> {
+        let (trigger, shutdown) = Trigger::new();
+        let (companions, mut handles) =
+            (Self { trigger, shutdown, running: mpsc::channel(1) }, CompanionHandles::default());
+        if let Some(config) = dispatcher {
+            let (config, monitor) = (Arc::clone(config), Monitor::default());
+            let shown = monitor.clone();
+            let ending = companions.spawn("dispatcher", |shutdown| {
+                Box::pin(async move { Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?) })
+            })?;
+            handles.dispatcher = Some((shown, ending));
+        }
+        if let Some(deliverer) = deliverer {
+            handles.deliverer =
+                Some((deliverer.handle(), companions.spawn("deliverer", |shutdown| deliverer.run(shutdown))?));
+        }
+        Ok((companions, handles))
+    }
+
+    /// Runs the relay. The other parts stop with it, for whatever reason it ends.
+    pub async fn beside<T>(self, relay: impl Future<Output = T>, mut shutdown: Shutdown) -> T {
+        let Self { trigger, running: (sender, mut running), .. } = self;
+        drop(sender);
+        let mut relay = std::pin::pin!(relay);
+        let ended = tokio::select! {
+            ended = &mut relay => Some(ended),
+            () = shutdown.draining() => None,
+        };
+        trigger.advance();
+        let ended = match ended {
+            Some(ended) => ended,
+            None => relay.await,
+        };
+        tokio::select! {
+            _ = running.recv() => {}
+            () = shutdown.aborting() => {}
+        }
+        ended
+    }
+
+    fn spawn(
+        &self,
+        name: &'static str,
+        part: impl FnOnce(Shutdown) -> Job<'static, ()> + Send + 'static,
+    ) -> Result<Ending, Fault> {
+        let failed = |error| halt(START, format!("start the thread of the {name}")).cause(error);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let (ending, shutdown, running) = (Ending::default(), self.shutdown.clone(), self.running.0.clone());
+        let shown = Arc::clone(&ending);
+        let work = move || {
+            if let Err(Failure { faults, .. }) = runtime.block_on(async { part(shutdown).await }) {
+                for problem in faults.iter().map(Problem::from) {
+                    let Problem { code, message, hint } = &problem;
+                    tracing::error!(code, error = message, hint, "the {name} has stopped; the relay continues");
+                    ending.get_or_init(|| problem);
+                }
+            }
+            drop(running);
+            // A DNS lookup that hangs must not delay the exit.
+            runtime.shutdown_background();
+        };
+        std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?;
+        Ok(shown)
+    }
+}
+
+impl CompanionHandles {
+    pub(super) fn status(&self) -> CompanionsStatus {
+        let part = |name, health: Health, ending: &Ending| {
+            let Health { not_ready: reason, code, standby, .. } = health;
+            match ending.get() {
+                None => PartStatus { name, ready: reason.is_none(), standby, reason, code },
+                Some(Problem { code, message, hint }) => {
+                    let hint = hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+                    let reason = Some(format!("stopped until the process is restarted: {message}{hint}"));
+                    PartStatus { name, ready: false, standby: false, reason, code: Some(code.clone()) }
+                }
+            }
+        };
+        let dispatcher =
+            self.dispatcher.iter().map(|(monitor, end)| part("dispatch", dispatcher::health(monitor), end));
+        let deliverer = self.deliverer.iter().map(|(deliverer, end)| part("deliver", deliverer.health(), end));
+        let dispatch = self.dispatcher.as_ref().map(|(monitor, _)| monitor.status());
+        CompanionsStatus { parts: dispatcher.chain(deliverer).collect(), dispatch }
+    }
+
+    /// Writes their metrics, and adds those of their registries to the relay's.
+    pub(super) async fn add_metrics(&self, text: &mut String, families: &mut Vec<MetricFamily>) {
+        if let Some((monitor, _)) = &self.dispatcher {
+            dispatcher::write_metrics(monitor, text);
+        }
+        let Some((deliverer, ending)) = &self.deliverer else { return };
+        if ending.get().is_some() {
+            deliverer.has_stopped();
+        }
+        deliverer.write_target_metrics(text).await;
+        let mut own = deliverer.registry().gather();
+        // Both count the spans of traces, with one counter.
+        own.retain(|family| families.iter().all(|known| known.name() != family.name()));
+        families.extend(own);
+    }
+}

@@ -1,0 +1,83 @@
+# Two dispatchers, with the ConfigMap and the Secret of waljet.yaml. Each consumer has one owner; the other stands by.
+#
+# Run waljet init --consumer --dispatcher ROLE first (docs/dispatcher.md), and write your image into the Deployment.
+#
+#   kubectl apply -f dispatch.yaml && kubectl rollout status deployment/waljet-dispatch
+
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: waljet-dispatch
+  labels: &labels
+    app.kubernetes.io/name: waljet-dispatch
+spec:
+  replicas: 2
+  selector:
+    matchLabels: *labels
+  strategy:
+    type: RollingUpdate
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
+  template:
+    metadata:
+      labels: *labels
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile:
+          type: RuntimeDefault
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: *labels
+      containers:
+        - name: dispatch
+          image: waljet:0.1.0
+          args: [dispatch, --config, /etc/waljet/waljet.toml]
+          env:
+            - name: WALJET_DISPATCH__LISTEN
+              value: 0.0.0.0:9466
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          ports:
+            - name: admin
+              containerPort: 9466
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: admin
+          # One consumer at a gap must not hold back a rollout.
+          readinessProbe:
+            httpGet:
+              path: /readyz?stopped=ok
+              port: admin
+            periodSeconds: 5
+          # Each consumer with a backlog keeps up to 32 MiB of events in memory.
+          resources:
+            requests:
+              cpu: 100m
+              memory: 64Mi
+            limits:
+              memory: 256Mi
+          volumeMounts:
+            - name: configuration
+              mountPath: /etc/waljet
+              readOnly: true
+            - name: secrets
+              mountPath: /run/secrets/waljet
+              readOnly: true
+      volumes:
+        - name: configuration
+          configMap:
+            name: waljet
+        - name: secrets
+          secret:
+            secretName: waljet

@@ -1,0 +1,138 @@
+//! What an operator sees of workers, and changes.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use waljet_integration::{LIMIT, broker, fails, newest, run_cli, run_cli_with, sql_on, status, stored};
+use waljet_testbed::{STREAM, wait_for};
+
+use super::puppet::Puppet;
+use super::shop::{Shop, url};
+
+const ONE: &str = "generate_series(1, 1)";
+
+/// Returns the metrics of a dispatcher with a consumer that has no worker.
+pub(crate) async fn metrics_without_workers() -> Result<String> {
+    let shop = Shop::open(newest().await?).await?;
+    sql_on(&shop.rig, "SELECT waljet.add_consumer('billing', '{order.*}')").await?;
+    shop.until_status("billing", |billing| billing["state"] == "owner").await?;
+    Ok(shop.get("/metrics")?.body)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are_dropped() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    shop.dispatcher.kill()?;
+    let mut old = Puppet::new(&shop, "billing", json!({ "types": ["order.created"] })).await?;
+    shop.publish("paid", ONE, 1).await?;
+    sql_on(&shop.rig, "SELECT waljet.add_consumer('billing', '{order.paid,order.lost}')").await?;
+    for event_type in ["paid", "created", "lost", "created"] {
+        shop.publish(event_type, ONE, 1).await?;
+    }
+    let listed = shop.run(&["consumers"]).await?;
+    ensure!(listed.contains("billing") && listed.contains("waljet dispatch"), "{listed}");
+    shop.dispatcher.start_again()?;
+
+    old.asking(shop.until("(SELECT count(*) = 4 FROM waljet.consumer_event)")).await?;
+    let metrics = shop.get("/metrics")?.body;
+    ensure!(metrics.lines().any(|line| line.contains("type=\"order.paid\"") && line.ends_with(" 1")), "{metrics}");
+    let listed: Value = serde_json::from_str(&old.asking(run_cli(&shop.rig, &["consumers", "--json"])).await?.out)?;
+    assert_eq!(listed[0]["unserved_types"], json!(["order.lost", "order.paid"]), "{listed}");
+
+    let mut new = Puppet::new(&shop, "billing", json!({ "types": ["order.created", "order.paid"] })).await?;
+    old.stop().await?;
+    assert_eq!((new.work().await?.numbers, new.work().await?.numbers), (vec![2], vec![3]));
+    new.asking(shop.until("(SELECT unserved = '{order.lost}' FROM waljet.consumer_dispatch)")).await?;
+    for refused in [
+        &["consumers", "drop-type", "billing", "order.paid", "--yes"][..],
+        &["consumers", "remove", "billing", "--yes"],
+    ] {
+        new.asking(fails(&shop.rig, refused, 1, "consumer-in-use")).await?;
+    }
+    new.asking(shop.run(&["consumers", "drop-type", "billing", "order.lost", "--yes"])).await?;
+    assert_eq!(new.work().await?.numbers, [5]);
+
+    new.stop().await?;
+    shop.until("(SELECT workers = 0 FROM waljet.consumer_dispatch)").await?;
+    shop.run(&["consumers", "remove", "billing", "--yes"]).await?;
+    shop.until("NOT EXISTS (TABLE waljet.consumer_declaration) AND NOT EXISTS (TABLE waljet.consumer)").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_stops_only_its_consumer_until_it_is_accepted() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    let handler = || json!({ "types": ["order.*"] });
+    let mut billing = Puppet::new(&shop, "billing", handler()).await?;
+    shop.until_status("billing", |billing| billing["state"] == "owner").await?;
+    fails(&shop.rig, &["consumers", "accept-gap", "billing", "--yes"], 1, "consumer-no-gap").await?;
+    shop.dispatcher.kill()?;
+    shop.publish("created", ONE, 2).await?;
+    stored(&shop.rig, 2).await?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.purge().await?;
+    shop.publish("created", ONE, 1).await?;
+    let mut audit = Puppet::new(&shop, "audit", handler()).await?;
+    shop.dispatcher.start_again()?;
+
+    assert_eq!(audit.work().await?.numbers, [3]);
+    shop.until_status("billing", |billing| billing["problem"]["code"] == "consumer-events-expired").await?;
+    let ready = shop.get("/readyz")?;
+    ensure!(ready.status == 503 && ready.body.contains("waljet consumers accept-gap billing"), "{}", ready.body);
+    assert_eq!(shop.get("/readyz?stopped=ok")?.status, 200);
+    let warned = run_cli(&shop.rig, &["consumers", "accept-gap", "billing"]).await?;
+    ensure!(format!("{}{}", warned.out, warned.err).contains("inbox"), "{}", warned.err);
+    shop.until("(SELECT accepted_gaps = '{}' FROM waljet.consumer_declaration WHERE name = 'billing')").await?;
+    shop.run(&["consumers", "accept-gap", "billing", "--yes"]).await?;
+    assert_eq!(billing.work().await?.numbers, [3]);
+    shop.until_status("billing", |billing| billing["state"] == "owner").await?;
+
+    // A hole is shown before anybody reads up to it.
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.publish("created", ONE, 3).await?;
+    wait_for("the events", LIMIT, async || anyhow::Ok(shop.rig.stored().await? >= 4)).await?;
+    let gap = async || -> Result<Value> {
+        let listed: Value = serde_json::from_str(&run_cli(&shop.rig, &["consumers", "--json"]).await?.out)?;
+        Ok(listed[0]["gap"].clone())
+    };
+    assert_eq!(gap().await?, Value::Null);
+    broker(&shop.rig).await?.get_stream(STREAM).await?.delete_message(5).await?;
+    assert_eq!(gap().await?, "consumer-events-expired");
+
+    let env = [("WALJET_DISPATCH__DATABASES", &*url(&shop.rig, "dispatcher"))];
+    let checked = run_cli_with(&shop.rig, &env, &["check"]).await?;
+    ensure!(checked.code == 0 && checked.out.contains("may dispatch"), "{}", checked.out);
+    sql_on(&shop.rig, "REVOKE pg_signal_backend FROM dispatcher").await?;
+    let checked = run_cli_with(&shop.rig, &env, &["check"]).await?;
+    ensure!(checked.out.contains("pg_signal_backend"), "{}", checked.out);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_process_runs_all_parts_and_continues_without_one_that_has_to_stop() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    shop.dispatcher.kill()?;
+    shop.rig.relay()?.terminate(LIMIT)?;
+    shop.rig.allow_webhooks()?;
+    shop.rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;
+    let parts = async |shop: &Shop, wanted: [bool; 2]| {
+        wait_for("the parts", LIMIT, async || {
+            let parts = &status(&shop.rig).await?["parts"];
+            ensure!([&parts[0]["ready"], &parts[1]["ready"]] == [wanted[0], wanted[1]], "{parts}");
+            Ok(true)
+        })
+        .await
+    };
+    parts(&shop, [true, true]).await?;
+    let metrics = shop.rig.get("/metrics").await?.body;
+    ensure!(metrics.contains("waljet_deliver_active 1") && metrics.contains("waljet_dispatch_ready"), "{metrics}");
+
+    // The deliverer finds a gap.
+    let (ended, _) = shop.rig.relay()?.terminate(LIMIT)?;
+    ensure!(ended.success(), "{}", shop.rig.log());
+    sql_on(&shop.rig, "UPDATE waljet.delivery SET head = 1000").await?;
+    shop.rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;
+    wait_for("the deliverer to stop", LIMIT, async || shop.rig.log().contains("the deliverer has stopped")).await?;
+    parts(&shop, [true, false]).await?;
+    let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    shop.publish("created", ONE, 1).await?;
+    worker.work().await?;
+    shop.check().await
+}

@@ -1,0 +1,9 @@
+//! `waljet dispatch`, with the crate as a worker, and with a worker that the test moves step by step.
+
+mod commands;
+mod of_the_crate;
+mod protocol;
+mod puppet;
+mod shop;
+
+pub(crate) use self::commands::metrics_without_workers;

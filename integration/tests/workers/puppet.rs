@@ -1,0 +1,133 @@
+//! A worker that follows `docs/worker-protocol.md`, but only does what the test tells it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use async_nats::Subscriber;
+use futures_util::StreamExt;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tokio_postgres::Client;
+use waljet_integration::LIMIT;
+use waljet_testbed::connect;
+
+use super::shop::{EFFECT, Shop, url};
+
+pub(super) struct Puppet {
+    nats: async_nats::Client,
+    subject: String,
+    inbox: String,
+    replies: Subscriber,
+    pub(super) database: Client,
+    pub(super) concurrency: u32,
+    handler: Value,
+    queue: VecDeque<Task>,
+    working: Vec<Value>,
+}
+
+/// A task, with the numbers that the payloads of its events have.
+pub(super) struct Task {
+    pub(super) json: Value,
+    pub(super) numbers: Vec<i32>,
+}
+
+impl Puppet {
+    /// Declares a consumer with the types of a handler.
+    pub(super) async fn new(shop: &Shop, consumer: &str, handler: Value) -> Result<Self> {
+        let (nats, database) =
+            (async_nats::connect(shop.rig.nats.url()).await?, connect(&url(&shop.rig, "billing")).await?);
+        let types: Vec<String> = serde_json::from_value(handler["types"].clone())?;
+        let subject = database.query_one("SELECT waljet.add_consumer($1, $2)", &[&consumer, &types]).await?.get(0);
+        let inbox = nats.new_inbox();
+        let (replies, queue, working) = (nats.subscribe(inbox.clone()).await?, VecDeque::new(), Vec::new());
+        Ok(Self { nats, subject, inbox, replies, database, concurrency: 1, handler, queue, working })
+    }
+
+    pub(super) async fn request(&self, answers: &[Value]) -> Result<()> {
+        let Self { concurrency, handler, working, .. } = self;
+        let request =
+            json!({ "concurrency": concurrency, "handlers": [handler], "working": working, "answers": answers });
+        self.nats.publish_with_reply(self.subject.clone(), self.inbox.clone(), request.to_string().into()).await?;
+        Ok(self.nats.flush().await?)
+    }
+
+    /// Sends requests until a reply comes, and returns its first line.
+    pub(super) async fn reply(&mut self) -> Result<Value> {
+        let message = loop {
+            match timeout(Duration::from_millis(300), self.replies.next()).await {
+                Ok(Some(message)) if !message.payload.is_empty() => break message,
+                Ok(_) => {}
+                Err(_) => self.request(&[]).await?,
+            }
+        };
+        let (line, mut payloads) = str::from_utf8(&message.payload)?.split_once('\n').context("a line")?;
+        let reply: Value = serde_json::from_str(line)?;
+        for task in reply["tasks"].as_array().context("tasks")? {
+            let mut numbers = Vec::new();
+            for event in task["events"].as_array().context("events")? {
+                let payload;
+                (payload, payloads) = payloads.split_at(event["size"].as_u64().context("a size")? as usize);
+                numbers.push(payload.parse()?);
+            }
+            self.working.push(task["id"].clone());
+            self.queue.push_back(Task { json: task.clone(), numbers });
+        }
+        Ok(reply)
+    }
+
+    pub(super) async fn task(&mut self) -> Result<Task> {
+        let next = async {
+            while self.queue.is_empty() {
+                self.reply().await?;
+            }
+            self.queue.pop_front().context("a task")
+        };
+        timeout(LIMIT, next).await.context("no task came")?
+    }
+
+    /// Sends requests while something else is awaited.
+    pub(super) async fn asking<T>(&mut self, until: impl Future<Output = Result<T>>) -> Result<T> {
+        let ask = async {
+            loop {
+                self.reply().await?;
+            }
+        };
+        tokio::select! {
+            ended = until => ended,
+            failed = ask => failed,
+        }
+    }
+
+    /// Opens a transaction, claims, and has the effects.
+    pub(super) async fn begin(&self, task: &Task) -> Result<(), tokio_postgres::Error> {
+        let ticket = task.json["ticket"].as_str().unwrap();
+        self.database.batch_execute(&format!("BEGIN; SELECT waljet.claim('{ticket}', guard => true)")).await?;
+        for (index, number) in task.numbers.iter().enumerate() {
+            self.database.execute(EFFECT, &[&task.json["events"][index]["aggregate_id"].as_str(), number]).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn commit(&mut self, task: &Task) -> Result<()> {
+        self.database.batch_execute("CLOSE waljet_guard; COMMIT").await?;
+        self.answer(task, "done").await
+    }
+
+    pub(super) async fn answer(&mut self, task: &Task, outcome: &str) -> Result<()> {
+        self.working.retain(|id| *id != task.json["id"]);
+        self.request(&[json!({ "task": task.json["id"], "outcome": outcome })]).await
+    }
+
+    /// Processes the next task.
+    pub(super) async fn work(&mut self) -> Result<Task> {
+        let task = self.task().await?;
+        self.begin(&task).await?;
+        self.commit(&task).await.map(|()| task)
+    }
+
+    pub(super) async fn stop(mut self) -> Result<()> {
+        self.concurrency = 0;
+        self.request(&[]).await
+    }
+}
