@@ -18,4 +18,4 @@ pub(crate) use self::waiting::{DUE_AT_ONCE, WAKE};
 ///
 /// It does so by itself at the first start. If its role may not create a schema, run this with another role, and then
 /// the grants that stand in its comments.
-pub const SCHEMA: &str = waljet_schema::CONSUMERS.sql;
+pub const SCHEMA: &str = waljet_schema::CONSUMERS_SCRIPT;

@@ -36,6 +36,16 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0017_workers",
 ]};
 
+/// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
+pub const CONSUMERS_SCRIPT: &str = concat!(
+    "DO $missing$ BEGIN IF to_regclass('waljet.consumer') IS NULL THEN EXECUTE $tables$\n",
+    include_str!("../migrations/0010_consumer_tables.up.sql"),
+    "$tables$; END IF; END $missing$;\n",
+    include_str!("../migrations/0013_consumer_discarded.up.sql"),
+    "\n",
+    include_str!("../migrations/0017_workers.up.sql"),
+);
+
 /// The targets, and the tables of the deliverer.
 pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0008_deliver",
@@ -119,6 +129,11 @@ mod tests {
                 assert_eq!(PARTS.iter().filter(|part| part.migrations.contains(&&*sql)).count(), 1, "{name}");
             }
         }
+    }
+
+    #[test]
+    fn the_script_for_consumers_has_all_their_migrations() {
+        assert!(CONSUMERS_SCRIPT.ends_with(&CONSUMERS.since(1)));
     }
 
     #[test]

@@ -29,6 +29,8 @@ const NOT_RUN: &[&[&str]] = &[
     &["nats ", "echo ", "curl ", "openssl ", "psql "],
     // They prepare or need a consumer. The tests in `consumers` run the recipes with `waljet test-consumer`.
     &["export ", "python3 ", "venv/", "cp ", "waljet test-consumer "],
+    // It runs until a signal stops it. The tests in `workers` run it.
+    &["waljet dispatch"],
     // They need a service with the crate. The tests in `consumer_crate` run them beside one.
     &["waljet consumers ", "waljet dead-letters list --consumer ", "waljet dead-letters retry 17 --consumer "],
 ];
@@ -54,6 +56,7 @@ impl Examples {
         sql_on(&rig, waljet_consumer::SCHEMA).await?;
         let sql = "CREATE ROLE billing;
                    CREATE ROLE watcher;
+                   CREATE ROLE dispatcher;
                    ALTER TABLE waljet.dead_letter ALTER number RESTART 17;
                    SELECT pg_create_physical_replication_slot('the_standbys_slot');";
         run_sql(&rig.postgres.url(), sql).await?;
