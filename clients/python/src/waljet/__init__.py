@@ -1,0 +1,21 @@
+"""Publish events in your PostgreSQL transaction, and handle each once and in order, in any number of processes.
+
+    worker = waljet.Worker("billing", Database(os.environ["DATABASE_URL"]))
+
+    @worker.on("order.created")
+    def bill(event, tx):
+        tx.execute("INSERT INTO invoice (order_id) VALUES (%s)", [event.aggregate_id])
+
+    worker.run()
+
+`Database` is in `waljet.psycopg`, `waljet.sqlalchemy` and `waljet.django`. `waljet.testing` is for unit tests.
+"""
+
+from ._adapter import Adapter
+from ._errors import ConnectionLost, Rejected, WorkerError
+from ._event import Event
+from ._publish import publish
+from ._schema import schema
+from ._worker import Worker
+
+__all__ = ["Adapter", "ConnectionLost", "Event", "Rejected", "Worker", "WorkerError", "publish", "schema"]

@@ -1,0 +1,82 @@
+"""The connection to NATS, which comes back by itself."""
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import nats.errors
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+
+from ._errors import WorkerError, describe
+
+log = logging.getLogger("waljet")
+
+DEFAULTS = {
+    "max_reconnect_attempts": -1,
+    "reconnect_time_wait": 0.5,
+    # The client's own default would notice a frozen server after minutes.
+    "ping_interval": 3,
+    "max_outstanding_pings": 3,
+}
+
+
+class Broker:
+    def __init__(self, name: str, options: str | Mapping[str, Any] | None, receive: Callable[[Msg], Awaitable[None]]):
+        given = {"servers": options} if isinstance(options, str) else dict(options or {})
+        servers = given.get("servers") or os.environ.get("NATS_URL") or "nats://127.0.0.1:4222"
+        if isinstance(servers, str):
+            servers = [url.strip() for url in servers.split(",")]
+            # Only a single URL may leave out its port.
+            servers = servers[0] if len(servers) == 1 else servers
+        self._options: dict[str, Any] = {**DEFAULTS, "name": name, "error_cb": self._log, **given, "servers": servers}
+        self._name, self._receive = name, receive
+        self._client = Client()
+        self._inbox = ""
+        self._last_error = ""
+
+    @property
+    def connected(self) -> bool:
+        return bool(self._inbox) and self._client.is_connected
+
+    async def stay_connected(self) -> None:
+        """Never returns. The client connects again after most errors, but gives up after some, such as a login's."""
+        while True:
+            try:
+                await self._client.connect(**self._options)
+            except (nats.errors.Error, OSError, TypeError, ValueError) as error:
+                # The client repeats what can succeed later.
+                raise WorkerError(f"the options for NATS do not work: {describe(error)}") from error
+            inbox = self._client.new_inbox()
+            await self._client.subscribe(inbox, cb=self._receive)
+            self._inbox = inbox
+            while not self._client.is_closed:
+                await asyncio.sleep(1)
+            self._client, self._inbox = Client(), ""
+
+    async def send(self, subject: str, body: bytes) -> None:
+        try:
+            await self._client.publish(subject, body, reply=self._inbox)
+        except nats.errors.Error as error:
+            await self._log(error)
+        else:
+            self._last_error = ""
+
+    async def flush(self) -> None:
+        with contextlib.suppress(nats.errors.Error, OSError):
+            if self.connected:
+                await self._client.flush(2)
+
+    async def close(self) -> None:
+        with contextlib.suppress(nats.errors.Error, OSError):
+            async with asyncio.timeout(2):
+                if self._inbox:
+                    await self._client.close()
+
+    async def _log(self, error: Exception) -> None:
+        if (text := describe(error)) != self._last_error:
+            self._last_error = text
+            log.warning("%s: NATS: %s; trying again", self._name, text)

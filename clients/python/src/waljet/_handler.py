@@ -1,0 +1,44 @@
+"""A function of the user, with the options of `Worker.on`."""
+
+import inspect
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from ._event import Event
+
+
+@dataclass(frozen=True, slots=True)
+class Handler:
+    pattern: str
+    function: Callable[..., Any]
+    asynchronous: bool
+    transaction: bool
+    batch: int | None
+    timeout: float
+
+    def matches(self, type: str) -> bool:
+        """Only for `waljet.testing`. In production the dispatcher chooses the handler."""
+        return re.fullmatch(".*".join(map(re.escape, self.pattern.split("*"))), type, re.DOTALL) is not None
+
+    def call(self, events: list[Event], *tx: object) -> None:
+        _refuse_unfinished(self.function(events if self.batch else events[0], *tx))
+
+    async def call_async(self, events: list[Event], *tx: object) -> None:
+        _refuse_unfinished(await self.function(events if self.batch else events[0], *tx))
+
+
+def is_asynchronous(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def _refuse_unfinished(result: object) -> None:
+    """The event would count as done, although the handler's work has not begun."""
+    if result is None:
+        return
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the handler has returned a coroutine; make it and its decorators async def, and await that")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler has returned a generator; remove its yield")

@@ -1,0 +1,76 @@
+"""The messages between worker and dispatcher, and the declaration. docs/worker-protocol.md describes them."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from ._adapter import literal
+from ._event import Event
+from ._handler import Handler
+from ._task import Answer, Consumer, Task
+
+
+def declaration(name: str, handlers: Sequence[Handler], start: str, attempts: int) -> str:
+    types = ", ".join(literal(handler.pattern) for handler in handlers)
+    return f"SELECT waljet.add_consumer({literal(name)}, ARRAY[{types}], {literal(start)}, {attempts})"
+
+
+class Requests:
+    """Writes requests. What is the same in all of them is encoded once."""
+
+    def __init__(self, worker: str, handlers: Sequence[Handler]) -> None:
+        offers = [
+            {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
+            for handler in handlers
+        ]
+        self._encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+        self._head = self._encode({"worker": worker, "handlers": offers})[:-1] + ","
+
+    def write(self, concurrency: int, working: list[str], answers: list[Answer]) -> bytes:
+        rest = self._encode({"concurrency": concurrency, "working": working, "answers": answers})
+        return (self._head + rest[1:]).encode()
+
+
+@dataclass(slots=True)
+class Reply:
+    tasks: list[Task]
+    declare: bool
+    error: str | None
+
+
+def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> Reply:
+    end = body.find(b"\n")
+    head = json.loads(body if end < 0 else body[:end])
+    tasks, offset = [], end + 1
+    for task in head.get("tasks", ()):
+        events = []
+        for event in task["events"]:
+            events.append(_event(event, body[offset : offset + event["size"]]))
+            offset += event["size"]
+        tasks.append(Task(consumer, task["id"], task["ticket"], handlers[task["handler"]], events))
+    return Reply(tasks, head.get("declare", False), head.get("error"))
+
+
+def _event(fields: dict[str, Any], payload: bytes) -> Event:
+    return Event(
+        id=fields["id"],
+        type=fields["type"],
+        aggregate_type=fields["aggregate_type"] or "",
+        aggregate_id=fields["aggregate_id"] or "",
+        tenant_id=fields["tenant_id"],
+        schema_version=fields["schema_version"] or 1,
+        payload=payload,
+        headers=fields["headers"],
+        committed_at=_time(fields["committed_at"]),
+        attempt=fields["attempt"],
+    )
+
+
+def _time(text: str | None) -> datetime | None:
+    # Any publisher can set the header, and one such message must not hide the other tasks of its reply.
+    try:
+        return datetime.fromisoformat(text) if text else None
+    except ValueError:
+        return None

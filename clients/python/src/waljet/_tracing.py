@@ -1,0 +1,44 @@
+"""Continues the producer's trace in the worker, if OpenTelemetry is installed."""
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from ._event import Event
+
+try:
+    from opentelemetry import context, propagate, trace
+except ImportError:
+    _tracer = None
+else:
+    _tracer = trace.get_tracer("waljet")
+
+_NO_SPAN = nullcontext()
+
+
+def current_headers() -> dict[str, str]:
+    """Returns `traceparent` and its companions for the span that is current."""
+    headers: dict[str, str] = {}
+    if _tracer:
+        propagate.inject(headers)
+    return headers
+
+
+def span(consumer: str, events: Sequence[Event]) -> AbstractContextManager[object]:
+    """Returns the span of a handler: a child of the event's producer, or for a batch one with links to them."""
+    if not _tracer:
+        return _NO_SPAN
+    attributes: dict[str, str | int] = {
+        "messaging.system": "nats",
+        "messaging.operation.type": "process",
+        "messaging.consumer.group.name": consumer,
+    }
+    producers = [propagate.extract(event.headers) for event in events]
+    if len(events) == 1:
+        attributes["messaging.message.id"] = events[0].id
+        parent, links = producers[0], []
+    else:
+        attributes["messaging.batch.message_count"] = len(events)
+        spans = (trace.get_current_span(producer).get_span_context() for producer in producers)
+        parent, links = context.Context(), [trace.Link(other) for other in spans if other.is_valid]
+    name = f"process {events[0].type}"
+    return _tracer.start_as_current_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)

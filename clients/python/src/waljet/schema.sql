@@ -1,0 +1,1391 @@
+-- waljet 0.1.0. This can run in a transaction, and more than once.
+
+DO $outbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+IF to_regclass('public.outbox') IS NULL THEN EXECUTE $sql$
+-- The outbox table. A row is an event: it is written in the transaction that it describes, and never changed. The relay reads it
+-- from the WAL and does not update it, so rows may be deleted at any time, even in the same transaction.
+--
+-- The constraints let a producer's mistake fail in the producer's own transaction, not in the relay.
+
+CREATE TABLE public.outbox (
+    id             uuid        NOT NULL DEFAULT gen_random_uuid(),
+    aggregate_type text        NOT NULL CHECK (aggregate_type <> ''),
+    aggregate_id   text        NOT NULL CHECK (aggregate_id <> ''),
+    event_type     text        NOT NULL CHECK (event_type <> ''),
+    payload        jsonb,
+    headers        jsonb       NOT NULL DEFAULT '{}' CHECK (jsonb_typeof(headers) = 'object'),
+    tenant_id      text,
+    schema_version integer     NOT NULL DEFAULT 1 CHECK (schema_version > 0),
+    created_at     timestamptz NOT NULL DEFAULT now(),
+    seq            bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
+    xid            xid8        NOT NULL DEFAULT pg_current_xact_id(),
+    -- No stream stores more, and the relay would have to hold all of it in memory.
+    CONSTRAINT event_has_at_most_64_mib CHECK (
+        coalesce(octet_length(payload::text), 0) + octet_length(headers::text) + coalesce(octet_length(tenant_id), 0)
+        + octet_length(aggregate_type) + octet_length(aggregate_id) + octet_length(event_type) <= 67108864),
+    PRIMARY KEY (id)
+);
+
+COMMENT ON TABLE public.outbox IS 'Events, written with the changes that they tell of; relayed from the WAL.';
+COMMENT ON COLUMN public.outbox.id IS 'The event id: the same event never has two.';
+COMMENT ON COLUMN public.outbox.aggregate_type IS 'The kind of thing that the event is about, such as order.';
+COMMENT ON COLUMN public.outbox.aggregate_id IS 'Which one it is about; events of one aggregate keep their order.';
+COMMENT ON COLUMN public.outbox.event_type IS 'What happened, such as created.';
+COMMENT ON COLUMN public.outbox.payload IS 'The content, passed on byte for byte.';
+COMMENT ON COLUMN public.outbox.headers IS 'Message headers, such as traceparent: an object of strings.';
+COMMENT ON COLUMN public.outbox.tenant_id IS 'Whose it is, where that matters.';
+COMMENT ON COLUMN public.outbox.schema_version IS 'The version of the content''s schema.';
+COMMENT ON COLUMN public.outbox.created_at IS 'When the transaction began.';
+COMMENT ON COLUMN public.outbox.seq IS 'The order of insertion, which is not the order of commit.';
+COMMENT ON COLUMN public.outbox.xid IS 'The transaction that wrote it.';
+$sql$; END IF;
+END $outbox$;
+
+DO $inbox$
+#variable_conflict use_column
+DECLARE installed integer; path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{first_time}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'inbox_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+IF installed < 1 THEN EXECUTE $sql$
+-- What makes the effect of an event happen once: a service calls waljet.first_time in the transaction that has the effect, and
+-- acknowledges the message after the commit. The database is the consumer's own, which need not be that of the outbox.
+--
+-- A service needs no right to the table, but
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.first_time(text, text, text), waljet.first_time(text, uuid, text),
+--       waljet.forget(text, interval, integer) TO billing;
+
+
+
+-- Compared byte by byte, so that a new version of the system's language rules cannot break the unique index.
+CREATE TABLE waljet.inbox (
+    consumer text COLLATE "C" NOT NULL,
+    event_id text COLLATE "C" NOT NULL,
+    at       timestamptz      NOT NULL DEFAULT now(),
+    PRIMARY KEY (consumer, event_id)
+);
+
+-- For clean-up, which otherwise reads the whole table for each batch.
+CREATE INDEX inbox_at ON waljet.inbox (consumer, at);
+
+-- Grants decide who may use it. Some databases turn this on for every new table, and then only its owner sees a row.
+ALTER TABLE waljet.inbox DISABLE ROW LEVEL SECURITY;
+
+-- Never STRICT: NULL would read as "already processed". The texts that come in may have any collation, and some cannot be searched.
+CREATE FUNCTION waljet.first_time(consumer text, event_id text, replay text DEFAULT NULL) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- What stands between the id of an event and the run of waljet replay that made a copy of it.
+    mark constant text := ':replay:';
+    id text := event_id;
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE EXCEPTION 'waljet.first_time: the name of the consumer is empty' USING ERRCODE = 'invalid_parameter_value',
+            HINT = 'Each service that has effects of its own needs a name, such as billing.';
+    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
+        RAISE EXCEPTION 'waljet.first_time: the id of the event is empty' USING ERRCODE = 'invalid_parameter_value',
+            HINT = 'It is the header Nats-Msg-Id of the message.';
+    ELSIF octet_length(consumer) + octet_length(event_id) > 2500 THEN
+        RAISE EXCEPTION 'waljet.first_time: the name of the consumer and the id of the event have % bytes, at most 2500 are possible',
+            octet_length(consumer) + octet_length(event_id) USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF strpos(event_id COLLATE "C", mark COLLATE "C") > 1 THEN
+        id := split_part(event_id COLLATE "C", mark COLLATE "C", 1);
+        IF right(event_id, length(mark || replay)) = mark || replay COLLATE "C" THEN
+            id := id || mark || replay;
+        END IF;
+    END IF;
+    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
+    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, id) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END
+$$;
+
+-- For drivers that send a uuid as such.
+CREATE FUNCTION waljet.first_time(consumer text, event_id uuid, replay text DEFAULT NULL) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.first_time($1, $2::text, $3);
+END
+$$;
+
+-- Removes one batch, since a function cannot commit: call it in a transaction of its own, until it returns less than at_most. The age of
+-- an id is that against the newest one, so that a consumer which stood still for long has forgotten nothing.
+CREATE FUNCTION waljet.forget(consumer text, older_than interval, at_most integer DEFAULT 5000) RETURNS integer
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    removed integer;
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE EXCEPTION 'waljet.forget: the name of the consumer is empty' USING ERRCODE = 'invalid_parameter_value';
+    ELSIF older_than IS NULL OR older_than < interval '0' THEN
+        RAISE EXCEPTION 'waljet.forget: older_than is %, expected an interval such as 7 days', coalesce(older_than::text, 'NULL')
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF at_most IS NULL OR at_most < 1 THEN
+        RAISE EXCEPTION 'waljet.forget: at_most is %, expected a number from 1', coalesce(at_most::text, 'NULL')
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    -- Two that clean up at once take different rows.
+    DELETE FROM waljet.inbox old WHERE old.ctid = ANY (ARRAY(
+        SELECT i.ctid FROM waljet.inbox i
+        WHERE i.consumer = $1 AND i.at < (SELECT max(newest.at) FROM waljet.inbox newest WHERE newest.consumer = $1) - $2
+        ORDER BY i.at LIMIT $3 FOR UPDATE SKIP LOCKED));
+    GET DIAGNOSTICS removed = ROW_COUNT;
+    RETURN removed;
+END
+$$;
+
+-- Whoever may call them decides which events a service takes for processed.
+REVOKE EXECUTE ON FUNCTION waljet.first_time(text, text, text), waljet.first_time(text, uuid, text),
+    waljet.forget(text, interval, integer) FROM PUBLIC;
+
+COMMENT ON TABLE waljet.inbox IS 'The events that each consumer has processed.';
+COMMENT ON COLUMN waljet.inbox.consumer IS 'The service that processed the event.';
+COMMENT ON COLUMN waljet.inbox.event_id IS 'The id of the event: the header Nats-Msg-Id, without what waljet replay adds to it.';
+COMMENT ON COLUMN waljet.inbox.at IS 'When the transaction began that processed it.';
+COMMENT ON FUNCTION waljet.first_time(text, text, text) IS 'Marks an event as processed in this transaction; false where it already was.';
+COMMENT ON FUNCTION waljet.first_time(text, uuid, text) IS 'Marks an event as processed in this transaction; false where it already was.';
+COMMENT ON FUNCTION waljet.forget(text, interval, integer) IS 'Removes one batch of old ids, and returns their number.';
+$sql$; END IF;
+IF installed < 2 THEN EXECUTE $sql$
+-- Adds waljet.first_time_exact, which takes an id as it is. waljet.first_time cuts it at ":replay:", which the id of an
+-- event may contain. Both write to the same table. A role that gets its privileges later needs, too:
+--   GRANT EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) TO billing;
+
+-- Never STRICT: NULL would read as "already processed".
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    bytes constant integer := octet_length(consumer) + octet_length(event_id);
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time_exact: the name of the consumer is empty',
+            HINT = 'Each service that has effects of its own needs a name, such as billing.';
+    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time_exact: the id of the event is empty',
+            HINT = 'It is the header Waljet-Replay-Id if the message has it, and Nats-Msg-Id otherwise.';
+    ELSIF bytes > 2500 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.first_time_exact: the name of the consumer and '
+            'the id of the event have %s bytes, at most 2500 are possible', bytes);
+    END IF;
+    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
+    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END
+$$;
+
+-- For drivers that send a uuid as such.
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id uuid) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.first_time_exact($1, $2::text);
+END
+$$;
+
+COMMENT ON FUNCTION waljet.first_time_exact(text, text) IS 'Marks exactly this id as processed; false if it was.';
+COMMENT ON FUNCTION waljet.first_time_exact(text, uuid) IS 'Marks exactly this id as processed; false if it was.';
+
+-- Whoever may call waljet.first_time may call these.
+REVOKE EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) FROM PUBLIC;
+DO $$
+DECLARE
+    caller text;
+BEGIN
+    FOR caller IN
+        SELECT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.pronamespace = 'waljet'::regnamespace AND p.proname = 'first_time'
+    LOOP
+        EXECUTE 'GRANT EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) TO '
+            || caller;
+    END LOOP;
+END
+$$;
+
+CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(inbox|inbox_version|first_time|first_time_exact|forget)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+IF installed < 3 THEN EXECUTE $sql$
+-- Makes each transaction that marks an event durable, and adds two checks for consumers. A role that gets its
+-- privileges later needs, too:
+--   GRANT EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) TO billing;
+
+-- No unique index: two transactions that clean up at once would wait for each other.
+CREATE TABLE IF NOT EXISTS waljet.inbox_forgotten (
+    consumer text COLLATE "C" NOT NULL,
+    since    timestamptz      NOT NULL DEFAULT now()
+);
+ALTER TABLE waljet.inbox_forgotten DISABLE ROW LEVEL SECURITY;
+
+-- Never STRICT: NULL would read as "already processed".
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    bytes constant integer := octet_length(consumer) + octet_length(event_id);
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the name of the consumer is empty',
+            HINT = 'Each service that has effects of its own needs a name, such as billing.';
+    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the id of the event is empty',
+            HINT = 'It is the header Waljet-Replay-Id if the message has it, and Nats-Msg-Id otherwise.';
+    ELSIF bytes > 2500 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.first_time: the name of the consumer and '
+            'the id of the event have %s bytes, at most 2500 are possible', bytes);
+    END IF;
+    -- The message is acknowledged after the commit. If a crash then undid the commit, the event would not come again.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        SET LOCAL synchronous_commit = on;
+    END IF;
+    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
+    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END
+$$;
+
+-- The texts that come in may have any collation, and some cannot be searched.
+CREATE OR REPLACE FUNCTION waljet.first_time(consumer text, event_id text, replay text DEFAULT NULL) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    -- What stands between the id of an event and the run of waljet replay that made a copy of it.
+    mark constant text := ':replay:';
+    id text := event_id;
+BEGIN
+    IF strpos(event_id COLLATE "C", mark COLLATE "C") > 1 THEN
+        id := split_part(event_id COLLATE "C", mark COLLATE "C", 1);
+        IF right(event_id, length(mark || replay)) = mark || replay COLLATE "C" THEN
+            id := id || mark || replay;
+        END IF;
+    END IF;
+    RETURN waljet.first_time_exact($1, id);
+END
+$$;
+
+-- Removes one batch, since a function cannot commit. The age of an id is that against the newest one, so that a
+-- consumer which stood still for long has forgotten nothing.
+CREATE OR REPLACE FUNCTION waljet.forget(consumer text, older_than interval, at_most integer DEFAULT 5000)
+    RETURNS integer
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    removed integer;
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.forget: the name of the consumer is empty';
+    ELSIF older_than IS NULL OR older_than < interval '0' THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'waljet.forget: older_than is %s, expected an interval such as 7 days', coalesce(older_than::text, 'NULL'));
+    ELSIF at_most IS NULL OR at_most < 1 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format(
+            'waljet.forget: at_most is %s, expected a number from 1', coalesce(at_most::text, 'NULL'));
+    END IF;
+    -- Two that clean up at once take different rows.
+    DELETE FROM waljet.inbox old WHERE old.ctid = ANY (ARRAY(
+        SELECT i.ctid FROM waljet.inbox i
+        WHERE i.consumer = $1 COLLATE "C"
+            AND i.at < (SELECT max(newest.at) FROM waljet.inbox newest WHERE newest.consumer = $1 COLLATE "C") - $2
+        ORDER BY i.at LIMIT $3 FOR UPDATE SKIP LOCKED));
+    GET DIAGNOSTICS removed = ROW_COUNT;
+    INSERT INTO waljet.inbox_forgotten (consumer) SELECT $1
+    WHERE removed > 0 AND NOT EXISTS (SELECT FROM waljet.inbox_forgotten f WHERE f.consumer = $1 COLLATE "C");
+    RETURN removed;
+END
+$$;
+
+-- The last statement before COMMIT. After an error that the service has caught, the server refuses every statement but
+-- COMMIT, which rolls back and succeeds. After a ROLLBACK of the service, the mark is gone.
+CREATE OR REPLACE FUNCTION waljet.check_marked(consumer text, event_id text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    PERFORM FROM waljet.inbox i WHERE i.consumer = $1 COLLATE "C" AND i.event_id = $2 COLLATE "C";
+    IF NOT FOUND THEN
+        RAISE invalid_transaction_termination USING
+            MESSAGE = format('event "%s" of consumer "%s" is not marked: its transaction was rolled back', $2, $1),
+            HINT = 'Do not acknowledge the message. Let the handler raise its errors, and not end the transaction.';
+    END IF;
+    RETURN true;
+END
+$$;
+
+-- For a service that is about to read a stream from its beginning. No time tells which of those events are forgotten
+-- ones: a catch-up stores old events with new times. So this names an event after which nothing is forgotten.
+CREATE OR REPLACE FUNCTION waljet.check_start(consumer text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    middle text;
+BEGIN
+    PERFORM FROM waljet.inbox_forgotten f WHERE f.consumer = $1 COLLATE "C";
+    IF NOT FOUND THEN
+        RETURN true;
+    END IF;
+    -- Partitions and a catch-up change the order a little. That is harmless far from the oldest id and from the newest.
+    SELECT i.event_id INTO middle FROM waljet.inbox i
+    WHERE i.consumer = $1 COLLATE "C" AND i.at <= (
+        SELECT min(a.at) + (max(a.at) - min(a.at)) / 2 FROM waljet.inbox a WHERE a.consumer = $1 COLLATE "C")
+    ORDER BY i.at DESC LIMIT 1;
+    -- Somebody has removed all ids, in order to process everything again. waljet.forget always leaves one.
+    IF NOT FOUND THEN
+        RETURN true;
+    END IF;
+    -- Some drivers show only the message.
+    RAISE object_not_in_prerequisite_state USING MESSAGE = format('consumer "%s" has forgotten old events, which would '
+        'take effect again from the beginning of the stream; let it begin at one that it knows: '
+        'waljet seek --event %L --consumer %1$L', $1, middle);
+END
+$$;
+
+COMMENT ON TABLE waljet.inbox_forgotten IS 'The consumers of which waljet.forget has removed ids.';
+COMMENT ON FUNCTION waljet.check_marked(text, text) IS 'Fails if the transaction that marked an event was rolled back.';
+COMMENT ON FUNCTION waljet.check_start(text) IS 'Fails if waljet.forget has removed ids of the consumer.';
+
+-- Whoever may call waljet.first_time may call these. They belong to the owner of the table, who could otherwise replace
+-- it, and so choose the code that they run with the privileges of another role.
+REVOKE EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) FROM PUBLIC;
+DO $$
+DECLARE
+    owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.inbox'::regclass);
+    caller text;
+BEGIN
+    FOR caller IN
+        SELECT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.pronamespace = 'waljet'::regnamespace AND p.proname = 'first_time'
+    LOOP
+        EXECUTE 'GRANT EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) TO ' || caller;
+    END LOOP;
+    EXECUTE 'ALTER TABLE waljet.inbox_forgotten OWNER TO ' || owner;
+    EXECUTE 'ALTER FUNCTION waljet.check_marked(text, text) OWNER TO ' || owner;
+    EXECUTE 'ALTER FUNCTION waljet.check_start(text) OWNER TO ' || owner;
+END
+$$;
+
+CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+$sql$; END IF;
+PERFORM set_config('search_path', path, true);
+END $inbox$;
+
+DO $consumers$
+#variable_conflict use_column
+DECLARE installed integer; path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{begin_event}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'consumers_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+IF installed < 1 THEN EXECUTE $sql$
+-- What the crate waljet-consumer keeps beside the effects of events. A role that may not create it needs, from one that may:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.consumer, waljet.consumer_position, waljet.consumer_done, waljet.consumer_event TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer) TO billing;
+-- Times without a zone are microseconds since 2000-01-01 00:00 UTC, by the clock of the NATS server.
+
+
+
+-- Written only when another process becomes the owner. Names are compared byte by byte, so that a new version of the system's language rules
+-- cannot break the index.
+CREATE TABLE waljet.consumer (
+    id             integer GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    name           text COLLATE "C" NOT NULL UNIQUE,
+    stream         text             NOT NULL,
+    stream_created bigint           NOT NULL,
+    epoch          bigint           NOT NULL DEFAULT 0,
+    owner          text,
+    subjects       bytea            NOT NULL DEFAULT '>' -- UTF-8, separated by blanks
+);
+
+-- Written every few seconds, through a connection that its owner keeps. Another process can take over when that has ended.
+CREATE TABLE waljet.consumer_position (
+    consumer  integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    done_to   bigint      NOT NULL,
+    stored_at bigint      NOT NULL,
+    seen_at   timestamptz NOT NULL,
+    backend   integer
+) WITH (fillfactor = 10);
+
+-- A row for each event that is finished while an earlier one is not. No foreign key: it would lock the consumer's row for each event.
+CREATE TABLE waljet.consumer_done (
+    consumer  integer NOT NULL,
+    sequence  bigint  NOT NULL,
+    stored_at bigint  NOT NULL,
+    PRIMARY KEY (consumer, sequence, stored_at)
+);
+
+-- Events that failed, with the later ones of their aggregates.
+CREATE TABLE waljet.consumer_event (
+    number     bigint           GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    consumer   integer          NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    sequence   bigint,                             -- NULL if the stream has given it to another message
+    key        text COLLATE "C" NOT NULL,
+    event_id   text             NOT NULL,
+    head       bytea            NOT NULL,          -- id, subject and headers, as JSON in UTF-8
+    payload    bytea            NOT NULL,
+    attempts   integer          NOT NULL DEFAULT 0,
+    due        timestamptz,
+    dead       boolean          NOT NULL DEFAULT false,
+    reason     text,
+    history    bytea            NOT NULL DEFAULT '', -- what operators did, a line of JSON for each
+    stored_at  timestamptz      NOT NULL DEFAULT now(),
+    changed_at timestamptz      NOT NULL DEFAULT now()
+);
+CREATE INDEX consumer_event_key ON waljet.consumer_event (consumer, key, number);
+CREATE INDEX consumer_event_due ON waljet.consumer_event (consumer, due) WHERE due IS NOT NULL;
+
+-- What `waljet dead-letters discard` has removed from that table, without the payloads.
+CREATE TABLE waljet.consumer_discarded (
+    LIKE waljet.consumer_event,
+    PRIMARY KEY (number),
+    FOREIGN KEY (consumer) REFERENCES waljet.consumer ON DELETE CASCADE
+);
+
+-- Grants decide who may use them. Some databases turn this on for every new table, and then only its owner sees a row.
+ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_position DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_done DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_event DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_discarded DISABLE ROW LEVEL SECURITY;
+
+-- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
+-- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
+-- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+CREATE FUNCTION waljet.begin_event(consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer) RETURNS integer
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    setting text;
+BEGIN
+    IF $5 IS NOT NULL THEN
+        FOREACH setting IN ARRAY ARRAY['statement_timeout', 'idle_in_transaction_session_timeout'] LOOP
+            -- A shorter limit stays.
+            IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND $5 * interval '1 ms' THEN
+                setting := set_config(setting, $5::text, true);
+            END IF;
+        END LOOP;
+    END IF;
+    -- A new owner waits for this lock, and with it for the end of this transaction. 1463897418 is WALJ in ASCII.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
+    END IF;
+    -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        PERFORM FROM waljet.consumer c WHERE c.id = $1 FOR SHARE;
+    END IF;
+    IF $4 IS NULL THEN
+        DELETE FROM waljet.consumer_event e USING waljet.consumer c
+        WHERE e.number = $3 AND e.consumer = $1 AND c.id = $1 AND c.epoch = $2;
+    ELSE
+        INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+        SELECT $1, $3, $4 FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2
+        ON CONFLICT DO NOTHING;
+    END IF;
+    IF FOUND THEN
+        RETURN 1;
+    END IF;
+    PERFORM FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2;
+    RETURN FOUND::integer - 1;
+END
+$$;
+
+COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
+COMMENT ON TABLE waljet.consumer_position IS 'Up to where in the stream each consumer has finished all events.';
+COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
+COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';
+COMMENT ON TABLE waljet.consumer_discarded IS 'Events that an operator has discarded: who did it, and why.';
+$sql$; END IF;
+IF installed < 2 THEN EXECUTE $sql$
+-- Lets a consumer delete its discarded events when dead_letter.keep is over. For this its role needs, too:
+--   GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO billing;
+
+CREATE INDEX IF NOT EXISTS consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+
+COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
+
+-- The roles of today's consumers get this privilege.
+DO $$
+DECLARE
+    service regrole;
+BEGIN
+    FOR service IN
+        SELECT a.grantee FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_event'::regclass AND a.privilege_type = 'DELETE'
+            AND a.grantee NOT IN (0, c.relowner)
+    LOOP
+        EXECUTE format('GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO %s', service);
+    END LOOP;
+END
+$$;
+
+CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
+$sql$; END IF;
+IF installed < 3 THEN EXECUTE $sql$
+-- Lets workers declare a consumer, and claim the events that `waljet dispatch` gives them. A worker's role needs:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) TO billing;
+
+-- A dispatcher adds the row of waljet.consumer, because only it knows the stream.
+CREATE TABLE IF NOT EXISTS waljet.consumer_declaration (
+    name          text COLLATE "C" PRIMARY KEY,
+    identity      uuid             NOT NULL DEFAULT gen_random_uuid(),
+    consumer      integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
+    attempts      integer          NOT NULL,
+    declared_at   timestamptz      NOT NULL, -- the last time; workers repeat it while no dispatcher answers
+    accepted_gaps text[]           NOT NULL DEFAULT '{}',
+    replays       text[]           NOT NULL DEFAULT '{}'
+);
+
+CREATE TABLE IF NOT EXISTS waljet.consumer_type (
+    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern text COLLATE "C" NOT NULL,
+    since   timestamptz, -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern)
+);
+
+-- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
+CREATE TABLE IF NOT EXISTS waljet.consumer_dispatch (
+    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers  integer NOT NULL DEFAULT 0,
+    unserved text[]  NOT NULL DEFAULT '{}', -- declared types for which no worker has a handler
+    gap      text                           -- the id of the gap at which the consumer has stopped
+);
+
+ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+
+-- A copy of the database on the same server has the same identities, but gets other subjects.
+CREATE OR REPLACE FUNCTION waljet.work_subject(identity uuid) RETURNS text
+    LANGUAGE sql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT format('_WALJET_WORK.%s.%s', replace($1::text, '-', ''), oid)
+    FROM pg_database WHERE datname = current_database()
+$$;
+
+CREATE OR REPLACE FUNCTION waljet.add_consumer(
+    name text, types text[], start text DEFAULT 'first', attempts integer DEFAULT 15
+) RETURNS text
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    wrong constant text := CASE
+        WHEN coalesce(octet_length($1), 0) NOT BETWEEN 1 AND 200 THEN
+            format('the name has %s bytes, expected 1 to 200', coalesce(octet_length($1), 0))
+        WHEN coalesce(cardinality($2), 0) NOT BETWEEN 1 AND 1000 THEN
+            format('there are %s types, expected 1 to 1000, such as order.created', coalesce(cardinality($2), 0))
+        WHEN EXISTS (SELECT FROM unnest($2) t WHERE coalesce(octet_length(t), 0) NOT BETWEEN 1 AND 255) THEN
+            'a type is empty or too long, expected 1 to 255 bytes'
+        WHEN coalesce($3, '') NOT IN ('first', 'new') THEN format('start is %L, expected first or new', $3)
+        WHEN coalesce($4, 0) < 1 THEN format('attempts is %L, expected at least 1', $4)
+    END;
+    counts_from timestamptz := clock_timestamp();
+    declared uuid;
+BEGIN
+    IF wrong IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
+    END IF;
+    -- If a crash lost the declaration, events of its types would be skipped.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    INSERT INTO waljet.consumer_declaration (name, attempts, declared_at) VALUES ($1, $4, counts_from)
+    ON CONFLICT DO NOTHING RETURNING identity INTO declared;
+    IF NOT FOUND THEN
+        UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from WHERE name = $1
+        RETURNING identity INTO STRICT declared;
+    -- A consumer of the crate that becomes one of workers continues at its position.
+    ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
+        counts_from := NULL;
+    END IF;
+    INSERT INTO waljet.consumer_type (name, pattern, since) SELECT $1, t, counts_from FROM unnest($2) t
+    ON CONFLICT DO NOTHING;
+    IF (SELECT count(*) FROM waljet.consumer_type WHERE name = $1) > 1000 THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: consumer %s would have more than 1000 types', $1),
+            HINT = 'Use patterns such as order.*, and remove old types with: waljet consumers drop-type NAME TYPE';
+    END IF;
+    RETURN waljet.work_subject(declared);
+END
+$$;
+
+-- COMMIT reads each open cursor WITH HOLD to its end. That of waljet.claim calls this.
+CREATE OR REPLACE FUNCTION waljet.refuse_commit() RETURNS boolean
+    LANGUAGE plpgsql VOLATILE
+AS $$
+BEGIN
+    RAISE SQLSTATE 'WJ003' USING MESSAGE = 'the handler has committed its transaction, so it was rolled back',
+        HINT = 'Remove the commit from the handler: the worker commits when the handler returns.';
+END
+$$;
+
+-- A ticket is a list of numbers: consumer, epoch, the owner's lock, task, time limit in milliseconds, and how many
+-- events are from the stream. Then their sequences, their times, and the numbers of rows of waljet.consumer_event.
+CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+    SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off
+    SET jit = off
+AS $$
+DECLARE
+    t bigint[];
+    consumer_id integer;
+    streamed integer;
+    stored integer;
+    claimed integer := 0;
+    deleted integer;
+    setting text;
+BEGIN
+    IF translate(ticket, '0123456789,-', '') = '' THEN
+        t := string_to_array(ticket, ',');
+        consumer_id := t[1];
+        streamed := t[6];
+        stored := cardinality(t) - 6 - 2 * streamed;
+    END IF;
+    IF (streamed >= 0 AND stored >= 0 AND streamed + stored > 0) IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
+    END IF;
+    -- The server ends what the worker has given up. A shorter limit stays.
+    FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
+        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND t[5] * interval '1 ms' THEN
+            setting := set_config(setting, t[5]::text, true);
+        END IF;
+    END LOOP;
+    -- A new owner waits for this lock, and with it for the end of this transaction.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
+    END IF;
+    -- Epochs repeat after a restore and in a copy, but only the owner's connection holds the first lock. By the second
+    -- one, the dispatcher finds this transaction if it has to end it.
+    IF NOT pg_try_advisory_xact_lock_shared(t[3])
+        AND pg_try_advisory_xact_lock_shared((t[3] >> 32)::integer, t[4]::integer)
+    THEN
+        -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
+        END IF;
+        IF streamed = 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, t[7], t[8] FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = t[2]
+            ON CONFLICT DO NOTHING;
+            claimed := FOUND::integer;
+        ELSIF streamed > 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, t[6 + i], t[6 + streamed + i] FROM waljet.consumer c, generate_series(1, streamed) i
+            WHERE c.id = consumer_id AND c.epoch = t[2]
+            ON CONFLICT DO NOTHING;
+            GET DIAGNOSTICS claimed = ROW_COUNT;
+        END IF;
+        IF stored > 0 THEN
+            -- "+ 0" leaves the planner only the primary key.
+            DELETE FROM waljet.consumer_event e
+            WHERE e.number = ANY (t[7 + 2 * streamed:]) AND e.consumer + 0 = consumer_id
+                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = t[2]);
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+            claimed := claimed + deleted;
+        END IF;
+        IF claimed = streamed + stored THEN
+            IF guard THEN
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        ELSIF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = t[2]) THEN
+            RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+        END IF;
+    END IF;
+    RAISE SQLSTATE 'WJ002' USING
+        MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
+END
+$$;
+
+COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
+COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer) IS
+    'Declares a consumer, or adds types to it. Returns the subject at which its workers ask for events.';
+COMMENT ON FUNCTION waljet.claim(text, boolean) IS
+    'Claims the events of a ticket for this transaction, or raises an error.';
+
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(consumer(_[a-z]+)?|consumers_version|begin_event|add_consumer|claim|refuse_commit|'
+        'work_subject)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind = 'r'
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+PERFORM set_config('search_path', path, true);
+END $consumers$;
+
+DO $webhooks$
+#variable_conflict use_column
+DECLARE installed integer; path constant text := current_setting('search_path'); BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+            objects AS (
+                SELECT proname AS name, proowner AS owner, prosrc AS body
+                FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
+                UNION ALL SELECT relname, relowner, ''
+                FROM pg_catalog.pg_class WHERE relnamespace = (SELECT oid FROM own)),
+            mark AS (SELECT owner FROM objects WHERE name = ANY ('{complete_target}') ORDER BY name LIMIT 1),
+            stated AS (
+                SELECT regexp_match(body, '([0-9]{1,9}), *''([0-9.]+)''') AS found
+                FROM objects WHERE name = 'webhooks_version' LIMIT 1)
+            SELECT concat_ws(' ',
+                CASE WHEN EXISTS (TABLE mark) THEN coalesce((SELECT found[1] || ' ' || found[2] FROM stated), '1 0')
+                    ELSE '0 0' END,
+                (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
+                        CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
+                    )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+IF installed < 1 THEN EXECUTE $sql$
+-- Webhooks. A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables belong
+-- to `waljet deliver`. They have no foreign keys: a long transaction of the service must not block the deliverer.
+
+
+
+-- Not owned by the table, so that not even TRUNCATE ... RESTART IDENTITY gives a new target the events of an old one.
+CREATE SEQUENCE waljet.target_id;
+
+CREATE TABLE waljet.target (
+    name           text    PRIMARY KEY
+        CONSTRAINT name_has_1_to_200_printable_characters CHECK (name COLLATE "C" ~ '^[^[:cntrl:]]{1,200}$'),
+    url            text
+        CONSTRAINT url_is_http_and_has_at_most_2048_characters CHECK (url COLLATE "C" ~* '^[[:space:]]*https?://' AND length(url) <= 2048),
+    events         text[]  NOT NULL DEFAULT '{*}'
+        CONSTRAINT events_is_a_list_of_at_most_10000_characters CHECK (array_position(events, NULL) IS NULL AND length(events::text) <= 10000),
+    tenant_id      text,                                 -- NULL: the events of all tenants
+    "order"        text    NOT NULL DEFAULT 'aggregate' CONSTRAINT order_is_aggregate_or_none CHECK ("order" IN ('aggregate', 'none')),
+    rate           text
+        CONSTRAINT rate_is_a_number_per_s_m_or_h CHECK (rate COLLATE "C" ~ '^[1-9][0-9]{0,8}(/(s|m|min|h))?$'),
+    concurrency    integer NOT NULL DEFAULT 10 CONSTRAINT concurrency_is_at_least_1 CHECK (concurrency >= 1),
+    body           text    NOT NULL DEFAULT 'envelope' CONSTRAINT body_is_envelope_or_raw CHECK (body IN ('envelope', 'raw')),
+    signature      text    NOT NULL DEFAULT 'hmac' CONSTRAINT signature_is_hmac_or_ed25519 CHECK (signature IN ('hmac', 'ed25519')),
+    paused         boolean NOT NULL DEFAULT false,
+    secret_version integer NOT NULL DEFAULT 1,
+    -- A target of the configuration file. Only `paused` and `secret_version` of its row are used.
+    configured     boolean NOT NULL DEFAULT false,
+    CONSTRAINT url_is_required CHECK (configured = (url IS NULL)),
+
+    -- A trigger sets these.
+    id               bigint      NOT NULL UNIQUE CHECK (id > 0),
+    created_at       timestamptz NOT NULL CHECK (created_at BETWEEN '1900-01-01' AND '9000-01-01'),
+    created_lsn      pg_lsn      NOT NULL,
+    start_after      bigint      NOT NULL,               -- none of its events is at or before this sequence of the stream
+    previous_version integer,                            -- signs, too, for 24 hours after rotated_at
+    rotated_at       timestamptz          CHECK (rotated_at BETWEEN '1900-01-01' AND '9000-01-01')
+);
+
+-- Who delivers, and up to where the stream was read. One row.
+CREATE TABLE waljet.delivery (
+    installation   uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
+    owner          text,
+    token          uuid,                                 -- new at each takeover
+    saves          bigint      NOT NULL DEFAULT 0,       -- shows the owner whether the database has lost one
+    lease_until    timestamptz NOT NULL DEFAULT '-infinity',
+    stream_created timestamptz,
+    began_after    bigint      NOT NULL DEFAULT 0,
+    head           bigint      NOT NULL DEFAULT 0,
+    head_stored_at timestamptz
+) WITH (fillfactor = 10);
+CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
+
+CREATE TABLE waljet.target_state (
+    target            bigint      PRIMARY KEY,
+    behind            jsonb,                             -- its own position, if it has events at or before the head that have no row
+    filter            bigint      NOT NULL,
+    blocked           boolean     NOT NULL,
+    expired           bigint      NOT NULL,
+    delivered         bigint      NOT NULL,
+    failed            bigint      NOT NULL,
+    failures_in_a_row bigint      NOT NULL,
+    probes            bigint      NOT NULL,
+    failing_since     timestamptz,
+    not_before        timestamptz NOT NULL,
+    last_success_at   timestamptz,
+    last_failure_at   timestamptz,
+    last_reason       text,
+    last_status       integer,
+    pause_cause       text
+) WITH (fillfactor = 50);
+
+-- Events that are being sent, have failed, or wait for an earlier one of their aggregate. Texts are ASCII, as in the message's headers.
+CREATE TABLE waljet.target_event (
+    number         bigint      GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    target         bigint      NOT NULL,
+    sequence       bigint      NOT NULL,
+    stored_at      timestamptz NOT NULL,
+    key            text        NOT NULL,
+    event_id       text        NOT NULL,
+    event_type     text        NOT NULL,
+    state          text        NOT NULL CHECK (state IN ('waiting', 'sending', 'retry', 'dead', 'discarded')),
+    due            timestamptz,
+    attempts       bigint      NOT NULL,
+    counted        bigint      NOT NULL,
+    delivered_then bigint,
+    crashes        smallint    NOT NULL,
+    reason         text,
+    status         integer,
+    was_dead       boolean     NOT NULL,
+    changed_at     timestamptz NOT NULL DEFAULT now(),
+    -- A dead letter gets a copy of its message, which does not expire and can be edited.
+    head           bytea,
+    payload        bytea,
+    history        bytea       NOT NULL DEFAULT ''
+);
+CREATE UNIQUE INDEX target_event_open ON waljet.target_event (target, sequence) WHERE state <> 'discarded';
+CREATE INDEX target_event_to_copy ON waljet.target_event (number) WHERE state = 'dead' AND head IS NULL;
+CREATE INDEX target_event_discarded ON waljet.target_event (changed_at) WHERE state = 'discarded';
+
+-- The last deliveries of each target. A new one replaces the oldest.
+CREATE TABLE waljet.target_recent (
+    target     bigint,
+    place      integer,
+    event_id   text        NOT NULL,
+    event_type text        NOT NULL,
+    at         timestamptz NOT NULL,
+    attempts   bigint      NOT NULL,
+    status     integer,
+    PRIMARY KEY (target, place)
+) WITH (fillfactor = 70);
+
+-- What the deliverer has not seen yet. It deletes a row in the transaction that stores the row's effect.
+CREATE TABLE waljet.target_change (
+    number   bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    target   bigint NOT NULL,
+    kind     text   NOT NULL CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard')),
+    sequence bigint NOT NULL DEFAULT 0
+);
+
+-- Grants decide who may use them. Some databases turn this on for every new table, and then only its owner sees a row.
+ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.delivery DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_state DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_event DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
+
+CREATE FUNCTION waljet.complete_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- This fails for bytes that the deliverer could not read, which some encodings allow.
+    PERFORM convert_to(NEW::text, 'UTF8');
+    IF TG_OP = 'INSERT' THEN
+        -- A row with an id comes from a backup.
+        IF NEW.id IS NULL THEN
+            NEW.id := nextval('waljet.target_id');
+            NEW.created_at := clock_timestamp();
+            NEW.created_lsn := pg_current_wal_insert_lsn();
+            NEW.start_after := coalesce((SELECT head FROM waljet.delivery), 0);
+        END IF;
+        RETURN NEW;
+    END IF;
+    IF NEW.name <> OLD.name THEN
+        RAISE check_violation USING MESSAGE = format('target "%s" cannot be renamed: its secret is derived from its name', OLD.name),
+            HINT = 'Insert a new target, and delete this one when no events wait for it.';
+    END IF;
+    NEW.id := OLD.id;
+    NEW.created_at := OLD.created_at;
+    NEW.created_lsn := OLD.created_lsn;
+    NEW.start_after := OLD.start_after;
+    NEW.previous_version := CASE WHEN NEW.secret_version = OLD.secret_version THEN OLD.previous_version ELSE OLD.secret_version END;
+    NEW.rotated_at := CASE WHEN NEW.secret_version = OLD.secret_version THEN OLD.rotated_at ELSE clock_timestamp() END;
+    RETURN NEW;
+END $$;
+
+CREATE FUNCTION waljet.announce_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF TG_OP = 'TRUNCATE' THEN
+        INSERT INTO waljet.target_change (target, kind) SELECT id, 'row' FROM waljet.target;
+    ELSE
+        INSERT INTO waljet.target_change (target, kind)
+        VALUES (coalesce(NEW.id, OLD.id), CASE WHEN NOT NEW.paused AND (OLD.paused OR NEW.url <> OLD.url) THEN 'resume' ELSE 'row' END);
+    END IF;
+    RETURN NULL;
+END $$;
+
+REVOKE ALL ON FUNCTION waljet.complete_target(), waljet.announce_target() FROM PUBLIC;
+
+CREATE TRIGGER complete BEFORE INSERT OR UPDATE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.complete_target();
+CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
+-- Also with session_replication_role = replica, which tools for imports set.
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER announce, ENABLE ALWAYS TRIGGER announce_all;
+
+CREATE VIEW waljet.target_status AS
+SELECT t.name, t.tenant_id,
+    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
+        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
+    s.pause_cause,
+    coalesce(s.delivered, 0) AS delivered,
+    coalesce(s.failed, 0) AS failed_attempts,
+    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
+    e.dead_letters,
+    coalesce(s.expired, 0) AS expired,
+    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since) AS waiting_since,
+    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
+    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
+FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
+    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting, count(*) FILTER (WHERE state = 'dead') AS dead_letters,
+            min(stored_at) FILTER (WHERE head IS NULL) AS since
+        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e;
+
+CREATE VIEW waljet.target_delivery AS
+SELECT t.name AS target, t.tenant_id, d.*
+FROM waljet.target t, LATERAL (
+    SELECT event_id, event_type, state, changed_at AS at, attempts, status, reason, due AS next_try_at
+    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'
+    UNION ALL
+    SELECT event_id, event_type, 'delivered', at, attempts, status, NULL, NULL FROM waljet.target_recent WHERE target = t.id) d;
+$sql$; END IF;
+IF installed < 2 THEN EXECUTE $sql$
+-- Keeps the targets of the configuration from the service, and lets the views obey row-level security. The triggers now
+-- work in a logical subscriber, and on servers that do not tell their position in the WAL.
+
+-- Whether this process applies a logical subscription that includes the table.
+CREATE OR REPLACE FUNCTION waljet.is_subscribed(relation regclass) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF current_setting('session_replication_role') <> 'replica' THEN
+        RETURN false;
+    END IF;
+    RETURN EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid())
+        AND EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = relation);
+END $$;
+
+-- Runs as the caller, and before the trigger "complete", since triggers run in the order of their names. A role that
+-- may write the deliverer's tables is the operator's. Any other is a service's.
+CREATE OR REPLACE FUNCTION waljet.authorize_target() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    hint constant text := 'The operator changes it, in the configuration or with waljet targets.';
+BEGIN
+    IF has_table_privilege('waljet.delivery', 'UPDATE') THEN
+        RETURN CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        IF row_security_active(TG_RELID) OR EXISTS (SELECT FROM waljet.target WHERE configured) THEN
+            RAISE insufficient_privilege USING HINT = 'Use DELETE.',
+                MESSAGE = format('role "%s" may not remove the targets of the configuration', current_user);
+        END IF;
+        RETURN NULL;
+    ELSIF OLD.configured THEN
+        -- No error: a statement for all of the service's targets still has to work.
+        RAISE WARNING 'target "%" belongs to the configuration, and was not changed', OLD.name USING HINT = hint;
+        RETURN NULL;
+    ELSIF TG_OP = 'DELETE' THEN
+        RETURN OLD;
+    ELSIF NEW.configured THEN
+        RAISE insufficient_privilege USING HINT = 'Give the target a url, and leave this column out.',
+            MESSAGE = format('role "%s" may not set column configured of target "%s"', current_user, NEW.name);
+    ELSIF TG_OP = 'INSERT' THEN
+        -- Only the operator restores a backup. With the id of a deleted target, a new one would get its events.
+        NEW.id := NULL;
+    END IF;
+    RETURN NEW;
+END $$;
+
+CREATE OR REPLACE FUNCTION waljet.complete_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The publisher has completed the row.
+    IF waljet.is_subscribed(TG_RELID) THEN
+        RETURN NEW;
+    END IF;
+    -- This fails for bytes that the deliverer could not read, which some encodings allow.
+    PERFORM convert_to(NEW::text, 'UTF8');
+    IF TG_OP = 'INSERT' THEN
+        -- A row with an id comes from a backup.
+        IF NEW.id IS NULL THEN
+            NEW.id := nextval('waljet.target_id');
+            NEW.created_at := clock_timestamp();
+            NEW.start_after := coalesce((SELECT head FROM waljet.delivery), 0);
+            NEW.previous_version := NULL;
+            NEW.rotated_at := NULL;
+            BEGIN
+                NEW.created_lsn := pg_current_wal_insert_lsn();
+            EXCEPTION WHEN OTHERS THEN
+                -- Some servers refuse this function. No event reaches the last position, so created_at alone decides.
+                NEW.created_lsn := 'FFFFFFFF/FFFFFFFF';
+            END;
+        END IF;
+        RETURN NEW;
+    END IF;
+    IF NEW.name <> OLD.name THEN
+        RAISE check_violation USING
+            MESSAGE = format('target "%s" cannot be renamed: its secret is derived from its name', OLD.name),
+            HINT = 'Insert a new target, and delete this one when no events wait for it.';
+    END IF;
+    NEW.id := OLD.id;
+    NEW.created_at := OLD.created_at;
+    NEW.created_lsn := OLD.created_lsn;
+    NEW.start_after := OLD.start_after;
+    IF NEW.secret_version = OLD.secret_version THEN
+        NEW.previous_version := OLD.previous_version;
+        NEW.rotated_at := OLD.rotated_at;
+    ELSE
+        NEW.previous_version := OLD.secret_version;
+        NEW.rotated_at := clock_timestamp();
+    END IF;
+    RETURN NEW;
+END $$;
+
+CREATE OR REPLACE FUNCTION waljet.announce_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The publisher's announcement arrives, too. One of our own would take its number, and stop the subscription.
+    IF waljet.is_subscribed('waljet.target_change') THEN
+        RETURN NULL;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        INSERT INTO waljet.target_change (target, kind) SELECT id, 'row' FROM waljet.target;
+    ELSE
+        INSERT INTO waljet.target_change (target, kind) VALUES (coalesce(NEW.id, OLD.id),
+            CASE WHEN NOT NEW.paused AND (OLD.paused OR NEW.url <> OLD.url) THEN 'resume' ELSE 'row' END);
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- A view reads its tables as its owner, but runs its functions as the caller. This one keeps the caller's search_path,
+-- on which a policy may rely.
+CREATE OR REPLACE FUNCTION waljet.target_is_visible(target text) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM waljet.target t WHERE t.name OPERATOR(pg_catalog.=) $1);
+END $$;
+
+REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
+-- Some databases do not grant this by default.
+GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
+
+-- Without row-level security, a reader of the views needs no privilege on the table. The barrier keeps a condition of
+-- the caller from seeing hidden rows.
+CREATE OR REPLACE VIEW waljet.target_status WITH (security_barrier) AS
+SELECT t.name, t.tenant_id,
+    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
+        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
+    s.pause_cause,
+    coalesce(s.delivered, 0) AS delivered,
+    coalesce(s.failed, 0) AS failed_attempts,
+    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
+    e.dead_letters,
+    coalesce(s.expired, 0) AS expired,
+    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since)
+        AS waiting_since,
+    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
+    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
+FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
+    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting,
+            count(*) FILTER (WHERE state = 'dead') AS dead_letters, min(stored_at) FILTER (WHERE head IS NULL) AS since
+        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+
+CREATE OR REPLACE VIEW waljet.target_delivery WITH (security_barrier) AS
+SELECT t.name AS target, t.tenant_id, d.*
+FROM waljet.target t, LATERAL (
+    SELECT event_id, event_type, state, changed_at AS at, attempts, status, reason, due AS next_try_at
+    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'
+    UNION ALL
+    SELECT event_id, event_type, 'delivered', at, attempts, status, NULL, NULL
+    FROM waljet.target_recent WHERE target = t.id) d
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+
+CREATE OR REPLACE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
+CREATE OR REPLACE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
+
+CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(delivery|webhooks_version|is_subscribed|(authorize|complete|announce)_target|'
+        'target(_(id|state|event|recent|change|status|delivery|is_visible))?)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+IF installed < 3 THEN EXECUTE $sql$
+-- A target can name final statuses and schema versions. A secret that was replaced never signs again, a new URL ends
+-- the pause after a 410, and a change applies to the events that are committed with it.
+
+-- A failing event now has a copy, too, but it still waits.
+CREATE OR REPLACE VIEW waljet.target_status WITH (security_barrier) AS
+SELECT t.name, t.tenant_id,
+    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
+        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
+    s.pause_cause,
+    coalesce(s.delivered, 0) AS delivered,
+    coalesce(s.failed, 0) AS failed_attempts,
+    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
+    e.dead_letters,
+    coalesce(s.expired, 0) AS expired,
+    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since)
+        AS waiting_since,
+    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
+    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
+FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
+    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting,
+            count(*) FILTER (WHERE state = 'dead') AS dead_letters,
+            min(stored_at) FILTER (WHERE head IS NULL OR NOT was_dead) AS since
+        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+
+ALTER TABLE waljet.target
+    ADD COLUMN final_statuses integer[]
+        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
+            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
+            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
+    ADD COLUMN schema_versions integer[]                 -- NULL: all versions
+        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
+            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
+    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
+    ADD COLUMN created_xmin bigint;
+
+-- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
+ALTER TABLE waljet.delivery ADD COLUMN applied bigint NOT NULL DEFAULT 0;
+
+ALTER TABLE waljet.target_event
+    ADD COLUMN failing_ms bigint NOT NULL DEFAULT 0,     -- without the time in which its target was paused or down
+    ADD COLUMN suspect boolean NOT NULL DEFAULT false,   -- it was being sent at a crash
+    ADD COLUMN bytes bigint;                             -- the memory that a request needs for it
+CREATE INDEX target_event_failed ON waljet.target_event (number)
+    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
+
+-- A secret is derived from name and version, so the version has to outlive the row.
+CREATE TABLE waljet.target_removed (
+    name           text    PRIMARY KEY,
+    secret_version integer NOT NULL,
+    configured     boolean NOT NULL
+);
+ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+
+CREATE FUNCTION waljet.remember_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF NOT waljet.is_subscribed('waljet.target_removed') THEN
+        INSERT INTO waljet.target_removed AS r
+        SELECT OLD.name, greatest(OLD.secret_version, OLD.previous_version), OLD.configured WHERE TG_OP = 'DELETE'
+        UNION ALL
+        SELECT name, greatest(secret_version, previous_version), configured FROM waljet.target WHERE TG_OP = 'TRUNCATE'
+        ON CONFLICT (name) DO UPDATE
+        SET secret_version = greatest(r.secret_version, excluded.secret_version), configured = excluded.configured;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Runs after the trigger "authorize" and before "complete". So only a row from a backup has an id here.
+CREATE FUNCTION waljet.carry_over_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF waljet.is_subscribed(TG_RELID) THEN
+        RETURN NEW;
+    ELSIF TG_OP = 'UPDATE' THEN
+        NEW.created_xmin := OLD.created_xmin;
+        -- The deliverer has paused it because of the earlier URL.
+        IF NEW.url <> OLD.url AND OLD.paused
+            AND EXISTS (SELECT FROM waljet.target_state WHERE target = OLD.id AND pause_cause IS NOT NULL) THEN
+            NEW.paused := false;
+        END IF;
+    ELSIF NEW.id IS NULL THEN
+        NEW.created_xmin := pg_snapshot_xmin(pg_current_snapshot())::text;
+        -- Waits for a transaction that is deleting this name.
+        PERFORM FROM waljet.target WHERE name = NEW.name FOR KEY SHARE;
+        -- A target that is still in the configuration gets a new row by itself, and its receiver would not know.
+        NEW.secret_version := greatest(NEW.secret_version, (
+            SELECT secret_version + CASE WHEN configured AND NEW.configured THEN 0 ELSE 1 END
+            FROM waljet.target_removed WHERE name = NEW.name));
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- Setting paused to false means "try now", also if it was false.
+CREATE FUNCTION waljet.resume_target() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    INSERT INTO waljet.target_change (target, kind) VALUES (NEW.id, 'resume');
+    RETURN NULL;
+END $$;
+
+-- A commit is in the WAL before others can see it, so its events can reach the deliverer before its change of a
+-- target. This lock is held from the start of the commit until it is visible. The deliverer tests it, and never waits.
+CREATE FUNCTION waljet.mark_target_commit() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared(6075997274842942538);
+    RETURN NULL;
+END $$;
+
+REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
+    waljet.mark_target_commit() FROM PUBLIC;
+
+CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
+CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
+    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
+ALTER TABLE waljet.target
+    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+
+CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+
+-- The new objects go to the owner of the others, so that no function runs with more privileges than that role has.
+DO $$
+DECLARE
+    heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
+    object text;
+BEGIN
+    FOREACH object IN ARRAY ARRAY['TABLE waljet.target_removed', 'FUNCTION waljet.remember_target',
+        'FUNCTION waljet.carry_over_target', 'FUNCTION waljet.resume_target', 'FUNCTION waljet.mark_target_commit']
+    LOOP
+        EXECUTE format('ALTER %s OWNER TO %s', object, heir);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+PERFORM set_config('search_path', path, true);
+END $webhooks$;

@@ -1,0 +1,46 @@
+"""These tests need PostgreSQL and nats-server, but not the program waljet. They use the conformance suite's rig."""
+
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+
+import psycopg
+import pytest
+from rig.servers import Postgres, program, temporary_folder
+
+import waljet
+
+numbers = itertools.count()
+
+
+@pytest.fixture(scope="session")
+def folder() -> Iterator[Path]:
+    with temporary_folder() as folder:
+        yield folder
+
+
+@pytest.fixture(scope="session")
+def postgres(folder: Path) -> Iterator[Postgres]:
+    postgres = Postgres(folder, program("WALJET_PG_BIN"))
+    with psycopg.connect(postgres.url(), autocommit=True) as connection:
+        connection.execute("CREATE ROLE shop LOGIN CREATEDB")
+    yield postgres
+    postgres.crash()
+
+
+@pytest.fixture
+def empty_url(postgres: Postgres) -> str:
+    """A new database, whose owner has no special rights."""
+    name = f"shop_{next(numbers)}"
+    with psycopg.connect(postgres.url("shop"), autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    return postgres.url("shop", name)
+
+
+@pytest.fixture
+def url(empty_url: str) -> str:
+    """The same with waljet's schema, and a table `invoice`."""
+    with psycopg.connect(empty_url) as connection:
+        connection.execute(waljet.schema())
+        connection.execute("CREATE TABLE invoice (order_id text PRIMARY KEY)")
+    return empty_url

@@ -1,0 +1,19 @@
+"""A Django project for the tests. DATABASE_URL names its database."""
+
+import os
+from urllib.parse import urlsplit
+
+url = urlsplit(os.environ["DATABASE_URL"])
+
+SECRET_KEY = "only for tests"
+INSTALLED_APPS = ["waljet.django", "billing"]
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": url.path[1:],
+        "USER": url.username,
+        "HOST": url.hostname,
+        "PORT": url.port,
+        "OPTIONS": {"pool": "POOL" in os.environ},
+    }
+}

@@ -1,0 +1,90 @@
+"""Makes a project from the files on a page, and runs the framework's own commands in it."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import psycopg
+from rig.programs import CLIENTS
+
+DJANGO = {
+    "settings.py": Path(__file__).with_name("shop").joinpath("settings.py").read_text().replace("billing", "shop"),
+    "shop/__init__.py": "",
+    "shop/models.py": """
+from django.db import models
+class Order(models.Model):
+    total = models.IntegerField()
+class Invoice(models.Model):
+    order = models.ForeignKey(Order, models.CASCADE)
+""",
+}
+
+SQLALCHEMY = {
+    "models.py": """
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+class Base(DeclarativeBase):
+    id: Mapped[int] = mapped_column(primary_key=True)
+class Order(Base):
+    __tablename__ = "orders"
+    total: Mapped[int]
+class Invoice(Base):
+    __tablename__ = "invoice"
+    order_id: Mapped[int]
+""",
+    "conftest.py": """
+import os, pytest, sqlalchemy.orm
+engine = sqlalchemy.create_engine(os.environ["DATABASE_URL"].replace("://", "+psycopg://"))
+@pytest.fixture
+def session():
+    with sqlalchemy.orm.Session(engine) as session:
+        yield session
+""",
+    "migrations/env.py": """
+from alembic import context
+import conftest, shop
+with conftest.engine.begin() as connection:
+    context.configure(connection, target_metadata=shop.Base.metadata, include_schemas=True)
+    context.run_migrations()
+""",
+}
+
+
+class Project:
+    def __init__(self, folder: Path, url: str) -> None:
+        self.folder = folder
+        self.variables = os.environ | {"DATABASE_URL": url, "PYTHONPATH": str(CLIENTS / "python/src")}
+
+    def write(self, page: str, more: dict[str, str]) -> None:
+        files = re.findall(r"```python\n# (\S+)\n(.*?)```", (CLIENTS.parent / "docs" / page).read_text(), re.DOTALL)
+        for name, text in [*files, *more.items()]:
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(text)
+
+    def run(self, command: str) -> str:
+        arguments = [sys.executable, "-m", *command.split()]
+        result = subprocess.run(arguments, cwd=self.folder, env=self.variables, capture_output=True, text=True)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout + result.stderr
+
+
+def test_the_page_for_django(empty_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, empty_url)
+    project.write("django.md", DJANGO)
+    assert "Ran 1 test" in project.run("django test shop --settings=settings")
+
+
+def test_the_page_for_sqlalchemy(empty_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, empty_url)
+    project.run("alembic init migrations")
+    project.write("sqlalchemy.md", SQLALCHEMY)
+    project.run("alembic upgrade head")
+    with psycopg.connect(empty_url) as connection:
+        connection.execute("CREATE INDEX outbox_waljet_poll ON outbox (xid, seq)")
+    project.run("alembic revision --autogenerate --rev-id shop")
+    upgrade = next(tmp_path.glob("migrations/versions/shop*.py")).read_text().partition("def downgrade")[0]
+    assert re.findall(r"op\.(\w+)\('(\w+)", upgrade) == [("create_table", "invoice"), ("create_table", "orders")]
+    project.run("alembic upgrade head")
+    assert "No new upgrade operations" in project.run("alembic check")
+    assert "1 passed" in project.run("pytest")
