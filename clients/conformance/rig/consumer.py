@@ -1,0 +1,176 @@
+"""One consumer of a test, with its workers and a ledger of the events that it was sent."""
+
+import itertools
+import json
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .process import PATIENCE, Process, wait_for
+from .programs import Program, search_path
+from .service import Service
+
+# The kinds of events, each with the options of its handler and what a program needs for these.
+HANDLERS: dict[str, tuple[dict[str, object], set[str]]] = {
+    "plain*": ({}, set()),
+    "hurried": ({"timeout": 1}, {"timeout"}),
+    "mail": ({"transaction": False}, {"no-transaction"}),
+    "bulk": ({"batch": 20}, {"batch"}),
+}
+
+_numbers = itertools.count(1)
+
+
+@dataclass(frozen=True)
+class Event:
+    """`data` tells the handler what to do: see README.md."""
+
+    aggregate_id: str
+    data: Mapping[str, object] = field(default_factory=dict)
+    event_type: str = "plain"
+    tenant_id: str | None = None
+    schema_version: int = 1
+    headers: Mapping[str, str] = field(default_factory=dict)
+    id: str = field(default_factory=lambda: str(uuid.uuid4()))
+
+
+class Effect(NamedTuple):
+    event_id: str
+    worker: str
+    attempt: int
+    batch: int
+    seen: str | None
+
+
+class DeadLetter(NamedTuple):
+    number: int
+    attempts: int
+    reason: str
+
+
+class Consumer:
+    """Its name is also the aggregate type of its events, so the tests can share one stream."""
+
+    def __init__(self, service: Service, label: str) -> None:
+        self.service, self.name = service, f"{label}-{next(_numbers)}"
+        self.workers: list[Process] = []
+        self.published: list[Event] = []
+
+    def start(
+        self,
+        program: Program,
+        *,
+        kinds: Iterable[str] = HANDLERS,
+        pooler: bool = False,
+        broken: bool = False,
+        wait: bool = True,
+        **options: object,
+    ) -> Process:
+        """Starts a worker, and waits until the consumer is declared with its types."""
+        name = f"{self.name}-{program.name}-{len(self.workers)}"
+        handlers = {
+            f"{self.name}.{kind}": more
+            for kind in kinds
+            for more, needs in [HANDLERS.get(kind, ({}, set()))]
+            if not needs & program.lacks
+        }
+        variables = {
+            "PATH": search_path(),
+            "DATABASE_URL": self.service.url_for_workers(pooler=pooler),
+            "NATS_URL": self.service.nats.url,
+            "WORKER_CONSUMER": self.name,
+            "WORKER_NAME": name,
+            "WORKER_OPTIONS": json.dumps({"concurrency": 4, "start": "new"} | options),
+            "WORKER_HANDLERS": json.dumps([{"on": pattern} | more for pattern, more in handlers.items()]),
+        } | ({"WORKER_BROKEN": "1"} if broken else {})
+        worker = Process(self.service.folder / name, program.command, variables=variables, folder=program.folder)
+        self.workers.append(worker)
+        if wait:
+            worker.wait_until("to declare its types", lambda: self._types() >= handlers.keys())
+        return worker
+
+    def publish(self, *events: Event) -> None:
+        """In one transaction."""
+        self.service.sql(
+            """INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload, headers, tenant_id,
+                   schema_version)
+               SELECT id, %s, aggregate_id, event_type, data, headers, tenant_id, schema_version
+               FROM json_to_recordset(%s) AS (id uuid, aggregate_id text, event_type text, data jsonb, headers jsonb,
+                   tenant_id text, schema_version integer)""",
+            [self.name, json.dumps([asdict(event) for event in events])],
+        )
+        self.published += events
+
+    def gate(self) -> Path:
+        """Returns a path for `hold`. The handler continues when the test touches it."""
+        return self.service.folder / f"gate-{next(_numbers)}"
+
+    def effects(self, *events: Event) -> list[Effect]:
+        """Returns those of these events, or all, in their order."""
+        rows = self.service.sql(
+            "SELECT event_id, worker, attempt, batch, seen FROM effect WHERE consumer = %s ORDER BY n", [self.name]
+        )
+        ids = {event.id for event in events}
+        return [Effect(*row) for row in rows if not ids or row[0] in ids]
+
+    def calls(self, workers: Sequence[Process] = ()) -> Counter[str]:
+        """Returns how often a handler was called for each event id."""
+        lines = (line.split() for worker in workers or self.workers for line in worker.out.read_text().splitlines())
+        return Counter(words[1] for words in lines if len(words) == 3 and words[0] == "call")
+
+    def wait_for_call(self, event: Event) -> None:
+        wait_for(f"a call for {event}", lambda: self.calls()[event.id])
+
+    def wait_for_effects(self, *events: Event, patience: float = PATIENCE) -> list[Effect]:
+        def complete() -> list[Effect] | None:
+            effects = self.effects(*events)
+            return effects if len({effect.event_id for effect in effects}) == len(events) else None
+
+        return wait_for(f"the effects of {len(events)} events of {self.name}", complete, patience)
+
+    def wait_for_dead_letter(self, event: Event) -> DeadLetter:
+        query = "SELECT number, attempts, reason FROM waljet.consumer_event WHERE event_id = %s AND dead"
+        return DeadLetter(*wait_for(f"a dead letter for {event}", lambda: self.service.sql(query, [event.id]))[0])
+
+    def asking_workers(self) -> int | None:
+        """Returns how many workers ask for events, as the dispatcher last wrote it down."""
+        query = "SELECT workers FROM waljet.consumer_dispatch JOIN waljet.consumer ON id = consumer WHERE name = %s"
+        return next((count for (count,) in self.service.sql(query, [self.name])), None)
+
+    def open_transactions(self) -> list[int]:
+        """Returns the backends in which a worker of any consumer is between two statements of a transaction."""
+        query = "SELECT pid FROM pg_stat_activity WHERE usename = 'worker' AND state = 'idle in transaction'"
+        return [pid for (pid,) in self.service.sql(query)]
+
+    def faults(self, expected: Sequence[Event]) -> dict[str, Any]:
+        """Compares all effects with these events. The result is empty if each has one, in its aggregate's order."""
+        found = [effect.event_id for effect in self.effects()]
+        aggregate_of = {event.id: event.aggregate_id for event in expected}
+        counts = Counter(found)
+        sent, handled = defaultdict(list), defaultdict(list)
+        for event in expected:
+            if event.id in counts:
+                sent[event.aggregate_id].append(event.id)
+        for id in counts:
+            handled[aggregate_of.get(id)].append(id)
+        faults = {
+            "lost": [id for id in aggregate_of if id not in counts],
+            "duplicated": [id for id, count in counts.items() if count > 1],
+            "unexpected": handled[None],
+            "reordered": [aggregate for aggregate, ids in sent.items() if ids != handled[aggregate]],
+        }
+        return {kind: (len(which), which[:5]) for kind, which in faults.items() if which}
+
+    def close(self) -> None:
+        for worker in self.workers:
+            worker.kill()
+        # Otherwise the dispatchers would read the events of all later tests for it. `waljet consumers remove` would
+        # wait until the killed workers are forgotten.
+        self.service.sql("DELETE FROM waljet.consumer_declaration WHERE name = %s", [self.name])
+
+    def _types(self) -> set[str]:
+        rows = self.service.sql("SELECT pattern FROM waljet.consumer_type WHERE name = %s", [self.name])
+        return {pattern for (pattern,) in rows}

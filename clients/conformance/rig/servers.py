@@ -1,0 +1,127 @@
+"""PostgreSQL, nats-server and PgBouncer. `./tools.sh --pairs` prints the variables that name their programs."""
+
+import contextlib
+import os
+import shutil
+import signal
+import tempfile
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import psycopg
+
+from .process import Process, free_port, listens, server_user
+
+
+def program(variable: str) -> Path:
+    if variable not in os.environ:
+        raise RuntimeError(f"{variable} is not set; ./test --clients sets it")
+    return Path(os.environ[variable]).absolute()
+
+
+@contextlib.contextmanager
+def temporary_folder() -> Iterator[Path]:
+    """A folder that the servers' user can enter. WALJET_KEEP=1 keeps it."""
+    folder = Path(tempfile.mkdtemp(prefix="waljet-clients-"))
+    folder.chmod(0o755)
+    try:
+        yield folder
+    finally:
+        if os.environ.get("WALJET_KEEP"):
+            print(f"kept: {folder}")
+        else:
+            shutil.rmtree(folder)
+
+
+class Postgres:
+    """A cluster that trusts every local role. Without `durable` it survives a crash of its processes only."""
+
+    def __init__(self, folder: Path, binaries: Path, *, durable: bool = False) -> None:
+        self.port = free_port()
+        data, user = folder / "postgres", server_user()
+        data.mkdir()
+        if user:
+            os.chown(data, user.pw_uid, user.pw_gid)
+        options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
+        initdb = Process(folder / "initdb", [binaries / "initdb", *options, data], user=user)
+        assert initdb.wait() == 0, initdb.log.read_text()
+        settings = [
+            f"--port={self.port}",
+            "--listen_addresses=127.0.0.1",
+            "--unix_socket_directories=",
+            "--wal_level=logical",
+            "--max_connections=400",
+            f"--fsync={durable}",
+        ]
+        self._process = Process(data, [binaries / "postgres", "-D", data, *settings], user=user)
+        self._process.wait_until("to accept connections", self._accepts)
+
+    def url(self, role: str = "postgres", database: str = "postgres") -> str:
+        return f"postgresql://{role}@127.0.0.1:{self.port}/{database}"
+
+    def crash(self) -> None:
+        """Ends all its processes without a checkpoint."""
+        self._process.signal(signal.SIGQUIT)
+        self._process.wait()
+
+    def start(self) -> None:
+        self._process.start()
+        self._process.wait_until("to accept connections", self._accepts)
+
+    def _accepts(self) -> bool:
+        with contextlib.suppress(psycopg.OperationalError), psycopg.connect(self.url()):
+            return True
+        return False
+
+
+class Nats:
+    """One nats-server with JetStream, or a cluster."""
+
+    def __init__(self, folder: Path, binary: Path, count: int = 1) -> None:
+        ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
+        routes = ",".join(f"nats://127.0.0.1:{route}" for _, _, route in ports)
+        self.url = ",".join(f"nats://127.0.0.1:{client}" for client, _, _ in ports)
+        self.servers: list[Process] = []
+        for number, (client, monitor, route) in enumerate(ports):
+            name = folder / f"nats-{number}"
+            options = f"-js -a 127.0.0.1 -p {client} -m {monitor} -n {name.name}".split()
+            if count > 1:
+                options += f"--cluster_name test --cluster nats://127.0.0.1:{route} --routes {routes}".split()
+            self.servers.append(Process(name, [binary, "-sd", name, *options]))
+        self._monitors = [monitor for _, monitor, _ in ports]
+        self.servers[0].wait_until("to be healthy", self.healthy)
+
+    def healthy(self) -> bool:
+        return all(answers(f"http://127.0.0.1:{port}/healthz") for port in self._monitors)
+
+    def kill(self) -> None:
+        for server in self.servers:
+            server.kill()
+
+
+class Pooler:
+    """PgBouncer in transaction mode. Each transaction gets another connection to the server."""
+
+    def __init__(self, folder: Path, postgres: Postgres, role: str) -> None:
+        port = free_port()
+        self.url = f"postgresql://{role}@127.0.0.1:{port}/postgres"
+        (folder / "roles").write_text(f'"{role}" ""\n')
+        (folder / "pooler.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={postgres.port}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+            "auth_type = trust\nauth_file = roles\npool_mode = transaction\nserver_round_robin = 1\n"
+            "ignore_startup_parameters = extra_float_digits\n"
+            "max_client_conn = 400\ndefault_pool_size = 40\nmin_pool_size = 3\nserver_login_retry = 1\n"
+        )
+        for name in ("roles", "pooler.ini"):
+            (folder / name).chmod(0o644)
+        self.process = Process(folder / "pooler", [program("WALJET_PGBOUNCER"), "pooler.ini"], user=server_user())
+        self.process.wait_until("to listen", lambda: listens(port))
+
+
+def answers(url: str) -> bool:
+    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with contextlib.suppress(OSError), without_proxy.open(url, timeout=2):
+        return True
+    return False

@@ -1,0 +1,183 @@
+"""What each adapter has to do. Most tests share one worker, and use aggregates of their own."""
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import datetime
+
+import pytest
+from rig.consumer import Consumer, Event
+from rig.process import wait_for
+from rig.programs import Program
+from rig.service import Service
+
+ATTEMPTS = 3
+
+
+@pytest.fixture(scope="module")
+def shared(service: Service, program: Program) -> Iterator[Consumer]:
+    with closing(Consumer(service, "shared")) as consumer:
+        worker = consumer.start(program, attempts=ATTEMPTS)
+        yield consumer
+        assert worker.stop() == 0
+        # Now no handler can commit any more, also none that has timed out.
+        assert consumer.faults(consumer.published).keys() <= {"lost"}
+
+
+def needs(program: Program, feature: str) -> None:
+    if feature in program.lacks:
+        pytest.skip(f"{program.name} lacks {feature}")
+
+
+def attempts(consumer: Consumer, *events: Event) -> list[int]:
+    """Waits until each event has its one effect, in this order, and returns the attempts that had them."""
+    effects = consumer.wait_for_effects(*events)
+    assert [effect.event_id for effect in effects] == [event.id for event in events]
+    return [effect.attempt for effect in effects]
+
+
+def test_aggregates_run_in_parallel_and_each_in_its_order(shared: Consumer) -> None:
+    gate = shared.gate()
+    held, behind = Event("held", {"hold": str(gate)}), Event("held")
+    others = [Event(f"other-{n % 10}", event_type=f"plain.{n % 3}") for n in range(100)]
+    shared.publish(held, behind, *others)
+
+    assert len(shared.wait_for_effects(*others)) == 100
+    assert shared.effects(held, behind) == [] and shared.calls()[behind.id] == 0
+    gate.touch()
+    assert attempts(shared, held, behind) == [1, 1]
+    assert shared.faults(shared.published).keys() <= {"lost"}
+
+
+def test_an_event_has_its_fields(shared: Consumer, program: Program) -> None:
+    needs(program, "fields")
+    data = {"show": True, "name": "Zoë \n 😀", "items": [1, None]}
+    event = Event("größe 7", data, tenant_id="Zoë", schema_version=3, headers={"Note": " süß "})
+    bare = Event("bare", {"show": True})
+    [(before,)] = shared.service.sql("SELECT now()")
+    shared.publish(event, bare)
+
+    seen = json.loads(shared.wait_for_effects(event)[0].seen or "")
+    [(after,)] = shared.service.sql("SELECT now()")
+    assert json.loads(seen.pop("payload")) == data
+    assert seen.pop("headers")["Note"] == " süß "
+    # JavaScript has only milliseconds.
+    assert before.replace(microsecond=0) <= datetime.fromisoformat(seen.pop("committed_at")) <= after
+    assert seen == {
+        "id": event.id,
+        "type": f"{shared.name}.plain",
+        "aggregate_type": shared.name,
+        "aggregate_id": "größe 7",
+        "tenant_id": "Zoë",
+        "schema_version": 3,
+        "data": data,
+        "attempt": 1,
+    }
+    assert json.loads(shared.wait_for_effects(bare)[0].seen or "")["tenant_id"] is None
+
+
+@pytest.mark.parametrize("deed", ["fail", "swallow", "commit", "rollback"])
+def test_an_attempt_that_goes_wrong_commits_nothing(shared: Consumer, program: Program, deed: str) -> None:
+    if deed in ("commit", "rollback"):
+        needs(program, "guard")
+    events = Event(deed, {"do": deed, "times": 1}), Event(deed)
+    shared.publish(*events)
+    assert attempts(shared, *events) == [2, 1]
+
+
+@pytest.mark.parametrize(("deed", "calls"), [("fail", ATTEMPTS), ("reject", 1)])
+def test_a_dead_letter_holds_back_only_its_aggregate(shared: Consumer, deed: str, calls: int) -> None:
+    dead, behind, other = Event(f"dead-{deed}", {"do": deed}), Event(f"dead-{deed}"), Event("alive")
+    shared.publish(dead, behind)
+    letter = shared.wait_for_dead_letter(dead)
+    assert f"told to {deed}" in letter.reason
+    shared.publish(other)
+    shared.wait_for_effects(other)
+    assert shared.effects(dead, behind) == []
+    assert (shared.calls()[dead.id], shared.calls()[behind.id]) == (calls, 0)
+
+
+def test_a_handler_that_takes_too_long_has_failed_and_commits_nothing(shared: Consumer, program: Program) -> None:
+    needs(program, "timeout")
+    gate = shared.gate()
+    events = Event("late", {"hold": str(gate), "times": 1}, "hurried"), Event("late")
+    shared.publish(*events)
+    assert attempts(shared, *events)[0] > 1
+    gate.touch()
+
+
+def test_a_lost_connection_is_no_attempt(shared: Consumer) -> None:
+    wait_for("earlier transactions to end", lambda: not shared.open_transactions())
+    gate = shared.gate()
+    event = Event("cut", {"hold": str(gate)})
+    shared.publish(event)
+    shared.wait_for_call(event)
+    for backend in wait_for("the handler's transaction", shared.open_transactions):
+        shared.service.sql("SELECT pg_terminate_backend(%s, 60000)", [backend])
+    gate.touch()
+    assert attempts(shared, event) == [1]
+    assert shared.calls()[event.id] == 2
+
+
+def test_a_handler_without_a_transaction_has_none_and_stores_its_answer_once(
+    shared: Consumer, program: Program
+) -> None:
+    needs(program, "no-transaction")
+    gate = shared.gate()
+    silent = Event("mail", {"hold": str(gate)}, "mail")
+    answered = Event("mail", {"answer": True, "do": "fail", "times": 1}, "mail")
+    last = Event("mail")
+    shared.publish(silent, answered, last)
+    shared.wait_for_call(silent)
+    wait_for("a moment without a transaction", lambda: not shared.open_transactions())
+    gate.touch()
+    assert attempts(shared, answered, last) == [2, 1]
+    assert (shared.calls()[silent.id], shared.calls()[answered.id]) == (1, 2)
+
+
+def test_a_batch_keeps_the_order_and_only_its_bad_event_fails(shared: Consumer, program: Program) -> None:
+    needs(program, "batch")
+    # While the first event is held, the others become ready.
+    gate = shared.gate()
+    first = Event("bulk", {"hold": str(gate)})
+    events = [Event("bulk", {"do": "fail", "times": 1} if n == 50 else {}, "bulk") for n in range(60)]
+    marker = Event("after-bulk")
+    shared.publish(first, *events, marker)
+    shared.wait_for_effects(marker)
+    gate.touch()
+    assert attempts(shared, *events) == [1] * 50 + [2] + [1] * 9
+    assert max(effect.batch for effect in shared.effects(*events)) == 20
+
+    alone = Event("bulk", event_type="bulk")
+    shared.publish(alone)
+    assert shared.wait_for_effects(alone)[0].batch == 1
+
+
+def test_the_inbox_skips_known_events_and_sigterm_lets_handlers_finish(consumer: Consumer, program: Program) -> None:
+    """Behind PgBouncer, if there is one."""
+    inbox = "inbox" not in program.lacks
+    worker = consumer.start(program, pooler="WALJET_PGBOUNCER" in os.environ, inbox=inbox)
+    kinds = ["plain", *(["bulk"] if "batch" not in program.lacks else [])]
+    kinds += ["mail"] if "no-transaction" not in program.lacks else []
+    events = [Event(f"a-{n % 7}", {"answer": True}, kinds[n // 30 % len(kinds)]) for n in range(120)]
+    known = events[:100:9] if inbox else []
+    for event in known:
+        consumer.service.sql("SELECT waljet.first_time_exact(%s, %s)", [consumer.name, event.id])
+    new = [event for event in events if event not in known]
+    gate = consumer.gate()
+    running, behind = Event("last", {"hold": str(gate)}), Event("last")
+    consumer.publish(*events, running, behind)
+    assert {effect.attempt for effect in consumer.wait_for_effects(*new)} == {1}
+    consumer.wait_for_call(running)
+    wait_for("the dispatcher to count the worker", consumer.asking_workers)
+
+    worker.signal(signal.SIGTERM)
+    worker.wait_until("to stop asking", lambda: consumer.asking_workers() == 0)
+    gate.touch()
+    assert worker.wait() == 0
+    assert consumer.faults([*new, running]) == {}
+    if inbox:
+        marked = consumer.service.sql("SELECT count(*) FROM waljet.inbox WHERE consumer = %s", [consumer.name])
+        assert marked == [(len(events) + 1,)]
