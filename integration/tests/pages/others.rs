@@ -31,6 +31,8 @@ const NOT_RUN: &[&[&str]] = &[
     &["export ", "python3 ", "venv/", "cp ", "waljet test-consumer "],
     // It runs until a signal stops it. The tests in `workers` run it.
     &["waljet dispatch"],
+    // It is a worker. The suite in clients/conformance runs the programs of the pages.
+    &["python billing.py"],
     // They need a service with the crate. The tests in `consumer_crate` run them beside one.
     &["waljet consumers ", "waljet dead-letters list --consumer ", "waljet dead-letters retry 17 --consumer "],
 ];
