@@ -387,7 +387,7 @@ async fn a_table_may_take_longer_to_read_than_other_requests() -> Result<()> {
     wait_for("the row to be looked at", LIMIT, async || {
         let printed = run_cli(&rig, &["retention", "--json"]).await?;
         ensure!(printed.code == 0 || printed.err.contains("no stored checkpoint"), "{}{}", printed.out, printed.err);
-        Ok::<_, anyhow::Error>(printed.out.contains("\"due\": 1"))
+        Ok::<_, anyhow::Error>(printed.out.replace(' ', "").contains("\"due\":1"))
     })
     .await
 }
