@@ -319,6 +319,19 @@ groups:
             Its events are waiting. waljet targets show NAME lists the last attempts.
           runbook: docs/monitoring.md#waljettargetunhealthy
 
+      - alert: WaljetTargetBehind
+        expr: >-
+          max without (instance, pod) (waljet_target_lag_seconds > 3600
+          and waljet_target_healthy == 1 and waljet_target_paused == 0 and waljet_target_dead_letters == 0)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: An event of target {{ $labels.target }} has waited for {{ $value | humanizeDuration }}
+          description: >-
+            The target accepts events, but too slowly or not all of them. waljet targets show NAME lists the last attempts.
+          runbook: docs/monitoring.md#waljettargetbehind
+
       - alert: WaljetTargetDeadLetters
         expr: max without (instance, pod) (waljet_target_dead_letters) > 0
         for: 5m

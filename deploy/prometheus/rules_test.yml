@@ -331,3 +331,23 @@ tests:
         eval_time: 110m
         exp_samples:
           - { labels: '{alertname="WaljetDelivererStopped"}', value: 1 }
+
+  - name: a backlog that grows old, unless another alert or a pause explains it
+    interval: 1m
+    input_series:
+      - { series: 'waljet_target_lag_seconds{instance="a", target="slow"}', values: 0+60x90 }
+      - { series: 'waljet_target_healthy{instance="a", target="slow"}', values: 1x90 }
+      - { series: 'waljet_target_paused{instance="a", target="slow"}', values: 0x90 }
+      - { series: 'waljet_target_dead_letters{instance="a", target="slow"}', values: 0x90 }
+      - { series: 'waljet_target_lag_seconds{instance="a", target="paused"}', values: 0+60x90 }
+      - { series: 'waljet_target_healthy{instance="a", target="paused"}', values: 1x90 }
+      - { series: 'waljet_target_paused{instance="a", target="paused"}', values: 1x90 }
+      - { series: 'waljet_target_dead_letters{instance="a", target="paused"}', values: 0x90 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname="WaljetTargetBehind"}[70m])
+        eval_time: 70m
+        exp_samples: []
+      - expr: sum by (target) (ALERTS{alertstate="firing", alertname="WaljetTargetBehind"})
+        eval_time: 75m
+        exp_samples:
+          - { labels: '{target="slow"}', value: 1 }
