@@ -329,7 +329,7 @@ groups:
         annotations:
           summary: An event of target {{ $labels.target }} has waited for {{ $value | humanizeDuration }}
           description: >-
-            The target accepts events, but too slowly or not all of them. waljet targets show NAME lists the last attempts.
+            The target accepts events, but too slowly or not all of them. See waljet targets show NAME.
           runbook: docs/monitoring.md#waljettargetbehind
 
       - alert: WaljetTargetDeadLetters

@@ -80,7 +80,7 @@ async fn list(State(actions): State<Actions>, headers: HeaderMap) -> Result<Resp
 /// Performs an action, and logs it.
 async fn act(
     State(actions): State<Actions>,
-    ConnectInfo(Remote(remote)): ConnectInfo<Remote>,
+    ConnectInfo(Remote { address: remote, .. }): ConnectInfo<Remote>,
     Path(action): Path<String>,
     request: Request,
 ) -> Result<Response, Refused> {
@@ -106,7 +106,7 @@ impl Actions {
             return Err(Refused { status: StatusCode::FORBIDDEN, fault });
         };
         guard::same_site(headers)?;
-        guard::has_token(headers, token)
+        guard::has_token(headers, token, "admin.token")
     }
 
     async fn perform(&self, action: &str, remote: IpAddr, request: Request) -> Result<Response, Refused> {

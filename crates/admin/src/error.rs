@@ -21,6 +21,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         ADMIN_TOKEN,
-        "Actions over HTTP need a token in the header `Authorization: Bearer`. Set `admin.token_file` or `admin.token`, restart the relay, and send that token. `waljet dead-letters` does the same without a token, if you can write to the store of dead letters.",
+        "Actions over HTTP need a token in the header `Authorization: Bearer`. Set `admin.token_file` or \
+         `admin.token`, restart the relay, and send that token. The routes of targets need `deliver.token` in the \
+         same way. `waljet dead-letters` does the same without a token, if you can write to the store of dead \
+         letters.",
     ),
 ];

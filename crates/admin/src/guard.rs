@@ -34,7 +34,7 @@ impl Refused {
         Self { status, fault: halt(ADMIN_REQUEST, what) }
     }
 
-    fn hint(mut self, hint: &str) -> Self {
+    pub(super) fn hint(mut self, hint: &str) -> Self {
         self.fault.hint = Some(hint.to_owned());
         self
     }
@@ -95,14 +95,14 @@ pub(super) fn same_site(headers: &HeaderMap) -> Result<(), Refused> {
 }
 
 /// The request has the token. It takes as long to refuse a token that is nearly right as any other.
-pub(super) fn has_token(headers: &HeaderMap, token: &Secret) -> Result<(), Refused> {
+pub(super) fn has_token(headers: &HeaderMap, token: &Secret, key: &str) -> Result<(), Refused> {
     let refused = |what: &str| Refused { status: StatusCode::UNAUTHORIZED, fault: halt(ADMIN_TOKEN, what) };
     let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes());
     let given =
         given.and_then(|value| value.split_at_checked(7)).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
     let Some((_, given)) = given else {
         return Err(
-            refused("the request has no token").hint("send the header \"Authorization: Bearer\" with admin.token")
+            refused("the request has no token").hint(&format!("send the header \"Authorization: Bearer\" with {key}"))
         );
     };
     if bool::from(token.expose().as_bytes().ct_eq(given)) {
@@ -176,7 +176,7 @@ mod tests {
     fn only_the_whole_token_in_its_header_will_do() {
         let token = Secret::new("0123456789abcdef");
         let status = |lines: &[(&'static str, &'static str)]| {
-            has_token(&headers(lines), &token).err().map(|refused| refused.status)
+            has_token(&headers(lines), &token, "admin.token").err().map(|refused| refused.status)
         };
         assert_eq!(status(&[("authorization", "Bearer 0123456789abcdef")]), None);
         assert_eq!(status(&[("authorization", "bearer 0123456789abcdef")]), None);

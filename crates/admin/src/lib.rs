@@ -11,6 +11,7 @@ mod guard;
 mod listener;
 mod page;
 mod routes;
+mod targets;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -86,14 +87,20 @@ impl Admin {
                 return Ok(None);
             }
         };
-        let has_token = matches!(main, MainPart::Relay(_)) && config.admin_token.is_some();
+        let token = match main {
+            MainPart::Relay(_) => config.admin_token.as_ref().map(|_| ", and admin.token is sent unencrypted"),
+            MainPart::Dispatcher(_) => None,
+            MainPart::Deliverer(_) => {
+                config.deliver.token.as_ref().map(|_| ", and deliver.token and secrets are sent unencrypted")
+            }
+        };
         let config = Arc::clone(config);
         let admin = Self::serve(listener, listen, || Process::start(config, main, others));
         let admin = admin.map_err(|error| halt(START, "start the admin endpoint").cause(error))?;
         let address = admin.address;
         info!(%address, "admin endpoint listens");
         if !address.ip().is_loopback() {
-            let token = if has_token { ", and admin.token is sent unencrypted" } else { "" };
+            let token = token.unwrap_or_default();
             warn!(%address, "the admin endpoint listens on the network: everybody who can reach it can read it{token}");
         }
         Ok(Some(admin))

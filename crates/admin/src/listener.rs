@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -85,6 +85,7 @@ impl Listener for LimitedListener {
                         line_ends: 0,
                         accepted: Instant::now(),
                         end: Box::pin(tokio::time::sleep(self.lifetime)),
+                        granted_end: Arc::default(),
                         needed: Some(needed),
                         _permit: permit,
                     };
@@ -103,13 +104,24 @@ impl Listener for LimitedListener {
     }
 }
 
-/// The address at the other end of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Remote(pub(super) IpAddr);
+/// The other end of a connection.
+#[derive(Clone, Debug)]
+pub(super) struct Remote {
+    pub(super) address: IpAddr,
+    granted_end: Arc<OnceLock<Instant>>,
+}
+
+impl Remote {
+    /// Lets the connection live for this long from now on, even if its place is needed. Only for a few requests at
+    /// once, and only for those with a token.
+    pub(super) fn keep_open(&self, time: Duration) {
+        self.granted_end.get_or_init(|| Instant::now() + time);
+    }
+}
 
 impl Connected<IncomingStream<'_, LimitedListener>> for Remote {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        Self(stream.remote_addr().ip().to_canonical())
+        Self { address: stream.remote_addr().ip().to_canonical(), granted_end: Arc::clone(&stream.io().granted_end) }
     }
 }
 
@@ -122,6 +134,8 @@ pub(super) struct LimitedStream {
     line_ends: u8,
     accepted: Instant,
     end: Pin<Box<Sleep>>,
+    /// Replaces all other ends.
+    granted_end: Arc<OnceLock<Instant>>,
     /// Says when another connection needs the place; `None` from then on.
     needed: Option<oneshot::Receiver<()>>,
     _permit: OwnedSemaphorePermit,
@@ -145,11 +159,10 @@ impl LimitedStream {
 
     fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
         self.needed.take_if(|needed| Pin::new(needed).poll(cx).is_ready());
-        if self.needed.is_none() {
-            let end = self.accepted + if self.has_headers() { CROWDED_LIFETIME } else { CROWDED_SILENCE };
-            if self.end.deadline() != end {
-                self.end.as_mut().reset(end);
-            }
+        let crowded = self.accepted + if self.has_headers() { CROWDED_LIFETIME } else { CROWDED_SILENCE };
+        let end = self.granted_end.get().copied().or(self.needed.is_none().then_some(crowded));
+        if let Some(end) = end.filter(|end| *end != self.end.deadline()) {
+            self.end.as_mut().reset(end);
         }
         self.end.as_mut().poll(cx).is_ready()
     }

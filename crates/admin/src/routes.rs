@@ -13,7 +13,7 @@ use waljet_ops::json_text;
 use waljet_ops::process::{Health, MainPart, Process};
 use waljet_ops::status::STANDBY_TOO;
 
-use crate::{actions, guard, page};
+use crate::{actions, guard, page, targets};
 
 /// The query with which a dispatcher is ready although a consumer has stopped.
 const STOPPED_TOO: &str = "stopped=ok";
@@ -28,11 +28,13 @@ pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
         MainPart::Dispatcher(_) => Router::new(),
         MainPart::Deliverer(_) => page::routes(page::OF_DELIVERER),
     };
+    let of_targets = process.deliverer().map(|deliverer| targets::routes(&process.config, deliverer));
     Router::new()
         .route("/readyz", get(readyz))
         .route("/status", get(status))
         .route("/metrics", get(metrics))
         .merge(of_part)
+        .merge(of_targets.unwrap_or_default())
         .layer(middleware::from_fn_with_state(only_name, guard::known_by_name))
         .route("/livez", get(livez))
         .layer(middleware::map_response(secure))

@@ -46,7 +46,7 @@ pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
     faults.extend(["consumers.databases", "dispatch.databases"].into_iter().filter_map(|path| rules.databases(path)));
     faults.extend(rules.order("deliver.retry_initial", "deliver.retry_max"));
     faults.extend(super::deliver::check(effective));
-    faults.extend(rules.admin_token());
+    faults.extend(["admin.token", "deliver.token"].into_iter().filter_map(|path| rules.token(path)));
     faults.extend(rules.log_level());
 }
 
@@ -383,12 +383,12 @@ impl Rules<'_> {
     }
 
     /// The token cannot be guessed, and fits into a header.
-    fn admin_token(&self) -> Option<Fault> {
-        let Some(Value::Secret(token)) = self.value("admin.token") else { return None };
+    fn token(&self, path: &str) -> Option<Fault> {
+        let Some(Value::Secret(token)) = self.value(path) else { return None };
         let token = token.expose();
         let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
         let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
-        (!fits).then(|| self.wrong("admin.token", &what).hint("create a token with: openssl rand -hex 16"))
+        (!fits).then(|| self.wrong(path, &what).hint("create a token with: openssl rand -hex 16"))
     }
 
     /// Each database of consumers has a valid URL.

@@ -14,6 +14,7 @@ use super::resolve::Effective;
 use super::value::{Value, network};
 use super::values::Values;
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
+use crate::secret::Secret;
 use waljet_job::halt;
 
 const TARGETS: &str = "targets";
@@ -25,6 +26,8 @@ pub struct Deliver {
     pub options: Options,
     /// `None` if it is off.
     pub listen: Option<Listen>,
+    /// `deliver.token`; without it, the routes of targets are off.
+    pub token: Option<Secret>,
     /// The files that keys of targets were read from.
     pub secret_files: Vec<PathBuf>,
 }
@@ -46,12 +49,15 @@ impl Deliver {
 /// Returns the faults in combinations of a target's keys.
 pub(super) fn check(effective: &Effective) -> Vec<Fault> {
     let (values, mut faults, mut names) = (Values(effective), Vec::new(), HashSet::new());
+    let wrong_at = |code, path: &str, what: &str| {
+        let origin = effective.entry(path).map(|entry| entry.origin.to_string()).unwrap_or_default();
+        halt(code, format!("{path} ({origin}): {what}"))
+    };
+    let wrong_proxy = |path: &str| Some(wrong_at(CONFIG_VALUE, path, check_proxy(&values.exposed(path)?).err()?));
+    faults.extend(wrong_proxy("deliver.proxy"));
     for number in 0..effective.count(TARGETS) {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
-        let wrong = |code, key: &str, what: &str| {
-            let origin = effective.entry(&path(key)).map(|entry| entry.origin.to_string()).unwrap_or_default();
-            halt(code, format!("{} ({origin}): {what}", path(key)))
-        };
+        let wrong = |code, key: &str, what: &str| wrong_at(code, &path(key), what);
         let is_missing = |key: &&str| !effective.is_set(&path(key)) && !effective.misspelt.contains(&path(key));
         for key in ["name", "url"].into_iter().filter(is_missing) {
             faults.push(
@@ -71,12 +77,7 @@ pub(super) fn check(effective: &Effective) -> Vec<Fault> {
         let access = target_access(&values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
         faults.extend(url.map(|expected| wrong(CONFIG_VALUE, "url", expected)));
-        faults.extend(
-            access
-                .proxy
-                .and_then(|proxy| check_proxy(&proxy).err())
-                .map(|expected| wrong(CONFIG_VALUE, "proxy", expected)),
-        );
+        faults.extend(wrong_proxy(&path("proxy")));
         for (set, missing) in [("cert", "key"), ("key", "cert")] {
             if effective.is_set(&path(set)) && is_missing(&missing) {
                 faults.push(wrong(CONFIG_CONFLICT, set, &format!("expected {}, too", path(missing))));
@@ -110,14 +111,18 @@ pub(super) fn build(effective: &Effective) -> Deliver {
             ..Limits::default()
         },
         keep_discarded: values.duration("dead_letter.keep"),
+        log_successes: values.bool("deliver.log_successes"),
         targets: (0..effective.count(TARGETS)).map(|number| target(&values, number)).collect(),
     };
     let address = values.text("deliver.listen");
     let is_default = effective.entry("deliver.listen").is_none_or(|entry| entry.origin == ValueOrigin::Default);
     let is_off = address == "off" || is_default && values.text("admin.listen") == "off";
-    let of_targets = effective.entries.iter().filter(|entry| entry.path.starts_with(TARGETS));
+    let of_targets =
+        effective.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
     let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
-    Deliver { options, listen: (!is_off).then_some(Listen { address, is_default }), secret_files }
+    let token =
+        if let Some(Value::Secret(token)) = effective.value("deliver.token") { Some(token.clone()) } else { None };
+    Deliver { options, listen: (!is_off).then_some(Listen { address, is_default }), token, secret_files }
 }
 
 fn target(values: &Values<'_>, number: usize) -> ConfiguredTarget {
@@ -144,6 +149,7 @@ fn row_access(values: &Values<'_>) -> Access {
         allow_http: values.bool("deliver.allow_http"),
         timeout: values.duration("deliver.timeout"),
         authorities: values.path("deliver.ca"),
+        proxy: values.exposed("deliver.proxy"),
         ..Access::default()
     }
 }
@@ -158,7 +164,8 @@ fn target_access(values: &Values<'_>, path: &dyn Fn(&str) -> String) -> Access {
         timeout: if let Some(Value::Duration(own)) = values.0.value(&path("timeout")) { *own } else { of_rows.timeout },
         authorities: values.path(&path("ca")).or(of_rows.authorities),
         identity: values.path(&path("cert")).zip(values.path(&path("key"))),
-        proxy: values.exposed(&path("proxy")),
+        proxy: values.exposed(&path("proxy")).or(of_rows.proxy),
+        trusts_proxy: values.0.is_set(&path("proxy")),
         title_case_headers: values.bool(&path("title_case_headers")),
         headers: if let Some(Value::Headers(headers)) = values.0.value(&path("headers")) {
             headers.clone()
@@ -215,6 +222,19 @@ mod tests {
         assert_eq!(access.headers[0].1, HeaderSource::File("token".into()));
         assert!(!format!("{}{options:?}", read(FILE).0).contains("s3cret"));
         assert_eq!(read(&FILE.replace(" url =", " url_file =")).1, [""; 0]);
+    }
+
+    #[test]
+    fn the_proxy_of_all_targets_does_not_turn_the_address_filter_off() {
+        let file = FILE.replace("allow_networks = []", "proxy = 'http://u:s3cret@all.internal:3128'");
+        let route = |access: &Access| (access.proxy.clone().unwrap().contains("all.internal"), access.trusts_proxy);
+        let shared = parsed(&file).deliver.options;
+        let own = parsed(&format!("{file}proxy = 'http://own.internal'")).deliver.options;
+        let routes = [&shared.access, &shared.targets[0].access, &own.targets[0].access].map(route);
+        assert_eq!(routes, [(true, false), (true, false), (false, true)]);
+        let (shown, faults) = read(&file.replace("http://u", "socks5://u"));
+        assert!(faults.len() == 1 && faults[0].starts_with("deliver.proxy "), "{faults:?}");
+        assert!(!format!("{shown}{faults:?}").contains("s3cret"));
     }
 
     #[test]

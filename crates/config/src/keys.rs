@@ -515,11 +515,17 @@ pub const KEYS: &[Key] = &[
         Kind::Path,
         "The certificates of the authorities that may have signed those of targets. Those that the machine trusts if it is not set.",
     ),
+    unset(
+        "deliver.proxy",
+        Kind::Secret,
+        "The URL of an HTTP proxy that allows `CONNECT`, for the requests to all targets. It resolves names again, \
+         so it has to refuse private addresses itself.",
+    ),
     key(
         "deliver.timeout",
         Kind::Duration { min: "100ms", max: "5m" },
         "15s",
-        "The deadline of a whole request: resolving the name, connecting, sending, and the headers of the answer.",
+        "The deadline of a whole request: resolving the name, connecting, sending, and the answer.",
     ),
     key(
         "deliver.retry_initial",
@@ -565,6 +571,13 @@ pub const KEYS: &[Key] = &[
         "127.0.0.1:9465",
         "The address of the deliverer's status page, `/livez`, `/readyz`, `/status` and `/metrics`. The default is not used if `admin.listen` is \"off\".",
     ),
+    unset(
+        "deliver.token",
+        Kind::Secret,
+        "Turns on the routes `/targets/…` at `deliver.listen`, for whoever has this token. At least 16 characters, \
+         for instance from `openssl rand -hex 16`.",
+    ),
+    key("deliver.log_successes", Kind::Bool, "false", "Logs each request that succeeds, too."),
     unset("targets.*.name", Kind::Name, "The name of an endpoint of your own. Its secret is derived from it."),
     unset("targets.*.url", Kind::Secret, "Where its events are sent."),
     key("targets.*.events", Kind::List, "*", "The types of its events, such as `order.*`."),
@@ -612,7 +625,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "targets.*.proxy",
         Kind::Secret,
-        "The URL of an HTTP proxy that allows `CONNECT`. The proxy resolves the name, so waljet cannot check the address.",
+        "Replaces `deliver.proxy`. With its own proxy, waljet does not check the target's address.",
     ),
     unset("targets.*.ca", Kind::Path, "Replaces `deliver.ca`."),
     unset("targets.*.cert", Kind::Path, "A client certificate, as PEM."),

@@ -1,26 +1,49 @@
 //! The log of attempts, in a stream of its own. Nothing waits for it, and losing it changes no delivery.
 //!
-//! Each target has a subject. A message is a JSON array with its attempts of about a second.
+//! A message is a JSON array of one target's attempts, since a message for each would cost as much as the request.
+//! The server keeps 100 messages of each subject. To make that 1,000 attempts of a quiet and of a busy target, its
+//! attempts are counted in groups of 11:
+//!
+//! ```text
+//! attempts   0 1 2 3 4 5 6 7 8 9 10 | 0 1 2 3 4 5 6 7 8 9 10 | 0 1 2 ...
+//! messages   [   ] [ ] [          ]   [                    ]   [   ]
+//! subject    T     T.3 T.5            T                        T
+//! ```
+//!
+//! A message ends with its group, and its subject is the place where it begins. So each subject gets at most one
+//! message from each group, and the last 99 groups are always whole.
+
+mod page;
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use async_nats::jetstream::Context;
-use async_nats::jetstream::stream::{Config, RawMessageErrorKind};
+use async_nats::jetstream::stream::{Config, RawMessageErrorKind, Stream};
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 
+pub use self::page::{AttemptPage, AttemptQuery, Cursor};
 use crate::error::ATTEMPTS;
+use crate::message::short;
 use crate::rules::{Reason, TargetId, Time};
+use crate::store::{TargetRow, Targets};
 use crate::stream::Source;
 
 /// The name of the stream.
 pub const ATTEMPTS_STREAM: &str = "WALJET_ATTEMPTS";
+/// How many attempts of a target are kept.
+pub const KEPT_ATTEMPTS: usize = 1000;
 const SUBJECTS: &str = "_WALJET_ATTEMPTS";
-const MESSAGES_OF_A_TARGET: i64 = 100;
-/// The most attempts in one message, and in all that are not published yet.
-const IN_A_MESSAGE: usize = 20;
-const UNPUBLISHED: usize = 10_000;
+const MESSAGES_OF_A_SUBJECT: i64 = 100;
+const GROUP: usize = 11;
+/// The stream's first limit. It is doubled before the attempts of one target would displace those of another.
+const FIRST_BYTES: i64 = 256 << 20;
+const MOST_BYTES: i64 = 4 << 30;
+/// With this much in memory, attempts are published early. With four times as much, a new one replaces an old one.
+const UNPUBLISHED_BYTES: usize = 2 << 20;
 
 /// One request and its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,6 +54,9 @@ pub struct Attempt {
     pub event_id: Box<str>,
     /// Its type.
     pub event_type: Box<str>,
+    /// Its sequence in the stream, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
     /// The number of the try, from 1.
     pub attempt: u32,
     /// The status of the answer, if there was one.
@@ -39,29 +65,47 @@ pub struct Attempt {
     pub reason: Option<Reason>,
     /// How long it took.
     pub latency_ms: f64,
-    /// The beginning of the answer to a failed request.
+    /// The beginning of the answer, or why there was none.
     pub response: Option<Box<str>>,
+}
+
+impl Attempt {
+    /// Returns whether its event has this id, as it is or as the log has it.
+    pub(crate) fn is_of(&self, event_id: &str) -> bool {
+        *self.event_id == *event_id || self.event_id == short(event_id)
+    }
+
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.event_id.len() + self.event_type.len() + self.response.as_deref().map_or(0, str::len)
+    }
 }
 
 /// Attempts that are not published yet.
 #[derive(Debug, Default)]
 pub(crate) struct Unpublished {
     by_target: HashMap<TargetId, VecDeque<Attempt>>,
-    count: usize,
+    bytes: usize,
 }
 
 impl Unpublished {
-    /// Adds an attempt. If there are too many, old successes are dropped first: people look for failures.
+    /// Adds an attempt. If there are too many, it replaces the oldest one of the same target.
     pub(crate) fn push(&mut self, target: TargetId, attempt: Attempt) {
         let attempts = self.by_target.entry(target).or_insert_with(|| VecDeque::with_capacity(1));
-        let is_full = attempts.len() >= IN_A_MESSAGE || self.count >= UNPUBLISHED;
-        let dropped = is_full.then(|| attempts.iter().position(|attempt| attempt.reason.is_none()).unwrap_or(0));
-        self.count += usize::from(dropped.and_then(|index| attempts.remove(index)).is_none());
+        self.bytes += attempt.bytes();
+        while (attempts.len() >= KEPT_ATTEMPTS || self.bytes > 4 * UNPUBLISHED_BYTES)
+            && let Some(oldest) = attempts.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+        }
         attempts.push_back(attempt);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.count == 0
+        self.by_target.is_empty()
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes >= UNPUBLISHED_BYTES
     }
 }
 
@@ -70,40 +114,13 @@ impl Unpublished {
 pub struct AttemptLog {
     context: Context,
     installation: String,
+    /// The place of each target's next attempt in its group.
+    places: HashMap<TargetId, usize>,
 }
 
 impl AttemptLog {
-    /// Names the log.
-    #[must_use]
-    pub fn new(source: &Source, installation: &str) -> Self {
-        Self { context: source.context.clone(), installation: installation.to_owned() }
-    }
-
-    fn subject(&self, target: TargetId) -> String {
-        format!("{SUBJECTS}.{}.{target}", self.installation)
-    }
-
-    /// Creates the stream, unless it exists.
-    pub(crate) async fn create(&self) -> Result<(), Fault> {
-        let config = Config {
-            name: ATTEMPTS_STREAM.to_owned(),
-            subjects: vec![format!("{SUBJECTS}.>")],
-            max_messages_per_subject: MESSAGES_OF_A_TARGET,
-            max_age: Duration::from_secs(7 * 24 * 3600),
-            max_bytes: 256 << 20,
-            ..Config::default()
-        };
-        self.context.get_or_create_stream(config).await.map(drop).map_err(|error| failed("create").cause(error))
-    }
-
-    pub(crate) async fn publish(&self, attempts: Unpublished) {
-        let client = self.context.client();
-        for (target, attempts) in attempts.by_target {
-            // It fails if the message is too large for the server. Then these attempts are not logged.
-            let _ =
-                client.publish(self.subject(target), serde_json::to_vec(&attempts).unwrap_or_default().into()).await;
-        }
-        let _ = client.flush().await;
+    pub(crate) fn new(source: &Source, installation: &str) -> Self {
+        Self { context: source.context.clone(), installation: installation.to_owned(), places: HashMap::new() }
     }
 
     /// Reads the last attempts of a target, the oldest one first.
@@ -111,22 +128,132 @@ impl AttemptLog {
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn read(&self, target: i64) -> Result<Vec<Attempt>, Fault> {
-        let stream = self.context.get_stream(ATTEMPTS_STREAM).await.map_err(|error| failed("read").cause(error))?;
-        let (mut attempts, mut next) = (Vec::new(), 1);
-        while next <= stream.cached_info().state.last_sequence {
-            let message = match stream.get_first_raw_message_by_subject(self.subject(target), next).await {
-                Ok(message) => message,
-                Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => break,
-                Err(error) => return Err(failed("read").cause(error)),
-            };
-            attempts.extend(serde_json::from_slice::<Vec<Attempt>>(&message.payload).unwrap_or_default());
-            next = message.sequence + 1;
-        }
+    pub async fn of(targets: &Targets, source: &Source, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
+        let Some(installation) = targets.overview().await?.installation else { return Ok(Vec::new()) };
+        let log = Self::new(source, &installation);
+        let stream = log.context.get_stream(ATTEMPTS_STREAM).await.map_err(|error| failed("read").cause(error))?;
+        let subjects = try_join_all((0..GROUP).map(|place| read(&stream, log.subject(target.id, place)))).await?;
+        let mut messages: Vec<_> = subjects.into_iter().flatten().collect();
+        messages.sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
+        let parsed = messages.iter().filter_map(|(_, json)| serde_json::from_slice::<Vec<Attempt>>(json).ok());
+        let mut attempts: Vec<_> = parsed.flat_map(|some| some.into_iter().rev()).take(KEPT_ATTEMPTS).collect();
+        attempts.sort_by_key(Cursor::of);
         Ok(attempts)
     }
+
+    /// The first subject is the only one of format 2.
+    fn subject(&self, target: TargetId, place: usize) -> String {
+        let first = format!("{SUBJECTS}.{}.{target}", self.installation);
+        if place == 0 { first } else { format!("{first}.{place}") }
+    }
+
+    /// Creates the stream unless it exists, and gives it more room when it is half full.
+    pub(crate) async fn maintain(&self) -> Result<(), Fault> {
+        let config = Config {
+            name: ATTEMPTS_STREAM.to_owned(),
+            subjects: vec![format!("{SUBJECTS}.>")],
+            max_messages_per_subject: MESSAGES_OF_A_SUBJECT,
+            max_age: Duration::from_secs(7 * 24 * 3600),
+            max_bytes: FIRST_BYTES,
+            ..Config::default()
+        };
+        let stream = self.context.get_or_create_stream(config).await.map_err(|error| failed("create").cause(error))?;
+        let (config, used) = (&stream.cached_info().config, stream.cached_info().state.bytes.cast_signed());
+        // Any other limit is an operator's.
+        let is_ours = (FIRST_BYTES..MOST_BYTES).contains(&config.max_bytes) && config.max_bytes.count_ones() == 1;
+        if is_ours && used > config.max_bytes / 2 {
+            let larger = Config { max_bytes: 2 * config.max_bytes, ..config.clone() };
+            self.context.update_stream(larger).await.map_err(|error| failed("enlarge").cause(error))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn publish(&mut self, attempts: Unpublished) {
+        let client = self.context.client();
+        for (target, attempts) in attempts.by_target {
+            let attempts = Vec::from(attempts);
+            for (place, part) in messages(self.places.entry(target).or_default(), attempts.len()) {
+                let json = serde_json::to_vec(&attempts[part]).unwrap_or_default();
+                // It fails if the message is too large for the server. Then these attempts are not logged.
+                let _ = client.publish(self.subject(target, place), json.into()).await;
+            }
+        }
+        let _ = client.flush().await;
+    }
+}
+
+/// Divides a number of attempts into messages, each with the place where it begins, and moves `place` on.
+fn messages(place: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
+    let (mut messages, mut done) = (Vec::new(), 0);
+    while done < count {
+        let length = (GROUP - *place).min(count - done);
+        messages.push((*place, done..done + length));
+        (*place, done) = ((*place + length) % GROUP, done + length);
+    }
+    messages
+}
+
+/// Reads the messages of a subject with their sequences. Those that arrive meanwhile cannot keep it going.
+async fn read(stream: &Stream, subject: String) -> Result<Vec<(u64, bytes::Bytes)>, Fault> {
+    let (mut messages, mut next) = (Vec::new(), 1);
+    while next <= stream.cached_info().state.last_sequence || messages.len() < MESSAGES_OF_A_SUBJECT as usize {
+        let message = match stream.get_first_raw_message_by_subject(&subject, next).await {
+            Ok(message) => message,
+            Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => break,
+            Err(error) => return Err(failed("read").cause(error)),
+        };
+        next = message.sequence + 1;
+        messages.push((message.sequence, message.payload));
+    }
+    Ok(messages)
 }
 
 fn failed(verb: &str) -> Fault {
     Fault::new(ATTEMPTS, format!("could not {verb} stream {ATTEMPTS_STREAM:?}, the log of attempts"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(super) fn attempt(number: u32, response: &str) -> Attempt {
+        Attempt {
+            at: Time((number / 2).into()),
+            event_id: format!("e{}", number % 3).into(),
+            event_type: "a.b".into(),
+            sequence: Some(number.into()),
+            attempt: number,
+            status: None,
+            reason: None,
+            latency_ms: 0.0,
+            response: Some(response.into()),
+        }
+    }
+
+    #[test]
+    fn the_server_keeps_the_last_attempts_however_many_come_in_a_second() {
+        for seed in 0..200 {
+            let (mut random, mut place, mut count) = (fastrand::Rng::with_seed(seed), 0, 0);
+            let mut subjects = vec![Vec::new(); GROUP];
+            while count < 5 * KEPT_ATTEMPTS {
+                let new = random.usize(1..=1 + seed as usize % 40);
+                for (subject, part) in messages(&mut place, new) {
+                    subjects[subject].push(count + part.start..count + part.end);
+                }
+                count += new;
+            }
+            let kept = subjects.iter().flat_map(|all| all.iter().rev().take(MESSAGES_OF_A_SUBJECT as usize));
+            let last = kept.cloned().flatten().filter(|number| *number >= count - KEPT_ATTEMPTS);
+            assert_eq!(last.count(), KEPT_ATTEMPTS, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn while_nothing_can_be_published_a_target_displaces_only_its_own_attempts() {
+        let (mut unpublished, long) = (Unpublished::default(), "x".repeat(1024));
+        unpublished.push(0, attempt(0, ""));
+        (0..30_000).for_each(|number| unpublished.push((1 + number % 20).into(), attempt(number, &long)));
+        assert!(unpublished.is_large() && unpublished.bytes <= 4 * UNPUBLISHED_BYTES);
+        assert_eq!((unpublished.by_target[&0].len(), unpublished.by_target[&20].back().unwrap().attempt), (1, 29_999));
+    }
 }

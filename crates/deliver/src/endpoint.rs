@@ -1,5 +1,6 @@
 //! A target with everything that a request to it needs.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -7,14 +8,15 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
-use http_body_util::Full;
 use serde_json::json;
 use url::Url;
 use waljet_consumer::reader;
 
 use crate::attempts::Attempt;
+use crate::credentials::Credentials;
 use crate::error::CLOCK;
-use crate::http::{Answer, Client, check_url};
+use crate::http::{Answer, Client, check_url, without_blanks};
+use crate::mask::masked;
 use crate::message::{Memory, Message};
 use crate::rules::{Failure, Reason, Time};
 use crate::signing::{MasterKey, Signer};
@@ -24,19 +26,26 @@ use crate::store::TargetRow;
 const OVERLAP: Duration = Duration::from_secs(24 * 3600);
 /// A difference of the clocks that is worth a warning. Receivers accept 5 minutes.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
-/// How many characters of an answer are kept.
-const KEPT_OF_ANSWER: usize = 1024;
 
 /// A target that can get requests.
-#[derive(Debug)]
 pub struct Endpoint {
     pub(crate) row: TargetRow,
     /// The URL and the header `Host`, or what was expected of the URL.
     address: Result<(Uri, HeaderValue), &'static str>,
     client: Arc<Client>,
+    /// The customer's headers; `None` while it waits for new credentials.
+    headers: Option<HeaderMap>,
+    /// Only to mask it in answers.
+    imported_secret: Option<Box<str>>,
     signer: Signer,
     previous: Option<Box<(Signer, Time)>>,
     has_warned_of_clock: AtomicBool,
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint").field("name", &self.row.name).finish_non_exhaustive()
+    }
 }
 
 /// What differs between the requests for one event.
@@ -45,7 +54,7 @@ pub(crate) struct Try {
     pub(crate) number: u32,
     /// Replaces that of the event.
     pub(crate) traceparent: Option<HeaderValue>,
-    /// Whether the answer is kept even if it is a success.
+    /// Whether it gets a connection of its own.
     pub(crate) is_test: bool,
 }
 
@@ -56,10 +65,15 @@ impl Endpoint {
             let host = uri.authority().and_then(|host| host.as_str().parse().ok()).ok_or("expected a host")?;
             Ok((uri, host))
         });
-        let signer = |version| key.signer(row.options.signature, &row.name, version);
+        let credentials = Credentials::of(&row, key);
+        let headers = credentials.as_ref().and_then(|credentials| credentials.headers_for(&row));
+        let credentials = credentials.unwrap_or_default();
+        let signer = |version| credentials.signer(&row, key, version);
         let previous =
             row.previous_version.zip(row.rotated_at).map(|(version, at)| Box::new((signer(version), at + OVERLAP)));
-        Self { address, client, signer: signer(row.secret_version), previous, has_warned_of_clock: false.into(), row }
+        let signer = signer(row.secret_version);
+        let imported_secret = credentials.imported_secret(&row).map(Into::into);
+        Self { address, client, headers, imported_secret, signer, previous, has_warned_of_clock: false.into(), row }
     }
 
     /// Sends an event of the type `waljet.test`.
@@ -75,8 +89,12 @@ impl Endpoint {
     pub(crate) async fn send(&self, message: &Message, this: Try) -> (Attempt, Option<Failure>) {
         let (now, started) = (SystemTime::now(), Instant::now());
         let answer = match &self.address {
-            Ok(address) => self.client.send(self.request(address, message, this.traceparent, now)).await,
-            Err(expected) => Answer { body: expected.as_bytes().to_vec(), ..Reason::UrlNotAllowed.into() },
+            Err(expected) => Answer::explained(Reason::UrlNotAllowed, *expected),
+            Ok(_) if self.headers.is_none() => Reason::Credentials.into(),
+            Ok(address) => {
+                let request = self.request(address, message, this.traceparent, now);
+                if this.is_test { self.client.send_alone(request).await } else { self.client.send(request).await }
+            }
         };
         if let Some(difference) = answer.clock_difference.filter(|difference| *difference >= CLOCKS_DIFFER)
             && !self.has_warned_of_clock.swap(true, Ordering::Relaxed)
@@ -84,16 +102,16 @@ impl Endpoint {
             let (name, seconds) = (&self.row.name, difference.as_secs());
             tracing::warn!(code = %CLOCK, name, seconds, "the clock of a target differs from ours; it may refuse signatures");
         }
-        let is_kept = !answer.body.is_empty() && (answer.failure.is_some() || this.is_test);
         let attempt = Attempt {
             at: now.into(),
             event_id: message.summary.event_id.clone(),
             event_type: message.summary.event_type.clone(),
+            sequence: message.summary.sequence.try_into().ok().filter(|_| !this.is_test),
             attempt: this.number,
             status: answer.status,
             reason: answer.failure.map(|failure| failure.reason),
             latency_ms: started.elapsed().as_micros() as f64 / 1000.0,
-            response: is_kept.then(|| self.without_secrets(&answer.body)),
+            response: answer.explanation.or_else(|| self.without_secrets(&answer.body)),
         };
         (attempt, answer.failure)
     }
@@ -105,7 +123,7 @@ impl Endpoint {
         message: &Message,
         traceparent: Option<HeaderValue>,
         now: SystemTime,
-    ) -> Request<Full<Bytes>> {
+    ) -> Request<Bytes> {
         let (body, content_type) = message.body(self.row.options.body);
         let timestamp = HeaderValue::from(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
         let previous = self.previous.as_deref().filter(|(_, until)| Time::from(now) < *until).map(|(signer, _)| signer);
@@ -138,23 +156,19 @@ impl Endpoint {
                 headers.insert(name, value);
             }
         }
-        let mut request = Request::new(Full::new(body));
+        headers.extend(self.headers.iter().flatten().map(|(name, value)| (Some(name.clone()), value.clone())));
+        let mut request = Request::new(body);
         (*request.method_mut(), *request.headers_mut()) = (Method::POST, headers);
         *request.uri_mut() = uri.clone();
         request
     }
 
-    /// Error pages often repeat the path, and some repeat the headers.
-    fn without_secrets(&self, body: &[u8]) -> Box<str> {
-        let path = self.address.iter().filter_map(|(uri, _)| uri.path_and_query()).map(|path| path.as_str());
-        let values = self.client.headers.values().filter_map(|value| value.to_str().ok());
-        let mut text = String::from_utf8_lossy(body).into_owned();
-        for secret in path.chain(values).filter(|secret| secret.len() > 1) {
-            // The parts, too: a page may escape the slashes, or leave out the query or the word `Bearer`.
-            let parts = secret.split(['/', '?', '&', '=', ' ']).filter(|part| part.len() >= 6);
-            text = [secret].into_iter().chain(parts).fold(text, |text, part| text.replace(part, "***"));
-        }
-        text.chars().take(KEPT_OF_ANSWER).collect()
+    fn without_secrets(&self, body: &[u8]) -> Option<Box<str>> {
+        let path = self.address.iter().filter_map(|(uri, _)| uri.path_and_query()).map(|path| path.as_str().as_bytes());
+        let values = self.headers.iter().chain([&self.client.headers]).flat_map(HeaderMap::values);
+        let secrets =
+            path.chain(values.map(HeaderValue::as_bytes)).chain(self.imported_secret.as_deref().map(str::as_bytes));
+        (!body.is_empty()).then(|| masked(body, secrets))
     }
 }
 
@@ -162,6 +176,6 @@ impl TargetRow {
     /// Returns the only part of its URL that may be shown.
     #[must_use]
     pub fn host(&self) -> Option<String> {
-        Url::parse(self.options.url.as_deref()?).ok()?.host_str().map(str::to_owned)
+        Url::parse(without_blanks(self.options.url.as_deref()?)).ok()?.host_str().map(str::to_owned)
     }
 }

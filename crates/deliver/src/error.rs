@@ -14,6 +14,10 @@ pub const GAP: Code = Code::gap("deliver-gap");
 pub const ATTEMPTS: Code = Code::retry("deliver-attempt-log");
 /// A command about a target cannot be done.
 pub const TARGET: Code = Code::halt("target");
+/// The credentials of a target are refused, or cannot be read.
+pub const CREDENTIALS: Code = Code::halt("target-credentials");
+/// A target has no event with this id.
+pub const EVENT: Code = Code::halt("target-event");
 /// Nothing arrives at a target.
 pub const UNHEALTHY: Code = Code::retry("target-unhealthy");
 /// The deliverer has paused a target.
@@ -52,6 +56,16 @@ pub const CODES: &[(Code, &str)] = &[
         "The stream `WALJET_ATTEMPTS` cannot be created or read. Events are delivered without it, but `waljet targets show` lists no attempts. Give the NATS user the permissions, or the account room for one more stream.",
     ),
     (TARGET, "A command about a target cannot be done, and nothing was changed. `waljet targets` lists the names."),
+    (
+        CREDENTIALS,
+        "New credentials of a target are not valid, and nothing was changed. Or the stored ones were encrypted with \
+         another master key: use that key, or set them again with `waljet targets credentials NAME`.",
+    ),
+    (
+        EVENT,
+        "The event that should be sent again was not found, or does not match the target's tenant, types and start. \
+         `waljet targets resend NAME --since TIME` also reaches events that are too far back to be found by their id.",
+    ),
     (
         UNHEALTHY,
         "Five requests in a row to a target have failed, or it has refused 100 without accepting one: then check \

@@ -1,20 +1,29 @@
 //! The HTTP client. URLs come from customers, so it trusts neither them nor the answers.
 //!
-//! `syntax` checks a URL, `connector` resolves its host and connects to the addresses that `address` allows, `client` sends the request
-//! within one deadline, and `answer` says what the result means. Redirects are not followed, nothing is decompressed, and the variables of the
-//! environment for proxies are ignored.
+//! 1. `syntax` checks a URL.
+//! 2. `pool` may have a connection to its origin. Otherwise `names` resolves the host, and `connector` connects to an
+//!    address that `address` allows.
+//! 3. `wire` writes the request and reads the answer, within the deadline of `client`.
+//! 4. `answer` says what the result means.
+//!
+//! Redirects are not followed, nothing is decompressed, and the variables of the environment for proxies are ignored.
 
 mod address;
 mod answer;
 mod client;
+mod connection;
 mod connector;
+mod names;
+mod pool;
 #[cfg(test)]
 mod properties;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod wire;
 
 pub(crate) use answer::Answer;
 pub(crate) use client::{Client, TlsSettings};
-pub(crate) use connector::Resolver;
+pub(crate) use names::Resolver;
+pub(crate) use syntax::without_blanks;
 pub use syntax::{check_header, check_proxy, check_url};

@@ -8,28 +8,33 @@
 //! 4. `endpoint` makes the request, `signing` signs it, and `http` sends it to an address that is allowed.
 //! 5. `store` saves what is unfinished, five times a second. `attempts` keeps a log in JetStream.
 //!
-//! [`Deliverer`] connects these parts. [`Targets`] is what operators can do.
+//! [`Deliverer`] connects these parts. [`Targets`] is what operators and customers can do.
 
 #![forbid(unsafe_code)]
 
 mod attempts;
+mod credentials;
 mod endpoint;
 pub mod error;
 mod http;
+mod mask;
 mod message;
 mod options;
 mod registry;
+mod resend;
 mod rules;
 mod service;
 mod signing;
 mod store;
 mod stream;
 
-pub use attempts::{ATTEMPTS_STREAM, Attempt, AttemptLog};
+pub use attempts::{ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor, KEPT_ATTEMPTS};
+pub use credentials::{CredentialStatus, NewCredentials};
 pub use endpoint::Endpoint;
 pub use ipnet::IpNet;
 pub use options::{Access, BodyForm, ConfiguredTarget, HeaderSource, Options, Rate, TargetOptions};
 pub use registry::Prepared;
+pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
 pub use service::{Deliverer, Ended, Observer, OnGap, State};
 pub use signing::Signature;

@@ -143,7 +143,8 @@ fn header_value(text: &str) -> Option<HeaderValue> {
     HeaderValue::from_str(&headers::encoded(text)).ok().filter(|value| value.len() <= LONGEST_HEADER)
 }
 
-fn short(text: &str) -> Box<str> {
+/// Returns an id or a type as the tables and the log of attempts have it.
+pub(crate) fn short(text: &str) -> Box<str> {
     let ascii = headers::encoded(text);
     ascii.get(..LONGEST_TEXT).unwrap_or(&ascii).into()
 }

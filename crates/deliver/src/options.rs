@@ -29,6 +29,8 @@ pub struct Options {
     pub limits: Limits,
     /// How long a discarded dead letter is kept.
     pub keep_discarded: Duration,
+    /// Whether the log has a line for each success, too.
+    pub log_successes: bool,
     /// The targets of the configuration.
     pub targets: Vec<ConfiguredTarget>,
 }
@@ -120,6 +122,8 @@ pub struct Access {
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The URL of an HTTP proxy. It may contain a password.
     pub proxy: Option<String>,
+    /// Whether the proxy alone decides which addresses are allowed.
+    pub trusts_proxy: bool,
     /// Whether header names are sent as `Webhook-Id`.
     pub title_case_headers: bool,
     /// Further headers.

@@ -15,7 +15,9 @@ use waljet_fault::Fault;
 
 use self::audience::Audience;
 use self::filter::Commit;
+use crate::credentials::{CredentialStatus, Credentials, NewCredentials, SealedCredentials};
 use crate::endpoint::Endpoint;
+use crate::error::CREDENTIALS;
 use crate::http::{Client, Resolver, TlsSettings};
 use crate::message::{tenant_of, type_of};
 use crate::options::{Options, Rate};
@@ -62,10 +64,30 @@ impl Prepared {
     }
 
     /// Returns what the receiver needs to verify requests: the secret, or the public key.
-    #[must_use]
-    pub fn secret(&self, row: TargetRow) -> String {
+    ///
+    /// # Errors
+    ///
+    /// The target's credentials cannot be decrypted.
+    pub fn secret(&self, row: TargetRow) -> Result<String, Fault> {
         let row = row.with(&self.options);
-        self.key.for_receiver(row.options.signature, &row.name, row.secret_version)
+        let credentials = Credentials::of(&row, &self.key).ok_or_else(|| {
+            let what = format!("the credentials of target {:?} belong to another master key or target", row.name);
+            let name = waljet_fault::shell_operand(&row.name);
+            Fault::new(CREDENTIALS, what).hint(format!("set them again: waljet targets credentials {name}"))
+        })?;
+        Ok(credentials.for_receiver(&row, &self.key))
+    }
+
+    /// Returns what may be shown of a target's credentials.
+    #[must_use]
+    pub fn credentials(&self, row: &TargetRow) -> CredentialStatus {
+        let unreadable = CredentialStatus { outdated: true, ..CredentialStatus::default() };
+        Credentials::of(row, &self.key).map_or(unreadable, |credentials| credentials.status(row))
+    }
+
+    /// Applies a change to a target's credentials. Those that cannot be decrypted are dropped.
+    pub(crate) fn seal(&self, row: &TargetRow, new: &NewCredentials) -> Result<SealedCredentials, Fault> {
+        Credentials::of(row, &self.key).unwrap_or_default().changed(row, &self.key, new)
     }
 
     fn policy(&self, TargetRow { name, options, configured, paused, .. }: &TargetRow) -> Policy {

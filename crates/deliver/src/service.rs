@@ -1,5 +1,6 @@
 //! The process: it stands by until it gets the lease, and then delivers until it is stopped or loses the lease.
 
+mod attempt_lines;
 mod maintenance;
 mod notices;
 mod observer;

@@ -6,16 +6,22 @@
 //! ```
 //!
 //! Customers have stored their secrets, so the first line can never change.
+//!
+//! The master key also encrypts credentials: base64 of a random nonce and ChaCha20-Poly1305, with the key
+//! HMAC-SHA256(master key, "credentials") and the target's id as associated data.
 
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
+use ring::rand;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 
 use crate::error::SETTINGS;
+use crate::rules::TargetId;
 
 /// The fewest bytes of a master key. Each customer could try to guess it from their own secret.
 const SHORTEST: usize = 24;
@@ -66,7 +72,33 @@ impl MasterKey {
                  secret yet, save it as UTF-8. Otherwise, only ever copy it byte for byte"
             );
         }
-        Ok(Self(hmac::Key::new(HMAC_SHA256, key)))
+        Ok(Self::new(key))
+    }
+
+    pub(crate) fn new(key: &[u8]) -> Self {
+        Self(hmac::Key::new(HMAC_SHA256, key))
+    }
+
+    /// Encrypts the credentials of a target.
+    pub(crate) fn seal(&self, target: TargetId, mut bytes: Vec<u8>) -> Result<String, Fault> {
+        let failed = |_| Fault::new(SETTINGS, "could not encrypt the credentials: the system has no random numbers");
+        let nonce: [u8; NONCE_LEN] = rand::generate(&rand::SystemRandom::new()).map_err(failed)?.expose();
+        let (unique, bound_to) = (Nonce::assume_unique_for_key(nonce), Aad::from(target.to_be_bytes()));
+        self.cipher().seal_in_place_append_tag(unique, bound_to, &mut bytes).map_err(failed)?;
+        Ok(BASE64_STANDARD.encode([&nonce[..], &bytes].concat()))
+    }
+
+    /// Decrypts them. `None` if they were changed, or are from another target or key.
+    pub(crate) fn open(&self, target: TargetId, sealed: &str) -> Option<Vec<u8>> {
+        let mut bytes = BASE64_STANDARD.decode(sealed).ok()?;
+        let (nonce, rest) = bytes.split_first_chunk_mut()?;
+        let (nonce, bound_to) = (Nonce::assume_unique_for_key(*nonce), Aad::from(target.to_be_bytes()));
+        Some(self.cipher().open_in_place(nonce, bound_to, rest).ok()?.to_vec())
+    }
+
+    fn cipher(&self) -> LessSafeKey {
+        let key = UnboundKey::new(&CHACHA20_POLY1305, hmac::sign(&self.0, b"credentials").as_ref());
+        LessSafeKey::new(key.expect("it has 32 bytes"))
     }
 
     fn secret(&self, signature: Signature, name: &str, version: i32) -> hmac::Tag {
@@ -104,7 +136,7 @@ pub(crate) enum Signer {
 }
 
 impl Signer {
-    fn new(signature: Signature, secret: &[u8]) -> Self {
+    pub(crate) fn new(signature: Signature, secret: &[u8]) -> Self {
         match signature {
             Signature::Hmac => Self::Hmac(hmac::Key::new(HMAC_SHA256, secret)),
             Signature::Ed25519 => {

@@ -2,10 +2,12 @@
 //!
 //! Each change is one statement in one message. So a process that freezes never holds a lock that its successor needs.
 
+mod credentials;
 mod database;
 mod dead_letters;
 mod lease;
 mod recent;
+mod resends;
 mod rows;
 mod save;
 mod targets;

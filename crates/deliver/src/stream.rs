@@ -82,6 +82,14 @@ impl Source {
         Ok(oldest.or(Some(config.max_age).filter(|age| !age.is_zero())))
     }
 
+    /// Returns the sequences of the messages that the stream has now.
+    pub(crate) async fn sequences(&self) -> Result<std::ops::Range<u64>, Fault> {
+        let failed = |error| Fault::new(STREAM, format!("could not look at stream {:?}", self.stream)).cause(error);
+        let stream = self.context.get_stream(&self.stream).await.map_err(failed)?;
+        let state = &stream.cached_info().state;
+        Ok(state.first_sequence.max(1)..state.last_sequence + 1)
+    }
+
     pub(crate) fn gap_fault(&self, gap: Gap) -> Fault {
         let what = match gap {
             Gap::Recreated => "was deleted, or is not the one that the deliverer has read".to_owned(),

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use waljet_event::Timestamp;
+
 /// Units of time, largest first, in milliseconds.
 const TIME: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
@@ -82,6 +84,21 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, rest) = text.split_at(end);
     Some((digits.parse().ok()?, rest))
+}
+
+/// Reads a time: RFC 3339, or how long ago it was.
+///
+/// # Errors
+///
+/// It is neither.
+pub fn parse_time(text: &str) -> Result<Timestamp, String> {
+    if let Ok(time) = text.parse::<jiff::Timestamp>() {
+        return Ok(Timestamp::from_unix_micros(time.as_microsecond()));
+    }
+    let ago = text.strip_suffix("ago").map_or(text, str::trim_end);
+    let ago =
+        parse_duration(ago).ok_or("expected a time such as 2026-01-31T12:00:00Z, or how long ago, such as 10m")?;
+    Ok(Timestamp(crate::now().0.saturating_sub(i64::try_from(ago.as_micros()).unwrap_or(i64::MAX))))
 }
 
 #[cfg(test)]

@@ -161,7 +161,7 @@ impl Summary {
 }
 
 /// Creates the history entry for something that is done now.
-fn history_entry(caller: Caller, did: &str) -> HistoryEntry {
+pub(crate) fn history_entry(caller: Caller, did: &str) -> HistoryEntry {
     let Caller { name: by, reason } = caller;
     HistoryEntry { at: time_text(now()), by, did: did.to_owned(), reason, changes: Vec::new() }
 }

@@ -34,7 +34,7 @@ pub struct Service {
     /// Where the configuration is read again.
     inputs: Inputs,
     on_gap: OnGap,
-    prepared: Prepared,
+    settings: watch::Sender<Arc<Prepared>>,
     observer: Arc<ProcessObserver>,
 }
 
@@ -54,19 +54,19 @@ impl Service {
         let recorder = traces.map(|traces| traces.recorder(&registry)).transpose()?;
         let observer = ProcessObserver::new(registry, recorder);
         let observer = Arc::new(observer.map_err(|error| halt(START, "register the metrics").cause(error))?);
-        Ok(Self { config, inputs, on_gap, prepared, observer })
+        Ok(Self { config, inputs, on_gap, settings: watch::Sender::new(Arc::new(prepared)), observer })
     }
 
     /// Returns what shows its state, from any thread.
     pub fn handle(&self) -> DelivererHandle {
-        DelivererHandle::new(&self.config, &self.observer)
+        DelivererHandle::new(&self.config, &self.observer, self.settings.subscribe())
     }
 
     /// Runs until it is stopped, or until a person has to act.
     pub fn run(self, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
-            let Self { config, inputs, on_gap, prepared, observer } = self;
-            let (changes, settings) = watch::channel(Arc::new(prepared));
+            let Self { config, inputs, on_gap, settings: changes, observer } = self;
+            let settings = changes.subscribe();
             let mut tasks = JoinSet::new();
             tasks.spawn(reload::follow(inputs, config.deliver.clone(), changes));
             tasks.spawn(Arc::clone(&observer).show_life());
@@ -127,7 +127,7 @@ fn allow_many_connections() {
     if current != maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(10_240)), maximum })
     {
-        warn!(%error, "the limit of open files cannot be raised; requests may fail if it is below 2048");
+        warn!(%error, "the limit of open files cannot be raised; requests may fail if it is below 8192");
     }
 }
 

@@ -117,6 +117,11 @@ impl Process {
         Self { config, main, companions, consumers, targets }
     }
 
+    /// Returns its deliverer, be it the main part or one beside the relay.
+    pub fn deliverer(&self) -> Option<&DelivererHandle> {
+        if let MainPart::Deliverer(deliverer) = &self.main { Some(deliverer) } else { self.companions.deliverer() }
+    }
+
     /// Answers from memory.
     pub fn health(&self) -> Health {
         match &self.main {

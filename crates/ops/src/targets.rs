@@ -1,22 +1,40 @@
 //! The endpoints of webhooks: list, show, test, pause, resume, send again and remove.
 
+mod settings_page;
+
+use std::sync::Arc;
+
 use serde::Serialize;
+use tokio::sync::OnceCell;
 use waljet_config::Config;
-use waljet_deliver::error::TARGET;
-use waljet_deliver::{Attempt, AttemptLog, TargetOptions, TargetRow, TargetStatus, Time};
+pub use waljet_deliver::error::{CREDENTIALS, EVENT, TARGET};
+use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
+pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::StreamTimes;
-use waljet_job::halt;
+use waljet_job::{Failure, halt};
 
+pub use self::settings_page::{AttemptReport, Attempts, DeadLettersResent, EventResent, TargetState};
 use crate::deliverer::{prepared, source};
 use crate::{Effect, Operation, Outcome};
 
 /// The targets of the outbox's database.
 #[derive(Debug)]
 pub struct Targets<'a> {
-    config: &'a Config,
-    store: waljet_deliver::Targets,
+    pub(crate) config: &'a Config,
+    pub(crate) store: waljet_deliver::Targets,
+    pub(crate) source: Arc<OnceCell<Source>>,
+    pub(crate) viewer: Viewer,
+}
+
+/// Who asks, and so which targets exist.
+#[derive(Debug)]
+pub(crate) enum Viewer {
+    /// All of them.
+    Operator,
+    /// Those of the table, and only those of a tenant if it names one. It uses the keys of a running deliverer.
+    Service { tenant: Option<String>, prepared: Arc<Prepared> },
 }
 
 /// A target with its settings and its state.
@@ -104,7 +122,8 @@ impl Target {
 impl<'a> Targets<'a> {
     /// Connects when it is first used.
     pub fn new(config: &'a Config) -> Self {
-        Self { config, store: waljet_deliver::Targets::new(&config.relay.source.connect) }
+        let store = waljet_deliver::Targets::new(&config.relay.source.connect);
+        Self { config, store, source: Arc::default(), viewer: Viewer::Operator }
     }
 
     /// Lists all targets, in the order of their names.
@@ -125,7 +144,8 @@ impl<'a> Targets<'a> {
     pub fn show(&'a self, name: &'a str, limit: usize) -> Operation<'a, TargetDetails> {
         Box::pin(async move {
             let (row, status) = self.find(name).await?;
-            let (mut attempts, unread) = match self.attempts(&row).await {
+            let logged = async { AttemptLog::of(&self.store, self.source().await?, &row).await };
+            let (mut attempts, unread) = match logged.await {
                 Ok(attempts) => (attempts, None),
                 Err(fault) => (Vec::new(), Some(format!("warning: {}", fault.summary()))),
             };
@@ -141,9 +161,9 @@ impl<'a> Targets<'a> {
     /// Returns what the receiver needs to verify requests.
     pub fn secret(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
         Box::pin(async move {
-            let (prepared, (row, _)) = (prepared(self.config)?, self.find(name).await?);
+            let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
             let secret_version = row.secret_version;
-            Ok(Outcome::of(TargetSecret { name: name.to_owned(), secret: prepared.secret(row), secret_version }))
+            Ok(Outcome::of(TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version }))
         })
     }
 
@@ -151,7 +171,7 @@ impl<'a> Targets<'a> {
     pub fn rotate(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
         Box::pin(async move {
             // Without the key, nobody would learn the new secret.
-            prepared(self.config)?;
+            self.prepared()?;
             self.store.rotate(&self.find(name).await?.0).await?;
             let previous = "the previous secret signs, too, for 24 hours; to end that now, rotate once more";
             Ok(self.secret(name).await?.remark(previous))
@@ -161,7 +181,7 @@ impl<'a> Targets<'a> {
     /// Sends one signed event of the type `waljet.test`.
     pub fn test(&'a self, name: &'a str) -> Operation<'a, Attempt> {
         Box::pin(async move {
-            let attempt = prepared(self.config)?.endpoint(self.find(name).await?.0).test().await;
+            let attempt = self.prepared()?.endpoint(self.find(name).await?.0).test().await;
             let refused = attempt.reason.map(|reason| {
                 let why = reason.explain(attempt.status);
                 halt(TARGET, format!("target {name:?} has not accepted the test event: {why}"))
@@ -226,6 +246,13 @@ impl<'a> Targets<'a> {
 
     /// Finds a target. One of the configuration gets its row now, if no deliverer has seen it yet.
     async fn find(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
+        if let Viewer::Service { tenant, .. } = &self.viewer {
+            let is_visible =
+                |row: &TargetRow| !row.configured && (tenant.is_none() || row.options.tenant_id == *tenant);
+            let found = self.store.find(name).await?.filter(|(row, _)| is_visible(row));
+            let missing = || Fault::new(TARGET, format!("there is no target {name:?}"));
+            return found.ok_or_else(|| missing().hint("check its name and tenant, and that its row is committed"));
+        }
         let options = &self.config.deliver.options;
         let (row, status) = match self.store.named(name).await {
             Err(fault) if fault.code == TARGET && options.targets.iter().any(|target| target.name == name) => {
@@ -237,9 +264,15 @@ impl<'a> Targets<'a> {
         Ok((row.with(options), status))
     }
 
-    async fn attempts(&self, row: &TargetRow) -> Result<Vec<Attempt>, Fault> {
-        let Some(installation) = self.store.overview().await?.installation else { return Ok(Vec::new()) };
-        AttemptLog::new(&source(self.config).await?, &installation).read(row.id).await
+    fn prepared(&self) -> Result<Arc<Prepared>, Failure> {
+        match &self.viewer {
+            Viewer::Operator => prepared(self.config).map(Arc::new),
+            Viewer::Service { prepared, .. } => Ok(Arc::clone(prepared)),
+        }
+    }
+
+    async fn source(&self) -> Result<&Source, Fault> {
+        self.source.get_or_try_init(|| source(self.config)).await
     }
 
     /// Returns a remark if no deliverer runs.

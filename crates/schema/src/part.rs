@@ -51,6 +51,7 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0008_deliver",
     "0014_target_guard",
     "0015_target_rules",
+    "0016_target_credentials",
 ]};
 
 /// All parts.

@@ -31,11 +31,11 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::Runtime;
 use waljet_config::{Config, Inputs, load};
-use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::error::START;
-use waljet_job::units::parse_duration;
-use waljet_job::{Exit, Failure, Shutdown, halt, now};
+use waljet_job::units::{parse_duration, parse_time as time};
+use waljet_job::{Exit, Failure, Shutdown, halt};
+use waljet_ops::Caller;
 use waljet_ops::Effect;
 
 use crate::render::data;
@@ -213,15 +213,10 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
 }
 
-/// Reads a time: RFC 3339, or how long ago it was.
-fn time(text: &str) -> Result<Timestamp, String> {
-    if let Ok(time) = text.parse::<jiff::Timestamp>() {
-        return Ok(Timestamp::from_unix_micros(time.as_microsecond()));
-    }
-    let ago = text.strip_suffix("ago").map_or(text, str::trim_end);
-    let ago =
-        parse_duration(ago).ok_or("expected a time such as 2026-01-31T12:00:00Z, or how long ago, such as 10m")?;
-    Ok(Timestamp(now().0.saturating_sub(i64::try_from(ago.as_micros()).unwrap_or(i64::MAX))))
+/// Names the user of this process for a history.
+fn caller() -> Caller {
+    let user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|name| std::env::var(name).ok());
+    Caller { name: user.unwrap_or_else(|| "somebody".to_owned()), reason: None }
 }
 
 /// Runs an operation to its end.

@@ -71,7 +71,6 @@ async fn hd53_hd54_each_way_to_fail_has_its_reason() -> Result<()> {
         ("tls-no-common-cipher", format!("https://127.0.0.1:{old}")),
         ("tls", format!("https://127.0.0.1:{other}")),
         ("address-not-allowed", format!("http://[::1]:{other}")),
-        ("url-not-allowed", format!("http://u:p@127.0.0.1:{other}")),
     ];
     for (number, (reason, url)) in cases.into_iter().enumerate() {
         world.add(&format!("t{number}"), &url).await?;

@@ -75,24 +75,25 @@ async fn the_pages_work_with_the_documented_privileges_and_the_reference_library
     Ok(())
 }
 
+/// Starts a program of `examples/webhooks` that listens at this port.
+pub(super) fn example(world: &World, args: [&str; 2], port: u16, settings: &[(&str, &str)]) -> Result<Program> {
+    let (port, database) = (port.to_string(), world.rig.postgres.port().to_string());
+    let env = [("PORT", &*port), ("PGHOST", "127.0.0.1"), ("PGPORT", &database), ("PGUSER", "postgres")];
+    Program::start(ProgramOptions {
+        program: Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/consumers/run"),
+        args: args.map(Into::into).into(),
+        env: env.iter().chain(settings).map(|(name, value)| (name.into(), value.into())).collect(),
+        log: world.rig.log_path().with_file_name("example.log"),
+        ..world.rig.program_options(&[])
+    })
+}
+
 async fn receiver(language: &str) -> Result<()> {
     let (world, port) = (World::start(&[], &[]).await?, PortLease::take()?);
     world.sql(blocks(&read("examples/webhooks/README.md")?)[0].1).await?;
     world.add("a", &format!("http://127.0.0.1:{}/", port.port())).await?;
-    let env = [
-        ("WEBHOOK_SECRET", world.waljet("targets secret a").await?),
-        ("PORT", port.port().to_string()),
-        ("PGHOST", "127.0.0.1".to_owned()),
-        ("PGPORT", world.rig.postgres.port().to_string()),
-        ("PGUSER", "postgres".to_owned()),
-    ];
-    let receiver = Program::start(ProgramOptions {
-        program: Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/consumers/run"),
-        args: vec![language.into(), "receiver".into()],
-        env: env.map(|(name, value)| (name.into(), value.into())).into(),
-        log: world.rig.log_path().with_file_name("receiver.log"),
-        ..world.rig.program_options(&[])
-    })?;
+    let secret = world.waljet("targets secret a").await?;
+    let receiver = example(&world, [language, "receiver"], port.port(), &[("WEBHOOK_SECRET", &secret)])?;
     world.commit("a", 1..=20, "n % 3").await?;
     world.delivered("a", 20).await.with_context(|| receiver.log())?;
     world.waljet("targets secret a --rotate").await?;

@@ -13,6 +13,7 @@ mod monitoring;
 mod odd_input;
 mod polling;
 mod requests;
+mod routes;
 mod streams;
 mod targets;
 mod world;

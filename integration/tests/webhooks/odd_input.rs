@@ -64,3 +64,30 @@ async fn silent_connections_make_room_for_a_probe_of_the_relay_and_the_deliverer
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_url_that_can_never_work_fails_the_statement_and_an_old_row_can_still_be_paused() -> Result<()> {
+    // No event is committed, so none of these URLs gets a request.
+    let world = World::start(&[], &[]).await?;
+    let client = waljet_testbed::connect(&world.rig.postgres.url()).await?;
+    let insert = "INSERT INTO waljet.target (name, url) VALUES (gen_random_uuid(), $1) RETURNING url";
+    let never = "|:8443|127.0.0.1:port|127.0.0.1:99999|127.0.0.1:25|127.0.0.1 |[::1|[::1]x|[127.0.0.1]|u:p@127.0.0.1|\
+                 127.0.0.256|a..test|a\u{a0}b.test|{host}";
+    for host in never.split('|') {
+        let error = client.query_one(insert, &[&format!("https://{host}/hunter2")]).await.err().context(host)?;
+        let error = error.as_db_error().context(host)?;
+        ensure!(
+            error.constraint() == Some("url_can_be_requested") && !error.to_string().contains("hunter2"),
+            "{error}"
+        );
+    }
+    for host in ["[::1]:8443", "b\u{fc}cher.test", "a_b.test.:443", "0x7f.1", "127.0.0.1:"] {
+        let url = format!("HTTPS://{host}/a b@c?x=\u{e0}");
+        let stored = client.query_one(insert, &[&format!("\u{feff}\u{a0} {url}\u{200b}\n")]).await.context(host)?;
+        assert_eq!(stored.get::<_, &str>(0), url);
+    }
+    ensure!(world.update("tenant_id = repeat('x', 1001)").await.is_err());
+    let unchecked = "UPDATE waljet.target SET url = 'https://', tenant_id = repeat('x', 1001)";
+    world.sql(&format!("SET session_replication_role = replica; {unchecked}")).await?;
+    world.update("paused = true").await
+}

@@ -1,15 +1,14 @@
 //! What an answer or an error means. Reasons come from types, never from the text of an error.
 
-use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, SystemTime};
 
-use http::header::{DATE, LOCATION, RETRY_AFTER};
-use http::response::Parts;
 use rustls::AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
+use rustls::CertificateError;
+use rustls::pki_types::UnixTime;
 use url::Url;
 
-use super::connector::NotConnected;
+use super::wire::Head;
 use crate::rules::{Failure, Reason};
 
 /// The result of a request.
@@ -17,8 +16,10 @@ use crate::rules::{Failure, Reason};
 pub(crate) struct Answer {
     pub(crate) status: Option<u16>,
     pub(crate) failure: Option<Failure>,
-    /// The beginning of the body, or the host that a redirect leads to.
+    /// The beginning of the body.
     pub(crate) body: Vec<u8>,
+    /// What is shown instead of the body. It has no secrets.
+    pub(crate) explanation: Option<Box<str>>,
     /// How much the endpoint's clock differs from ours.
     pub(crate) clock_difference: Option<Duration>,
 }
@@ -30,73 +31,87 @@ impl From<Reason> for Answer {
 }
 
 impl Answer {
-    pub(super) fn new(head: &Parts, mut body: Vec<u8>, now: SystemTime) -> Self {
-        let header = |name| head.headers.get(name)?.to_str().ok();
-        let date = header(DATE).and_then(|text| httpdate::parse_http_date(text).ok());
-        let (status, is_redirect) = (Some(head.status.as_u16()), head.status.is_redirection());
-        if is_redirect {
-            // Its body often repeats the whole URL.
-            let location = header(LOCATION).and_then(|text| Url::parse(text).ok());
-            body =
-                format!("redirect to {}", location.as_ref().and_then(Url::host_str).unwrap_or("the same host")).into();
-        }
-        let failure = (!head.status.is_success()).then(|| Failure {
+    pub(super) fn new(head: &Head, body: Vec<u8>, now: SystemTime) -> Self {
+        let date = head.date.as_deref().and_then(|text| httpdate::parse_http_date(text).ok());
+        let (status, is_redirect) = (Some(head.status), (300..400).contains(&head.status));
+        // Its body often repeats the whole URL.
+        let explanation = is_redirect.then(|| {
+            let location = head.location.as_deref().and_then(|text| Url::parse(text).ok());
+            format!("redirect to {}", location.as_ref().and_then(Url::host_str).unwrap_or("the same host")).into()
+        });
+        let failure = (!(200..300).contains(&head.status)).then(|| Failure {
             reason: if is_redirect { Reason::Redirect } else { Reason::Status },
             status,
             // A date is meant by the endpoint's own clock.
-            retry_after: header(RETRY_AFTER).and_then(|text| retry_after(text, date.unwrap_or(now))),
+            retry_after: head.retry_after.as_deref().and_then(|text| retry_after(text, date.unwrap_or(now))),
         });
         let clock_difference = date.map(|date| now.duration_since(date).unwrap_or_else(|ahead| ahead.duration()));
-        Self { status, failure, body, clock_difference }
+        Self { status, failure, body, explanation, clock_difference }
+    }
+
+    /// A failure without an answer, about which more is known than its reason.
+    pub(crate) fn explained(reason: Reason, explanation: impl Into<Box<str>>) -> Self {
+        Self { explanation: Some(explanation.into()), ..reason.into() }
+    }
+
+    /// Says why a request got no answer. `otherwise` is the reason for the step in which it has failed.
+    pub(super) fn of_error(error: &io::Error, otherwise: Reason) -> Self {
+        let reason = match (error.get_ref().and_then(|inner| inner.downcast_ref()), error.kind()) {
+            (Some(rustls::Error::InvalidCertificate(fault)), _) => {
+                return Self::explained(Reason::TlsCertificate, certificate_fault(fault));
+            }
+            (Some(rustls::Error::PeerIncompatible(_)), _)
+            | (Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion)), _) => {
+                Reason::TlsNoCommonCipher
+            }
+            (Some(_), _) => Reason::Tls,
+            (None, ErrorKind::InvalidData) => Reason::InvalidResponse,
+            (None, ErrorKind::ConnectionRefused) => Reason::ConnectionRefused,
+            (None, ErrorKind::TimedOut) => Reason::ConnectTimeout,
+            (None, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof) => {
+                Reason::ConnectionClosed
+            }
+            (None, _) => otherwise,
+        };
+        reason.into()
     }
 }
 
-/// Reads seconds or a date. `None` for the past and for anything else.
+/// Reads seconds, also with a fraction, or a date. `None` for the past and for anything else.
 fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
-    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Some(Duration::from_secs(text.parse().unwrap_or(u64::MAX)));
+    if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        return Some(Duration::try_from_secs_f64(text.parse().ok()?).unwrap_or(Duration::MAX));
     }
     httpdate::parse_http_date(text).ok()?.duration_since(now).ok()
 }
 
-/// Returns why a request got no answer.
-pub(super) fn reason(error: &hyper_util::client::legacy::Error) -> Reason {
-    let mut next: Option<&(dyn Error + 'static)> = Some(error);
-    while let Some(cause) = next {
-        if let Some(reason) = known(cause) {
-            return reason;
+/// Says what the owner of the endpoint has to fix.
+fn certificate_fault(fault: &CertificateError) -> String {
+    let date = |time: &UnixTime| httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+    match fault {
+        CertificateError::ExpiredContext { not_after, .. } => {
+            format!("the certificate, or one of its issuers, expired on {}; renew it", date(not_after))
         }
-        // The source of an I/O error is not the error inside it, but the source of that one.
-        next = match cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-            Some(inner) => Some(inner),
-            None => cause.source(),
-        };
-    }
-    if error.is_connect() { Reason::Unreachable } else { Reason::ConnectionClosed }
-}
-
-fn known(error: &(dyn Error + 'static)) -> Option<Reason> {
-    if let Some(NotConnected(reason)) = error.downcast_ref() {
-        return Some(*reason);
-    }
-    if let Some(error) = error.downcast_ref::<rustls::Error>() {
-        return Some(match error {
-            rustls::Error::InvalidCertificate(_) => Reason::TlsCertificate,
-            rustls::Error::PeerIncompatible(_)
-            | rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion) => {
-                Reason::TlsNoCommonCipher
-            }
-            _ => Reason::Tls,
-        });
-    }
-    if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
-        return Some(Reason::InvalidResponse);
-    }
-    match error.downcast_ref::<io::Error>()?.kind() {
-        ErrorKind::ConnectionRefused => Some(Reason::ConnectionRefused),
-        ErrorKind::TimedOut => Some(Reason::ConnectTimeout),
-        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof => Some(Reason::ConnectionClosed),
-        _ => None,
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            format!("the certificate is only valid from {} on", date(not_before))
+        }
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            format!("the certificate is for other names; issue one with {} in subjectAltName", expected.to_str())
+        }
+        CertificateError::UnknownIssuer => "the certificate leads to no trusted authority: the server does not send \
+            the intermediate certificates of its chain (use fullchain.pem), or the authority is a private one"
+            .to_owned(),
+        CertificateError::BadSignature => {
+            "the signature of the certificate is wrong; its key or its chain may belong to another one".to_owned()
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "the certificate is not for servers; issue one with extendedKeyUsage = serverAuth".to_owned()
+        }
+        // The verifier has no public type for this.
+        CertificateError::Other(other) if other.0.to_string() == "CaUsedAsEndEntity" => {
+            "the certificate is self-signed, or is that of an authority; get one from a public authority".to_owned()
+        }
+        other => format!("the certificate cannot be verified: {other}"),
     }
 }
 
@@ -121,5 +136,11 @@ mod tests {
         assert_eq!(["-5", "1e999", "", "Thu, 01 Jan 1970 00:00:00 GMT"].map(seconds), [None; 4]);
         assert_eq!(seconds(&"9".repeat(40)), Some(u64::MAX));
         assert!(seconds("Fri, 31 Dec 9999 23:59:59 GMT") > Some(1 << 37));
+    }
+
+    #[test]
+    fn retry_after_may_have_a_fraction() {
+        let millis = |text| retry_after(text, SystemTime::UNIX_EPOCH).map(|pause| pause.as_millis());
+        assert_eq!(["1.5", "0.25", "2.", "1.2.3", "."].map(millis), [Some(1500), Some(250), Some(2000), None, None]);
     }
 }

@@ -1,45 +1,46 @@
-//! Sends a request within one deadline, and reads a limited part of the answer.
+//! Sends a request and reads its answer to the end, within one deadline.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::header::CONNECTION;
+use futures_util::FutureExt;
+use futures_util::future::FusedFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Incoming};
-use hyper_util::client::legacy;
-use hyper_util::rt::TokioTimer;
+use rustls::client::Resumption;
+use tokio::io::{AsyncRead, BufReader};
 use tokio::time::{Instant, timeout_at};
 use waljet_fault::Fault;
 use waljet_tls::{Names, Session, Verify};
 
-use super::answer::{Answer, reason};
-use super::connector::{Connector, Resolver};
+use super::answer::Answer;
+use super::connection::{ANSWER_BYTES, Connection};
+use super::connector::Connector;
+use super::names::Resolver;
+use super::pool::Pool;
 use super::syntax::check_proxy;
+use super::wire::{self, Framing, Head, Spelling};
 use crate::error::SETTINGS;
 use crate::options::{Access, HeaderSource};
 use crate::rules::Reason;
 
-/// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
-const IDLE: Duration = Duration::from_secs(4);
-/// The most bytes of an answer's headers.
-const LONGEST_HEAD: usize = 64 << 10;
-/// After this much of an answer's body, or after this time, the connection is closed. The status has already decided.
-const LONGEST_BODY: usize = 16 << 10;
-const BODY_TIMEOUT: Duration = Duration::from_millis(250);
-/// Beyond this many connections, they are not kept for later: one event for thousands of hosts must not use all memory.
-const KEPT_CONNECTIONS: usize = 1024;
+/// How long a body is read whose end cannot be reached or cannot be recognised. Its beginning may say what is wrong.
+const GLANCE: Duration = Duration::from_millis(250);
+/// The buffer of each request in flight.
+const READ_AT_ONCE: usize = 2048;
+/// The TLS sessions that can be resumed: rustls reserves 8 for each host.
+const SESSIONS: usize = 8 * 1200;
 
 const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 
-/// A pool of connections. Targets share one only if the same addresses are allowed for them.
+/// Sends requests. Targets share a client and its connections only if the same addresses are allowed for them.
 #[derive(Debug)]
 pub(crate) struct Client {
-    pool: legacy::Client<Connector, Full<Bytes>>,
-    tasks: Tasks,
+    connector: Connector,
+    pool: Pool,
     pub(crate) access: Access,
     /// The further headers of each request.
     pub(crate) headers: HeaderMap,
@@ -47,24 +48,10 @@ pub(crate) struct Client {
 
 /// The settings of TLS for each set of files. Thousands of targets may name the same large file of authorities.
 #[derive(Debug, Default)]
-pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, rustls::ClientConfig>);
+pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, Arc<rustls::ClientConfig>>);
 
 /// The authorities, and the client's certificate and key.
 type TlsFiles<'a> = (Option<&'a Path>, Option<(&'a Path, &'a Path)>);
-
-/// Runs the tasks of a pool and counts them. Each connection has one.
-#[derive(Clone, Debug, Default)]
-struct Tasks(Arc<()>);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Tasks {
-    fn execute(&self, task: F) {
-        let counted = self.clone();
-        tokio::spawn(async move {
-            task.await;
-            drop(counted);
-        });
-    }
-}
 
 impl Client {
     /// Reads the files that the settings name.
@@ -84,61 +71,97 @@ impl Client {
             Entry::Occupied(entry) => entry.get().clone(),
             Entry::Vacant(entry) => {
                 let session = Session { verify: Verify::Name, authorities, identity, names: &NAMES };
-                entry.insert(session.prepare()?.config).clone()
+                let mut config = session.prepare()?.config;
+                config.resumption = Resumption::in_memory_sessions(SESSIONS);
+                entry.insert(Arc::new(config)).clone()
             }
         };
-        let connector = match &access.proxy {
-            Some(proxy) => Connector::through(
-                check_proxy(proxy).map_err(|expected| Fault::new(SETTINGS, format!("proxy: {expected}")))?,
-                tls,
-            ),
-            None => Connector::direct(resolver, &access.allow_networks, tls),
-        };
-        let tasks = Tasks::default();
-        let pool = legacy::Client::builder(tasks.clone())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE)
-            .http1_max_buf_size(LONGEST_HEAD)
-            .http1_title_case_headers(access.title_case_headers)
-            .build(connector);
+        let proxy = access.proxy.as_deref().map(check_proxy).transpose();
+        let proxy = proxy.map_err(|expected| Fault::new(SETTINGS, format!("proxy: {expected}")))?;
         let headers = access
             .headers
             .iter()
             .map(|(name, source)| Ok((name.clone(), value(name, source)?)))
             .collect::<Result<_, Fault>>()?;
-        Ok(Self { pool, tasks, access: access.clone(), headers })
+        let connector = Connector::new(access, proxy, resolver, tls);
+        Ok(Self { connector, pool: Pool::default(), access: access.clone(), headers })
     }
 
-    /// Sends a request. The pool repeats it only if nothing of it was written.
-    pub(crate) async fn send(&self, mut request: Request<Full<Bytes>>) -> Answer {
+    /// Sends a request once, over an idle connection if there is one.
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Answer {
+        self.send_with(Some(&self.pool), request).await
+    }
+
+    /// Sends a request over a connection of its own. This tests all steps, and works on any thread.
+    pub(crate) async fn send_alone(&self, request: Request<Bytes>) -> Answer {
+        self.send_with(None, request).await
+    }
+
+    async fn send_with(&self, pool: Option<&Pool>, mut request: Request<Bytes>) -> Answer {
         let deadline = Instant::now() + self.access.timeout;
         for (name, value) in &self.headers {
             request.headers_mut().insert(name, value.clone());
         }
-        if Arc::strong_count(&self.tasks.0) > KEPT_CONNECTIONS {
-            request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        let (head, body) = match timeout_at(deadline, self.pool.request(request)).await {
-            Ok(Ok(response)) => response.into_parts(),
-            Ok(Err(error)) => return reason(&error).into(),
-            Err(_) => return Reason::Timeout.into(),
+        let Some(origin) = request.uri().scheme().cloned().zip(request.uri().authority().cloned()) else {
+            return Reason::UrlNotAllowed.into();
         };
-        let mut beginning = Vec::new();
-        if !body.is_end_stream() {
-            // A slow body changes nothing.
-            let _ = timeout_at(deadline.min(Instant::now() + BODY_TIMEOUT), read(body, &mut beginning)).await;
+        let mut connection = match pool.and_then(|pool| pool.take(&origin)) {
+            Some(connection) => connection,
+            // In a box, since most requests do not need the memory of a handshake.
+            None => match timeout_at(deadline, Box::pin(self.connector.connect(&origin))).await {
+                Ok(Ok(connection)) => connection,
+                Ok(Err(answer)) => return answer,
+                Err(_) => return Reason::Timeout.into(),
+            },
+        };
+        let (answer, keep_alive) = self.exchange(&mut connection, &request, deadline).await;
+        if let Some(pool) = pool.filter(|_| !keep_alive.is_zero()) {
+            pool.put(origin, connection, keep_alive);
         }
-        Answer::new(&head, beginning, SystemTime::now())
+        answer
+    }
+
+    /// Returns the answer, and for how long the connection can be used again.
+    ///
+    /// It reads while it writes: a server may refuse a large request before it has read it.
+    async fn exchange(&self, over: &mut Connection, request: &Request<Bytes>, deadline: Instant) -> (Answer, Duration) {
+        let spelling = if self.access.title_case_headers { Spelling::Title } else { Spelling::Lower };
+        let (reader, mut writer) = tokio::io::split(over.begin());
+        let mut writing = pin!(wire::write(&mut writer, request, spelling).fuse());
+        let (mut reading, mut is_written) = (pin!(read(reader, deadline)), false);
+        let (answer, keep_alive) = loop {
+            tokio::select! {
+                biased;
+                written = &mut writing => is_written = written.is_ok(),
+                read = &mut reading => break read,
+            }
+        };
+        // A server may also accept it before it has read it.
+        if answer.failure.is_none() && !writing.is_terminated() {
+            is_written = matches!(timeout_at(deadline, writing).await, Ok(Ok(())));
+        }
+        (answer, if is_written { keep_alive } else { Duration::ZERO })
     }
 }
 
-async fn read(mut body: Incoming, beginning: &mut Vec<u8>) {
-    while beginning.len() < LONGEST_BODY
-        && let Some(Ok(frame)) = body.frame().await
-    {
-        let data = frame.into_data().unwrap_or_default();
-        beginning.extend_from_slice(&data[..data.len().min(LONGEST_BODY - beginning.len())]);
-    }
+/// The status decides. The body is read anyway, because frameworks cancel a handler whose client has gone.
+async fn read(socket: impl AsyncRead + Unpin, deadline: Instant) -> (Answer, Duration) {
+    let mut socket = BufReader::with_capacity(READ_AT_ONCE, socket);
+    let head = match timeout_at(deadline, Head::read(&mut socket)).await {
+        Ok(Ok(head)) => head,
+        Ok(Err(error)) => return (Answer::of_error(&error, Reason::ConnectionClosed), Duration::ZERO),
+        Err(_) => return (Reason::Timeout.into(), Duration::ZERO),
+    };
+    let (now, mut beginning) = (SystemTime::now(), Vec::new());
+    let has_end = match head.framing {
+        Framing::Length(length) => length < ANSWER_BYTES as u64,
+        Framing::Chunks | Framing::UntilClosed => true,
+        Framing::Unknown => false,
+    };
+    let deadline = if has_end { deadline } else { deadline.min(Instant::now() + GLANCE) };
+    let body = timeout_at(deadline, wire::read_body(&mut socket, head.framing, &mut beginning)).await;
+    let is_whole = matches!(body, Ok(Ok(()))) && socket.buffer().is_empty();
+    (Answer::new(&head, beginning, now), if is_whole { head.keep_alive } else { Duration::ZERO })
 }
 
 fn value(name: &HeaderName, source: &HeaderSource) -> Result<HeaderValue, Fault> {

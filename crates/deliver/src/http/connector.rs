@@ -1,157 +1,180 @@
-//! Opens connections. Addresses are checked here, between resolving and connecting, so a name cannot change after its check.
+//! Opens connections. Addresses are checked here, between resolving and connecting, so a name cannot change after its
+//! check.
 
-use std::error::Error;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
-use std::{fmt, io, vec};
 
-use futures_util::future::BoxFuture;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http::uri::Scheme;
 use http::{HeaderValue, Uri};
-use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::dns::Name;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
-use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
-use tower_service::Service;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
 
 use super::address::is_allowed;
+use super::answer::Answer;
+use super::connection::{Connection, Metered};
+use super::names::{NameCache, Resolver, Unresolved};
+use super::pool::Origin;
+use super::wire::Head;
+use crate::options::Access;
 use crate::rules::Reason;
 
-/// The time for resolving, connecting and TLS: a host that is down must not keep a permit until the request's deadline.
+/// The time for connecting and TLS: a host that is down must not keep a permit until the request's deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The system's resolver cannot be cancelled, and each lookup keeps a thread.
-static LOOKUPS: Semaphore = Semaphore::const_new(256);
+/// After this time, the next address is tried, too (RFC 8305).
+const NEXT_ADDRESS: Duration = Duration::from_millis(250);
+/// How long a name is waited for that the proxy will resolve anyway. Often only the proxy has a resolver.
+const LOOKUP_BESIDE_PROXY: Duration = Duration::from_secs(1);
+/// The most bytes of a request that TLS copies while the server does not read.
+const UNSENT: usize = 16 << 10;
 
-type BoxError = Box<dyn Error + Send + Sync>;
-type Socket = TokioIo<TcpStream>;
+/// The address of a proxy, and the value of `Proxy-Authorization`.
+pub(super) type Proxy = (Uri, Option<HeaderValue>);
 
-/// A failure whose reason is known where it happens.
 #[derive(Debug)]
-pub(super) struct NotConnected(pub(super) Reason);
-
-impl fmt::Display for NotConnected {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.meaning())
-    }
+pub(super) struct Connector {
+    names: NameCache,
+    /// The rest of the deadline belongs to the endpoint, so that a slow resolver never looks like its timeout.
+    lookup_time: Duration,
+    allowed: Vec<IpNet>,
+    proxy: Option<Proxy>,
+    trusts_proxy: bool,
+    tls: Arc<rustls::ClientConfig>,
 }
-
-impl Error for NotConnected {}
-
-/// Finds the addresses of a name. It may block.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Resolver(pub(super) fn(&str) -> io::Result<Vec<IpAddr>>);
-
-impl Resolver {
-    pub(crate) const SYSTEM: Self = Self(|name| Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect()));
-}
-
-/// Returns the allowed addresses of a name.
-#[derive(Clone, Debug)]
-struct Filter {
-    resolver: Resolver,
-    allowed: Arc<[IpNet]>,
-}
-
-impl Service<Name> for Filter {
-    type Response = vec::IntoIter<SocketAddr>;
-    type Error = NotConnected;
-    type Future = BoxFuture<'static, Result<Self::Response, NotConnected>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), NotConnected>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, name: Name) -> Self::Future {
-        let Self { resolver: Resolver(resolve), allowed } = self.clone();
-        Box::pin(async move {
-            let permit = LOOKUPS.acquire().await;
-            let Ok((Ok(found), _)) = tokio::task::spawn_blocking(move || (resolve(name.as_str()), permit)).await else {
-                return Err(NotConnected(Reason::Dns));
-            };
-            let usable: Vec<_> =
-                found.into_iter().filter(|ip| is_allowed(*ip, &allowed)).map(|ip| SocketAddr::new(ip, 0)).collect();
-            if usable.is_empty() { Err(NotConnected(Reason::AddressNotAllowed)) } else { Ok(usable.into_iter()) }
-        })
-    }
-}
-
-/// Opens TCP connections.
-#[derive(Clone, Debug)]
-enum Route {
-    Direct(HttpConnector<Filter>, Arc<[IpNet]>),
-    /// The proxy resolves the name, so it has to check the address.
-    Proxy(Box<Tunnel<HttpConnector>>),
-}
-
-impl Service<Uri> for Route {
-    type Response = Socket;
-    type Error = BoxError;
-    type Future = BoxFuture<'static, Result<Socket, BoxError>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let route = self.clone();
-        Box::pin(async move {
-            let host = uri.host().unwrap_or_default();
-            match route {
-                Self::Direct(mut connector, allowed) => {
-                    // The resolver is not asked for a host that is an address.
-                    if host.trim_matches(['[', ']']).parse().is_ok_and(|address| !is_allowed(address, &allowed)) {
-                        return Err(NotConnected(Reason::AddressNotAllowed).into());
-                    }
-                    Ok(connector.call(uri).await?)
-                }
-                Self::Proxy(mut tunnel) => {
-                    // Without a port, the tunnel would lead to 443 for both schemes.
-                    let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 });
-                    tunnel.call(format!("{host}:{port}").parse()?).await.map_err(|_| NotConnected(Reason::Proxy).into())
-                }
-            }
-        })
-    }
-}
-
-/// Opens connections, with TLS if the URL asks for it.
-#[derive(Clone, Debug)]
-pub(super) struct Connector(HttpsConnector<Route>);
 
 impl Connector {
-    pub(super) fn direct(resolver: Resolver, allowed: &[IpNet], tls: rustls::ClientConfig) -> Self {
-        let mut tcp = HttpConnector::new_with_resolver(Filter { resolver, allowed: allowed.into() });
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        // This time is divided among the addresses, so one that drops packets leaves time for the next.
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        Self((Route::Direct(tcp, allowed.into()), tls).into())
+    pub(super) fn new(
+        access: &Access,
+        proxy: Option<Proxy>,
+        resolver: Resolver,
+        tls: Arc<rustls::ClientConfig>,
+    ) -> Self {
+        Self {
+            names: NameCache::new(resolver),
+            lookup_time: access.timeout / 2,
+            allowed: access.allow_networks.clone(),
+            proxy,
+            trusts_proxy: access.trusts_proxy,
+            tls,
+        }
     }
 
-    pub(super) fn through((proxy, login): (Uri, Option<HeaderValue>), tls: rustls::ClientConfig) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        let tunnel = login.into_iter().fold(Tunnel::new(proxy, tcp), Tunnel::with_auth);
-        Self((Route::Proxy(Box::new(tunnel)), tls).into())
+    pub(super) async fn connect(&self, (scheme, authority): &Origin) -> Result<Connection, Answer> {
+        let is_plain = *scheme == Scheme::HTTP;
+        let (host, port) = (authority.host(), authority.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
+        let (next_host, next_port) = match &self.proxy {
+            Some((proxy, _)) => (proxy.host().unwrap_or_default(), proxy.port_u16().unwrap_or(80)),
+            None => (host, port),
+        };
+        let addresses = if self.proxy.is_some() {
+            self.check_beside_proxy(host).await?;
+            let found = self.addresses(next_host, self.lookup_time).await;
+            found.map_err(|_| Answer::explained(Reason::Proxy, "the name of the proxy could not be resolved"))?
+        } else {
+            self.only_allowed(host).await?
+        };
+        let connecting = async {
+            let socket = first_connection(&addresses, next_port).await;
+            let socket = match &self.proxy {
+                Some((_, login)) => tunnel(socket, &format!("{host}:{port}"), login.as_ref()).await?,
+                None => socket.map_err(|error| Answer::of_error(&error, Reason::Unreachable))?,
+            };
+            if is_plain { Ok(Connection::new(socket)) } else { self.handshake(host, socket).await }
+        };
+        let late = if self.proxy.is_some() { Reason::Proxy } else { Reason::ConnectTimeout };
+        let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(late.into()));
+        connected.inspect_err(|_| self.names.doubt(next_host))
+    }
+
+    async fn addresses(&self, host: &str, limit: Duration) -> Result<Vec<IpAddr>, Unresolved> {
+        match without_brackets(host).parse() {
+            Ok(address) => Ok(vec![address]),
+            Err(_) => Ok(self.names.addresses(host, limit).await?.to_vec()),
+        }
+    }
+
+    async fn only_allowed(&self, host: &str) -> Result<Vec<IpAddr>, Answer> {
+        let mut addresses = self.addresses(host, self.lookup_time).await.map_err(|why| match why {
+            Unresolved::Unknown => Reason::Dns.into(),
+            Unresolved::Slow => Answer::explained(Reason::Dns, "the sender's resolver did not answer in time"),
+        })?;
+        addresses.retain(|address| is_allowed(*address, &self.allowed));
+        if addresses.is_empty() {
+            self.names.doubt(host);
+            return Err(Reason::AddressNotAllowed.into());
+        }
+        Ok(addresses)
+    }
+
+    /// Refuses a host that has a forbidden address, since the proxy may choose that one. The proxy resolves a name
+    /// again and may get other addresses, so it has to check them, too.
+    async fn check_beside_proxy(&self, host: &str) -> Result<(), Reason> {
+        if self.trusts_proxy {
+            return Ok(());
+        }
+        let addresses = self.addresses(host, self.lookup_time.min(LOOKUP_BESIDE_PROXY)).await.unwrap_or_default();
+        let are_allowed = addresses.iter().all(|address| is_allowed(*address, &self.allowed));
+        if are_allowed { Ok(()) } else { Err(Reason::AddressNotAllowed) }
+    }
+
+    async fn handshake(&self, host: &str, socket: Metered) -> Result<Connection, Answer> {
+        let name = ServerName::try_from(without_brackets(host).to_owned());
+        let name = name.map_err(|_| Answer::explained(Reason::Tls, "no certificate can have the name of this host"))?;
+        let limit = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(UNSENT));
+        match TlsConnector::from(self.tls.clone()).connect_with(name, socket, limit).await {
+            Ok(socket) => Ok(Connection::new(socket)),
+            Err(error) => Err(Answer::of_error(&error, Reason::Tls)),
+        }
     }
 }
 
-impl Service<Uri> for Connector {
-    type Response = MaybeHttpsStream<Socket>;
-    type Error = BoxError;
-    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+fn without_brackets(host: &str) -> &str {
+    host.trim_matches(['[', ']'])
+}
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        self.0.poll_ready(context)
+/// Connects to the first address that answers. One that drops packets does not hide the next.
+async fn first_connection(addresses: &[IpAddr], port: u16) -> io::Result<Metered> {
+    let (mut untried, mut under_way) = (families_in_turn(addresses).into_iter(), FuturesUnordered::new());
+    loop {
+        under_way.extend(untried.next().map(|address| TcpStream::connect((address, port))));
+        let connected = tokio::select! {
+            connected = under_way.next() => connected.ok_or(io::ErrorKind::AddrNotAvailable)?,
+            () = sleep(NEXT_ADDRESS), if untried.len() > 0 => continue,
+        };
+        match connected {
+            Ok(socket) => return socket.set_nodelay(true).map(|()| Metered::new(socket)),
+            Err(error) if under_way.is_empty() && untried.len() == 0 => return Err(error),
+            Err(_) => {}
+        }
     }
+}
 
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.0.call(uri));
-        Box::pin(async { connecting.await.map_err(|_| NotConnected(Reason::ConnectTimeout))? })
+/// Alternates IPv6 and IPv4, since often a whole family does not work.
+fn families_in_turn(addresses: &[IpAddr]) -> Vec<IpAddr> {
+    let mut in_turn: Vec<_> = addresses.iter().enumerate().collect();
+    let earlier = |index, of: &IpAddr| addresses[..index].iter().filter(|one| one.is_ipv4() == of.is_ipv4()).count();
+    in_turn.sort_by_key(|(index, address)| earlier(*index, address));
+    in_turn.into_iter().map(|(_, address)| *address).collect()
+}
+
+async fn tunnel(socket: io::Result<Metered>, to: &str, login: Option<&HeaderValue>) -> Result<Metered, Answer> {
+    let login = login.and_then(|login| login.to_str().ok()).map(|login| format!("Proxy-Authorization: {login}\r\n"));
+    let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
+    let asked = async {
+        let mut socket = BufReader::new(socket?);
+        socket.write_all(request.as_bytes()).await?;
+        io::Result::Ok((Head::read(&mut socket).await?.status, socket.into_inner()))
+    };
+    match asked.await {
+        Ok((200..300, socket)) => Ok(socket),
+        Ok((status, _)) => Err(Answer::explained(Reason::Proxy, format!("the proxy answered with status {status}"))),
+        Err(error) => Err(Answer::explained(Reason::Proxy, format!("the proxy did not answer: {}", error.kind()))),
     }
 }

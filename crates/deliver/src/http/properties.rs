@@ -2,7 +2,7 @@
 
 use url::Url;
 
-use super::syntax::{check_proxy, check_url};
+use super::syntax::{check_proxy, check_url, without_blanks};
 use crate::options::Access;
 
 /// A URL is checked with one parser and requested with another. Both must see the same server. Returns whether it is accepted.
@@ -11,7 +11,7 @@ pub(super) fn check(text: &str) -> bool {
         assert!(proxy.scheme_str() == Some("http") && !proxy.to_string().contains('@'), "{text:?}");
     }
     let Ok(uri) = check_url(text, &Access::default()) else { return false };
-    let url = Url::parse(text).expect("it was accepted");
+    let url = Url::parse(without_blanks(text)).expect("it was accepted");
     assert_eq!((uri.scheme_str(), uri.host(), uri.port_u16()), (Some("https"), url.host_str(), url.port()), "{text:?}");
     assert!(uri.authority().is_some_and(|authority| !authority.as_str().contains('@')), "{text:?}");
     assert!(uri.port_u16().is_none_or(|port| port == 80 || port > 1023), "{text:?}");

@@ -14,7 +14,7 @@ use crate::options::Access;
 /// It is not a URL, or not allowed.
 pub fn check_url(text: &str, access: &Access) -> Result<Uri, &'static str> {
     const EXPECTED: &str = "expected a URL such as https://example.com/hooks";
-    let url = Url::parse(text).map_err(|_| EXPECTED)?;
+    let url = Url::parse(without_blanks(text)).map_err(|_| EXPECTED)?;
     match url.scheme() {
         "http" if !access.allow_http => return Err("expected https; allow_http = true allows http"),
         "http" | "https" => {}
@@ -27,6 +27,12 @@ pub fn check_url(text: &str, access: &Access) -> Result<Uri, &'static str> {
         return Err("expected port 443, 80, or one above 1023");
     }
     url.as_str().parse().map_err(|_| EXPECTED)
+}
+
+/// Removes what people copy together with a text: all kinds of spaces, soft hyphens, and invisible marks.
+pub(crate) fn without_blanks(text: &str) -> &str {
+    let is_invisible = |c| matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}');
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}' || is_invisible(c))
 }
 
 /// Returns the address of a proxy, and the value of `Proxy-Authorization`.
@@ -73,6 +79,8 @@ mod tests {
     fn urls_work_as_people_paste_them() {
         let url = check_url(" HTTPS://B\u{fc}cher.example:443/a b?x=\u{e9}#top\n", &Access::default()).unwrap();
         assert_eq!(url, "https://xn--bcher-kva.example/a%20b?x=%C3%A9");
+        let url = check_url("\u{feff}\u{a0}https://a.example/hooks\u{200b}\u{a0}", &Access::default()).unwrap();
+        assert_eq!(url, "https://a.example/hooks");
     }
 
     #[test]

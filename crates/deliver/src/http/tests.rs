@@ -1,4 +1,8 @@
-//! The address filter at the moment of connecting. All names come from these tests' resolver, and all addresses are loopback.
+//! The address filter at the moment of connecting, and the client as a whole. All names come from these tests'
+//! resolver, and all addresses are loopback.
+
+mod answers;
+mod tls;
 
 use std::io;
 use std::net::IpAddr;
@@ -27,6 +31,8 @@ fn resolve(name: &str) -> io::Result<Vec<IpAddr>> {
         "changing.test" => &[BAD],
         "late.test" if LATE.fetch_add(1, SeqCst) > 0 => &[GOOD],
         "mixed.test" => &["::1", BAD, "::ffff:127.0.0.3", GOOD],
+        "good.test" => &[GOOD],
+        "bad.test" => &[BAD],
         _ => return Err(io::ErrorKind::NotFound.into()),
     };
     Ok(found.iter().map(|address| address.parse().unwrap()).collect())
@@ -42,12 +48,17 @@ struct Hosts {
 
 impl Hosts {
     async fn start() -> Self {
+        Self::with(Duration::ZERO).await
+    }
+
+    /// Names are remembered for this long.
+    async fn with(valid: Duration) -> Self {
         let bad = TcpListener::bind((BAD, 0)).await.unwrap();
         let port = bad.local_addr().unwrap().port();
         let accepted = [TcpListener::bind((GOOD, port)).await.unwrap(), bad].map(serve);
         let allow_networks = vec!["127.0.0.2/31".parse().unwrap()];
         let access = Access { allow_networks, allow_http: true, timeout: Duration::from_secs(60), ..Access::default() };
-        Self { port, client: Client::new(&access, Resolver(resolve)).unwrap(), accepted }
+        Self { port, client: Client::new(&access, Resolver { resolve, valid }).unwrap(), accepted }
     }
 
     async fn failure(&self, host: &str) -> Option<Reason> {
@@ -116,4 +127,30 @@ async fn hd40_addresses_that_are_not_allowed_or_drop_packets_do_not_hide_a_good_
 async fn hd15_a_name_that_is_unknown_is_resolved_again_at_the_next_try() {
     let hosts = Hosts::start().await;
     assert_eq!([hosts.failure("late.test").await, hosts.failure("late.test").await], [Some(Reason::Dns), None]);
+}
+
+#[tokio::test]
+async fn an_address_that_is_remembered_is_checked_at_each_connection() {
+    let hosts = Hosts::with(Duration::from_secs(3600)).await;
+    for _ in 0..3 {
+        assert_eq!(hosts.failure("mixed.test").await, None);
+        assert_eq!(hosts.failure("bad.test").await, Some(Reason::AddressNotAllowed));
+    }
+    assert_eq!(hosts.accepted(), [3, 0]);
+}
+
+#[tokio::test]
+async fn a_proxy_is_not_asked_for_a_host_that_is_known_to_be_forbidden() {
+    let mut hosts = Hosts::start().await;
+    // The proxy is the operator's, so its own address needs no permission. It opens a tunnel and closes it.
+    let access = Access { proxy: Some(format!("http://{BAD}:{}", hosts.port)), ..hosts.client.access.clone() };
+    hosts.client = Client::new(&access, Resolver { resolve, valid: Duration::ZERO }).unwrap();
+    for host in [BAD, "0x7f.1", "[::1]", "bad.test", "mixed.test"] {
+        assert_eq!(hosts.failure(host).await, Some(Reason::AddressNotAllowed), "{host}");
+    }
+    assert_eq!(hosts.accepted(), [0, 0]);
+    for host in [GOOD, "good.test", "known-only-to-the-proxy.test"] {
+        assert_eq!(hosts.failure(host).await, Some(Reason::ConnectionClosed), "{host}");
+    }
+    assert_eq!(hosts.accepted(), [0, 3]);
 }

@@ -6,12 +6,14 @@ mod reading;
 mod saving;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 
 use self::crashes::Crashes;
 pub(crate) use self::crashes::Handover;
 use self::reading::{Demand, Reading};
 pub(crate) use self::saving::Changes;
 use self::saving::Saving;
+use super::backlog::{Arrival, Summary};
 use super::lanes::Stage;
 use super::outcome::{Notice, Outcome};
 use super::permits::{Permits, Ticket};
@@ -131,6 +133,17 @@ impl<B: Clone> Dispatcher<B> {
                     entry.tries.crashes = 0;
                     target.lanes.release(sequence);
                 }
+            }
+        });
+    }
+
+    /// Sends one event again. One that the target has not reached yet keeps its place, so first arrivals stay in order.
+    pub(crate) fn resend_event(&mut self, id: TargetId, summary: Arc<Summary>) {
+        let (head, sequence) = (self.reading.head, summary.sequence);
+        self.instruct(id, Instruction::Retry(sequence));
+        self.update(id, |target, _| {
+            if sequence <= target.backlog.position().map_or(head, |behind| behind.after) {
+                target.lanes.add(Arrival { summary, body: None });
             }
         });
     }

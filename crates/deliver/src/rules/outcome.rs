@@ -80,6 +80,7 @@ pub enum Reason {
     Proxy,
     AddressNotAllowed,
     UrlNotAllowed,
+    Credentials,
     Crashes,
 }
 
@@ -100,10 +101,8 @@ impl Reason {
             Self::ConnectionRefused => "nothing listens at this port of the host",
             Self::ConnectionClosed => "the endpoint closed the connection before it had answered",
             Self::Unreachable => "no connection to the host could be opened",
-            Self::InvalidResponse => "the answer is not HTTP/1.1, or its headers are too large",
-            Self::TlsCertificate => {
-                "the host's certificate has expired, has another name, or its authority is not trusted (deliver.ca)"
-            }
+            Self::InvalidResponse => "the answer is not HTTP, or its headers have no end",
+            Self::TlsCertificate => "the host's certificate is refused; the attempt's response says why",
             Self::TlsNoCommonCipher => {
                 "expected TLS 1.2 or 1.3 with a current cipher; put a proxy that terminates TLS in front of the endpoint"
             }
@@ -112,6 +111,10 @@ impl Reason {
             Self::AddressNotAllowed => "expected a public address; allow_networks in the configuration allows others",
             Self::UrlNotAllowed => {
                 "expected an https URL without user and password, on port 443, 80 or above 1023; allow_http in the configuration allows http"
+            }
+            Self::Credentials => {
+                "the URL has another origin than when its headers were set, or the master key has changed; \
+                 set the target's credentials again"
             }
             Self::Crashes => "the event was the only one in flight at three crashes of the deliverer in a row",
         }

@@ -10,9 +10,11 @@ use tracing::warn;
 use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
 
+use super::attempt_lines::AttemptLines;
 use super::sender::Sender;
-use crate::attempts::{AttemptLog, Unpublished};
+use crate::attempts::{Attempt, AttemptLog, Unpublished};
 use crate::registry::Prepared;
+use crate::store::TargetRow;
 
 /// How often the tables and the log's stream are looked at, if nothing asks for it earlier.
 const EVERY: Duration = Duration::from_secs(30);
@@ -21,7 +23,9 @@ const PUBLISH_EVERY: Duration = Duration::from_secs(1);
 
 /// Its tasks end when it is dropped.
 pub(super) struct Maintenance {
-    pub(super) attempts: Unpublished,
+    attempts: Unpublished,
+    lines: AttemptLines,
+    settings: watch::Receiver<Arc<Prepared>>,
     publish_at: Instant,
     to_log: mpsc::Sender<Unpublished>,
     wake: Arc<Notify>,
@@ -35,8 +39,18 @@ impl Maintenance {
         tasks.spawn(write_log(log, attempts));
         let copy = Arc::new(Notify::new());
         tasks.spawn(copy_failed(sender.clone(), copy.clone()));
-        tasks.spawn(maintain(sender, settings, wake.clone()));
-        Self { attempts: Unpublished::default(), publish_at: Instant::now(), to_log, wake, copy, tasks }
+        tasks.spawn(maintain(sender, settings.clone(), wake.clone()));
+        let now = Instant::now();
+        let (attempts, lines) = (Unpublished::default(), AttemptLines::new(now));
+        Self { attempts, lines, settings, publish_at: now, to_log, wake, copy, tasks }
+    }
+
+    /// Adds an attempt to both logs.
+    pub(super) fn record(&mut self, target: &TargetRow, attempt: Attempt) {
+        if attempt.reason.is_some() || self.settings.borrow().options.log_successes {
+            self.lines.write(target, &attempt);
+        }
+        self.attempts.push(target.id, attempt);
     }
 
     /// An event has failed.
@@ -50,7 +64,8 @@ impl Maintenance {
     }
 
     pub(super) fn publish_attempts(&mut self, now: Instant) {
-        if now >= self.publish_at
+        self.lines.advance(now);
+        if (now >= self.publish_at || self.attempts.is_large())
             && !self.attempts.is_empty()
             && let Ok(place) = self.to_log.try_reserve()
         {
@@ -68,12 +83,12 @@ impl Maintenance {
     }
 }
 
-async fn write_log(log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished>) {
+async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished>) {
     let (mut check_at, mut has_failed) = (Instant::now(), false);
     let mut next = Some(Unpublished::default());
     while let Some(batch) = next {
         if Instant::now() >= check_at {
-            report(log.create().await, &mut has_failed, "attempts are not logged; events are still delivered");
+            report(log.maintain().await, &mut has_failed, "attempts may not be logged; events are still delivered");
             check_at = Instant::now() + EVERY;
         }
         log.publish(batch).await;

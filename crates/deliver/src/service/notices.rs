@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use tracing::{error, info, warn};
 
+use super::observer::Observer;
 use crate::error::{EXPIRED, PAUSED, REFUSED, UNHEALTHY};
 use crate::registry::Registry;
 use crate::rules::{Notice, PauseCause, TargetId};
 
-pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry) {
+pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observer: &dyn Observer) {
     let mut expired = BTreeMap::<&str, u64>::new();
     for (id, notice) in notices {
         let Some(endpoint) = registry.get(id) else { continue };
@@ -27,6 +28,7 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry) {
                 error!(code = %PAUSED, name, host, error, hint = "waljet targets resume NAME", "a target is paused; its events wait");
             }
             Notice::DeadLetter(sequence, failure) => {
+                observer.dead_letter();
                 let (error, hint) = (failure.reason.explain(failure.status), "waljet dead-letters list --target NAME");
                 error!(code = %REFUSED, name, host, sequence, error, hint, "an event is a dead letter of a target");
             }

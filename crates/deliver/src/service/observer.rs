@@ -61,4 +61,7 @@ pub trait Observer: Send + Sync {
 
     /// Reports a request.
     fn ended(&self, request: &Ended<'_>);
+
+    /// Reports that an event has become a dead letter.
+    fn dead_letter(&self);
 }

@@ -26,7 +26,7 @@ pub(super) struct Sender {
     /// Not the connection of the saves: large payloads must not delay the renewal of the lease.
     pub(super) database: Database,
     pub(super) memory: Memory,
-    observer: Arc<dyn Observer>,
+    pub(super) observer: Arc<dyn Observer>,
     /// Why an event could last not be read, and when.
     unreadable: Mutex<Option<(State, Instant)>>,
 }

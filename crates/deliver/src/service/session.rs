@@ -173,11 +173,11 @@ impl Session {
             };
             let is_outdated = outcome != Outcome::Delivered && attempt.as_ref().is_some_and(has_moved);
             self.dispatcher.finished(&request, if is_outdated { Outcome::NotSent } else { outcome });
-            if let Some(((attempt, _), delivered)) = attempt.zip(self.dispatcher.delivered(request.target)) {
+            if let Some(((attempt, endpoint), delivered)) = attempt.zip(self.dispatcher.delivered(request.target)) {
                 if outcome == Outcome::Delivered {
                     self.recent.push(request.target, delivered, &attempt);
                 }
-                self.maintenance.attempts.push(request.target, attempt);
+                self.maintenance.record(&endpoint.row, attempt);
             }
             next = self.requests.try_join_next().and_then(Result::ok);
         }
@@ -219,7 +219,7 @@ impl Session {
         }
         deliverer.observer.state(&state);
         self.reported = (state, now + REPORT_EVERY);
-        notices::log(self.dispatcher.take_notices(), &self.registry);
+        notices::log(self.dispatcher.take_notices(), &self.registry, &*self.sender.observer);
         self.maintenance.publish_attempts(now);
         self.scanner.close_unused();
     }
@@ -246,7 +246,7 @@ impl Session {
             );
         }
         self.requests.abort_all();
-        notices::log(self.dispatcher.take_notices(), &self.registry);
+        notices::log(self.dispatcher.take_notices(), &self.registry, &*self.sender.observer);
         let saved = async {
             self.saver.settle().await;
             self.save(Next::Stop);

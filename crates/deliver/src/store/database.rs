@@ -13,6 +13,7 @@ use crate::error::TABLES;
 
 /// SQLSTATEs.
 const MISSING: [&str; 2] = ["42P01", "3F000"];
+const UNDEFINED_COLUMN: &str = "42703";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// Clones share the connection.
@@ -63,6 +64,10 @@ fn explained(fault: Fault, role: &str) -> Fault {
     if MISSING.iter().any(|state| ServerError::is_behind(&fault, state)) {
         return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
             .hint("waljet init --deliver");
+    }
+    if ServerError::is_behind(&fault, UNDEFINED_COLUMN) {
+        return Fault::new(TABLES, "the tables of webhooks have an older version, which does not offer this")
+            .hint("as their owner: waljet init --deliver");
     }
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.code != waljet_postgres::error::ROW_SECURITY {
         let grant = shell_option("--grant-to", role);

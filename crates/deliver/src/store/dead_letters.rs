@@ -140,7 +140,7 @@ impl Targets {
 }
 
 /// The history is stored as bytes, since the encoding of the database may lack characters.
-fn noted(entry: &HistoryEntry) -> String {
+pub(super) fn noted(entry: &HistoryEntry) -> String {
     format!("changed_at = now(), history = history || {}", bytes(format!("{}\n", entry.to_json()).as_bytes()))
 }
 

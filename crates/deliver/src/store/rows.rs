@@ -1,13 +1,16 @@
 //! What the owner reads: everything at its start, and then the changes.
 
+use std::sync::Arc;
+
 use serde::Deserialize;
 use waljet_fault::Fault;
 
 use super::database::{Database, json, numbers};
 use super::lease::Lease;
+use super::resends::ResentEvent;
 use crate::error::SETTINGS;
 use crate::options::{Options, TargetOptions};
-use crate::rules::{EventRecord, Instruction, Sequence, TargetId, TargetRecord, Time};
+use crate::rules::{EventRecord, Instruction, Sequence, Summary, TargetId, TargetRecord, Time};
 
 /// How many rows are read at once.
 pub(crate) const PAGE: usize = 1000;
@@ -34,6 +37,9 @@ pub struct TargetRow {
     pub configured: bool,
     /// The version of its secret.
     pub secret_version: i32,
+    /// Encrypted. Tables of an older version do not have it.
+    #[serde(default)]
+    pub(crate) credentials: Option<String>,
     pub(crate) previous_version: Option<i32>,
     pub(crate) rotated_at: Option<Time>,
     /// When it was inserted.
@@ -68,11 +74,18 @@ pub(crate) struct Change {
     pub(crate) target: TargetId,
     kind: String,
     sequence: Sequence,
+    #[serde(default)]
+    event: Option<ResentEvent>,
     /// The target as it is now; `None` if it was deleted.
     pub(crate) current: Option<TargetRow>,
 }
 
 impl Change {
+    /// Takes the event that should be sent again.
+    pub(crate) fn take_event(&mut self) -> Option<Arc<Summary>> {
+        self.event.take().map(|event| event.summary(self.sequence))
+    }
+
     pub(crate) fn instruction(&self) -> Option<Instruction> {
         match self.kind.as_str() {
             "resume" => Some(Instruction::Resume),

@@ -3,14 +3,17 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
-use waljet_postgres::ConnectOptions;
 use waljet_postgres::sql::quote_literal;
+use waljet_postgres::{ConnectOptions, ServerError};
 
 use super::database::Database;
 use super::rows::{PAGE, TARGETS, TargetRow};
 use crate::error::TARGET;
 use crate::options::Options;
 use crate::rules::{PauseCause, Reason, Time};
+
+/// The SQLSTATE for a character that the database's encoding does not have.
+const NOT_IN_ENCODING: &str = "22P05";
 
 /// A row of the view `waljet.target_status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,8 +97,24 @@ impl Targets {
 
     /// Reads one target; it is a fault if there is none.
     pub async fn named(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
-        let found = self.read(&format!("name = {}", quote_literal(name))).await?.pop();
-        found.ok_or_else(|| Fault::new(TARGET, format!("there is no target {name:?}")).hint("waljet targets list"))
+        let missing = || Fault::new(TARGET, format!("there is no target {name:?}")).hint("waljet targets list");
+        self.find(name).await?.ok_or_else(missing)
+    }
+
+    /// Reads one target, if there is one.
+    pub async fn find(&self, name: &str) -> Result<Option<(TargetRow, TargetStatus)>, Fault> {
+        // No name has such a character, and no statement can have a zero byte.
+        if name.contains(|c: char| c.is_ascii_control()) {
+            return Ok(None);
+        }
+        match self.read(&format!("name = {}", quote_literal(name))).await {
+            Err(fault) if ServerError::is_behind(&fault, NOT_IN_ENCODING) => Ok(None),
+            found => Ok(found?.pop()),
+        }
+    }
+
+    pub(crate) fn database(&self) -> &Database {
+        &self.0
     }
 
     async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
@@ -129,12 +148,6 @@ impl Targets {
             let sql = format!("UPDATE waljet.target SET secret_version = secret_version + 1 WHERE id = {id}");
             self.change("change the secret", &sql).await
         })
-    }
-
-    /// Lets a target get its events after a sequence again.
-    pub async fn resend(&self, TargetRow { id, .. }: &TargetRow, after: u64) -> Result<(), Fault> {
-        let sql = format!("INSERT INTO waljet.target_change (target, kind, sequence) VALUES ({id}, 'resend', {after})");
-        self.0.run("send the events again", &sql).await.map(drop)
     }
 
     /// Removes a target with its waiting events and dead letters.

@@ -5,16 +5,17 @@ use std::time::{Duration, Instant};
 
 use prometheus::Registry;
 use serde::Serialize;
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use waljet_config::Config;
-use waljet_deliver::{Overview, Source, State, TargetStatus, Targets};
+use waljet_deliver::{Overview, Prepared, Source, State, TargetStatus, Targets};
 use waljet_fault::{Code, Fault};
 
 use super::observer::ProcessObserver;
 use super::{metrics, source};
 use crate::process::Health;
+use crate::targets::Viewer;
 
 /// How long an answer waits for a server. Prometheus waits for 10 s.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -25,17 +26,30 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const VALID: Duration = Duration::from_secs(60);
 
 /// Shows the deliverer of this process. It has connections of its own, so the deliverer never waits for it.
+#[derive(Clone)]
 pub struct DelivererHandle {
     config: Arc<Config>,
     observer: Arc<ProcessObserver>,
     targets: Targets,
-    source: OnceCell<Source>,
+    source: Arc<OnceCell<Source>>,
+    settings: watch::Receiver<Arc<Prepared>>,
 }
 
 impl DelivererHandle {
-    pub(super) fn new(config: &Arc<Config>, observer: &Arc<ProcessObserver>) -> Self {
+    pub(super) fn new(
+        config: &Arc<Config>,
+        observer: &Arc<ProcessObserver>,
+        settings: watch::Receiver<Arc<Prepared>>,
+    ) -> Self {
         let targets = Targets::new(&config.relay.source.connect);
-        Self { config: Arc::clone(config), observer: Arc::clone(observer), targets, source: OnceCell::new() }
+        Self { config: Arc::clone(config), observer: Arc::clone(observer), targets, source: Arc::default(), settings }
+    }
+
+    /// Returns the targets that the service may manage: those of the table, or only those of one tenant.
+    pub fn targets_of_service(&self, tenant: Option<String>) -> crate::targets::Targets<'_> {
+        let viewer = Viewer::Service { tenant, prepared: self.settings.borrow().clone() };
+        let (store, source) = (self.targets.clone(), Arc::clone(&self.source));
+        crate::targets::Targets { config: &self.config, store, source, viewer }
     }
 
     pub(crate) fn health(&self) -> Health {

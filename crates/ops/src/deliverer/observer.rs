@@ -11,6 +11,9 @@ use waljet_relay::spans::{Recorder, Request};
 /// After this time without a sign of life, the process should be restarted.
 const DEAD_AFTER: Duration = Duration::from_secs(30);
 
+/// The values of the label `attempt`.
+const TRIES: [&str; 10] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10+"];
+
 pub(crate) struct ProcessObserver {
     pub(crate) registry: Registry,
     /// `None` while it starts.
@@ -19,6 +22,9 @@ pub(crate) struct ProcessObserver {
     pub(super) active: IntGauge,
     requests: IntCounterVec,
     delivered: IntCounter,
+    /// By the number of the try: the delivered ones, and the failed ones.
+    attempts: [[IntCounter; 2]; TRIES.len()],
+    dead_letters: IntCounter,
     seconds: Histogram,
     traces: Option<Arc<Recorder>>,
 }
@@ -36,6 +42,13 @@ impl ProcessObserver {
         let seconds = HistogramOpts::new("waljet_deliver_request_seconds", "How long requests have taken.");
         let seconds =
             Histogram::with_opts(seconds.buckets(vec![0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0]))?;
+        let attempts =
+            Opts::new("waljet_deliver_attempts_total", "Requests of this process, by the number of the try.");
+        let attempts = IntCounterVec::new(attempts, &["attempt", "outcome"])?;
+        let dead_letters =
+            IntCounter::new("waljet_deliver_dead_letters_total", "Events that became dead letters in this process.")?;
+        registry.register(Box::new(attempts.clone()))?;
+        registry.register(Box::new(dead_letters.clone()))?;
         registry.register(Box::new(active.clone()))?;
         registry.register(Box::new(requests.clone()))?;
         registry.register(Box::new(seconds.clone()))?;
@@ -46,6 +59,8 @@ impl ProcessObserver {
             active,
             delivered: requests.with_label_values(&["delivered"]),
             requests,
+            attempts: TRIES.map(|tried| ["delivered", "failed"].map(|end| attempts.with_label_values(&[tried, end]))),
+            dead_letters,
             seconds,
             traces,
         })
@@ -78,15 +93,18 @@ impl Observer for ProcessObserver {
         self.traces.as_ref()?.begin_request(traceparent)
     }
 
+    fn dead_letter(&self) {
+        self.dead_letters.inc();
+    }
+
     fn ended(&self, request: &Ended<'_>) {
         self.seconds.observe(request.attempt.latency_ms / 1000.0);
         match request.attempt.reason {
             None => self.delivered.inc(),
-            Some(reason) => {
-                self.requests.with_label_values(&[reason.to_string()]).inc();
-                tracing::debug!(name = request.target.name, %reason, status = request.attempt.status, "a request has failed");
-            }
+            Some(reason) => self.requests.with_label_values(&[reason.to_string()]).inc(),
         }
+        let of_try = &self.attempts[(request.attempt.attempt as usize).clamp(1, TRIES.len()) - 1];
+        of_try[usize::from(request.attempt.reason.is_some())].inc();
         if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {
             let Ended { target, attempt, .. } = request;
             traces.end_request(Request {

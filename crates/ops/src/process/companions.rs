@@ -127,6 +127,10 @@ impl Companions {
 }
 
 impl CompanionHandles {
+    pub(super) fn deliverer(&self) -> Option<&DelivererHandle> {
+        self.deliverer.as_ref().map(|(deliverer, _)| deliverer)
+    }
+
     pub(super) fn status(&self) -> CompanionsStatus {
         let part = |name, health: Health, ending: &Ending| {
             let Health { not_ready: reason, code, standby, .. } = health;

@@ -157,10 +157,9 @@ pub fn deliverer_grants() -> Vec<Grant> {
     let mut all = Grants::default();
     all.add(Object::Database, &["CONNECT"]);
     all.table(own("target"), &["SELECT", "DELETE"]);
-    for (column, privilege) in
-        [("name", "INSERT"), ("configured", "INSERT"), ("paused", "UPDATE"), ("secret_version", "UPDATE")]
-    {
-        all.add(Object::Column(own("target"), column.to_owned()), &[privilege]);
+    let columns = [("INSERT", &["name", "configured"][..]), ("UPDATE", &["paused", "secret_version", "credentials"])];
+    for (privilege, names) in columns {
+        names.iter().for_each(|name| all.add(Object::Column(own("target"), (*name).to_owned()), &[privilege]));
     }
     for table in ["delivery", "target_state", "target_event", "target_recent", "target_change"] {
         all.table(own(table), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
@@ -210,7 +209,10 @@ impl Grant {
             }
             Object::Table(table) => format!("has_table_privilege({role}, {}, '{privilege}')", table.oid()),
             Object::Column(table, column) => {
-                format!("has_column_privilege({role}, {}, {}, '{privilege}')", table.oid(), quote_literal(column))
+                // By its number: a column that an upgrade will add is not known yet.
+                let (table, name) = (table.oid(), quote_literal(column));
+                let number = format!("(SELECT attnum FROM pg_attribute WHERE attrelid = {table} AND attname = {name})");
+                format!("has_column_privilege({role}, {table}, {number}, '{privilege}')")
             }
             Object::Sequence(name) => format!("has_sequence_privilege({role}, {}, '{privilege}')", name.oid()),
             Object::Sequences(_) => "NULL::boolean".to_owned(),

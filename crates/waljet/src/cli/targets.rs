@@ -1,12 +1,18 @@
 //! `waljet targets`: the endpoints of webhooks.
 
-use clap::{Args, Subcommand};
-use waljet_deliver::{Attempt, PauseCause, Time};
-use waljet_event::Timestamp;
-use waljet_job::{Exit, Failure};
-use waljet_ops::targets::{self, Pause, Removal, Resend, Target, TargetDetails};
+use std::path::{Path, PathBuf};
 
-use super::{Global, effect, time, wait};
+use clap::{ArgGroup, Args, Subcommand};
+use waljet_deliver::{Attempt, Cursor, PauseCause, Time};
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_job::{Exit, Failure};
+use waljet_ops::targets::{
+    self, AttemptQuery, AttemptReport, CREDENTIALS, NewCredentials, Pause, Removal, Resend, Target, TargetDetails,
+    TargetState,
+};
+
+use super::{Global, caller, effect, time, wait};
 use crate::render::{lines, plain_text, print, table_of, word};
 
 /// Lists targets, unless a command follows.
@@ -45,13 +51,42 @@ enum Command {
     Pause(Named),
     /// End a pause, or try an unhealthy target now
     Resume(Named),
+    /// List the last attempts of a target, the newest one first
+    Attempts {
+        #[command(flatten)]
+        target: Named,
+        /// Only those of the event with this id
+        #[arg(long, value_name = "ID")]
+        event: Option<String>,
+        /// Print at most this many
+        #[arg(long, value_name = "N", default_value_t = 50)]
+        limit: usize,
+        /// Continue after an earlier page
+        #[arg(long)]
+        cursor: Option<Cursor>,
+    },
+    /// Store a customer's own secret or headers, encrypted: {"secret": "whsec_…", "headers": {"NAME": "VALUE"}}
+    Credentials {
+        #[command(flatten)]
+        target: Named,
+        /// Read the JSON from this file, instead of standard input
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+    },
     /// Send a target's events again, in order and with the same ids
+    #[command(group = ArgGroup::new("which").required(true))]
     Resend {
         #[command(flatten)]
         target: Named,
         /// Those that the stream has stored since this time: RFC 3339, or how long ago, such as 24h
-        #[arg(long, value_name = "TIME", value_parser = time)]
-        since: Timestamp,
+        #[arg(long, value_name = "TIME", value_parser = time, group = "which")]
+        since: Option<Timestamp>,
+        /// The event with this id, in any state
+        #[arg(long, value_name = "ID", group = "which")]
+        event: Option<String>,
+        /// All its dead letters
+        #[arg(long, group = "which")]
+        dead: bool,
         /// Not needed, since receivers ignore ids that they know; accepted as for the other commands that repeat events
         #[arg(long = "yes", hide = true)]
         _yes: bool,
@@ -87,9 +122,37 @@ pub(crate) fn run(global: &Global, args: &Targets) -> Result<Exit, Failure> {
         Command::Test(target) => print(wait(targets.test(&target.name))?, json, attempt),
         Command::Pause(target) => print(wait(targets.pause(&target.name))?, json, pause),
         Command::Resume(target) => print(wait(targets.resume(&target.name))?, json, pause),
-        Command::Resend { target, since, .. } => print(wait(targets.resend(&target.name, *since))?, json, resend),
+        Command::Attempts { target, event, limit, cursor } => {
+            let query = AttemptQuery { event: event.clone(), limit: *limit, cursor: *cursor };
+            print(wait(targets.attempts(&target.name, query))?, json, |page| attempt_table(&page.attempts))
+        }
+        Command::Credentials { target, from } => {
+            let new = read_credentials(from.as_deref()).map_err(|fault| Failure::usage([fault]))?;
+            print(wait(targets.set_credentials(&target.name, &new))?, json, credentials)
+        }
+        Command::Resend { target, since: Some(since), .. } => {
+            print(wait(targets.resend(&target.name, *since))?, json, resend)
+        }
+        Command::Resend { target, event: Some(id), .. } => {
+            print(wait(targets.resend_event(&target.name, id, caller()))?, json, |of| {
+                format!("{} gets event {} again\n", plain_text(&of.name), plain_text(&of.event_id))
+            })
+        }
+        Command::Resend { target, .. } => print(wait(targets.resend_dead(&target.name, caller()))?, json, |of| {
+            format!("{} gets its {} dead letters again\n", plain_text(&of.name), of.dead_letters)
+        }),
         Command::Remove { target, yes } => print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal),
     }
+}
+
+/// Never from arguments, which other users of the machine can see.
+fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
+    let json = match file {
+        Some(file) => waljet_tls::read_bytes(file),
+        None => waljet_tls::read_limited(std::io::stdin(), waljet_tls::MAX_FILE_BYTES),
+    };
+    let unread = |error| Fault::new(CREDENTIALS, "could not read the credentials").cause(error);
+    NewCredentials::from_json(waljet_tls::without_mark(&json.map_err(unread)?).map_err(unread)?)
 }
 
 /// How many characters of a response fit in a table.
@@ -134,20 +197,32 @@ fn details(TargetDetails { target, attempts }: &TargetDetails) -> String {
     if attempts.is_empty() {
         return text;
     }
-    let attempts =
-        table_of(["time", "event", "type", "try", "status", "latency", "reason", "response"], attempts, |of| {
-            [
-                seconds(Some(of.at)),
-                of.event_id.to_string(),
-                of.event_type.to_string(),
-                of.attempt.to_string(),
-                word(&of.status),
-                format!("{:.0} ms", of.latency_ms),
-                word(&of.reason),
-                of.response.iter().flat_map(|text| text.trim().chars().take(RESPONSE_IN_TABLE)).collect(),
-            ]
-        });
-    format!("{text}\n{attempts}")
+    let attempts: Vec<_> = attempts.iter().cloned().map(Into::into).collect();
+    format!("{text}\n{}", attempt_table(&attempts))
+}
+
+fn attempt_table(attempts: &[AttemptReport]) -> String {
+    table_of(["time", "event", "type", "try", "status", "latency", "reason", "response"], attempts, |of| {
+        [
+            seconds(Some(of.at)),
+            of.event_id.to_string(),
+            of.event_type.to_string(),
+            of.attempt.to_string(),
+            word(&of.status),
+            format!("{:.0} ms", of.latency_seconds * 1000.0),
+            word(&of.reason),
+            of.response.iter().flat_map(|text| text.trim().chars().take(RESPONSE_IN_TABLE)).collect(),
+        ]
+    })
+}
+
+fn credentials(TargetState { target, credentials }: &TargetState) -> String {
+    let origin = if credentials.imported_secret { "imported" } else { "derived" };
+    lines([
+        ("target", target.status.name.clone()),
+        ("secret", format!("{origin}, version {}", target.secret_version)),
+        ("headers", word(&Some(credentials.headers.join(", ")).filter(|names| !names.is_empty()))),
+    ])
 }
 
 fn state(target: &Target) -> &str {

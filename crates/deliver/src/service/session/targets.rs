@@ -46,12 +46,13 @@ impl Session {
         self.dispatcher.set_target(id, self.registry.set(row), start_after);
     }
 
-    pub(super) fn apply(&mut self, change: Change) {
+    pub(super) fn apply(&mut self, mut change: Change) {
+        let event = change.take_event();
         let (id, instruction) = (change.target, change.instruction());
         self.applied.push(change.number);
         let Some(row) = change.current else {
             self.dispatcher.remove_target(id);
-            notices::log(self.dispatcher.take_notices(), &self.registry);
+            notices::log(self.dispatcher.take_notices(), &self.registry, &*self.sender.observer);
             self.registry.remove(id);
             self.recent.forget(id);
             // If it is a target of the configuration, it gets a new row.
@@ -60,6 +61,9 @@ impl Session {
         self.set_target(row);
         if let Some(instruction) = instruction {
             self.dispatcher.instruct(id, instruction);
+        }
+        if let Some(event) = event {
+            self.dispatcher.resend_event(id, event);
         }
     }
 

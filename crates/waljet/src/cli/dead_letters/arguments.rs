@@ -163,8 +163,7 @@ pub(super) struct Which {
 
 impl Who {
     pub(super) fn caller(&self, reason: Option<&String>) -> Caller {
-        let user = || ["USER", "LOGNAME", "USERNAME"].iter().find_map(|name| std::env::var(name).ok());
-        Caller { name: self.by.clone().or_else(user).unwrap_or_else(|| "somebody".to_owned()), reason: reason.cloned() }
+        Caller { name: self.by.clone().unwrap_or_else(|| crate::cli::caller().name), reason: reason.cloned() }
     }
 }
 

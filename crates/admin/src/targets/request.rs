@@ -1,0 +1,189 @@
+//! Reads a request about a target. Whatever is not understood is refused: a misspelt `tenant` must not be ignored.
+
+use std::collections::BTreeMap;
+
+use axum::body::{Bytes, to_bytes};
+use axum::extract::Request;
+use axum::http::{Method, StatusCode};
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+use waljet_event::Timestamp;
+use waljet_job::units::parse_time;
+use waljet_ops::targets::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
+
+use crate::guard::Refused;
+
+/// The largest body: credentials of 8 KiB, escaped.
+const MAX_BODY: usize = 32 << 10;
+const DEFAULT_LIMIT: usize = 50;
+/// What may follow the name in a path, and its method.
+const ROUTES: [(&str, Method); 6] = [
+    ("", Method::GET),
+    ("secret", Method::GET),
+    ("credentials", Method::PUT),
+    ("test", Method::POST),
+    ("attempts", Method::GET),
+    ("resend", Method::POST),
+];
+
+#[derive(Debug)]
+pub(super) struct TargetRequest {
+    pub(super) name: String,
+    /// Only a target of this tenant is found.
+    pub(super) tenant: Option<String>,
+    pub(super) verb: Verb,
+}
+
+#[derive(Debug)]
+pub(super) enum Verb {
+    State,
+    Secret,
+    Credentials(NewCredentials),
+    Test,
+    Attempts(AttemptQuery),
+    ResendEvent(String),
+    ResendSince(Timestamp),
+    ResendDead,
+}
+
+impl Verb {
+    /// Returns its name for the log, if it changes something.
+    pub(super) fn change(&self) -> Option<&'static str> {
+        match self {
+            Self::State | Self::Secret | Self::Test | Self::Attempts(_) => None,
+            Self::Credentials(_) => Some("credentials"),
+            Self::ResendEvent(_) | Self::ResendSince(_) | Self::ResendDead => Some("resend"),
+        }
+    }
+}
+
+impl TargetRequest {
+    pub(super) async fn read(request: Request) -> Result<Self, Refused> {
+        let path = request.uri().path().strip_prefix("/targets/").unwrap_or_default();
+        let (name, route) = path.split_once('/').unwrap_or((path, ""));
+        let Some((route, method)) = ROUTES.into_iter().find(|(known, _)| *known == route) else {
+            let refused = Refused::request(StatusCode::NOT_FOUND, "there is no such route");
+            return Err(refused.hint("/openapi.json lists the routes; write a slash in a name as %2F"));
+        };
+        if request.method() != method {
+            return Err(Refused::request(StatusCode::METHOD_NOT_ALLOWED, format!("expected the method {method}")));
+        }
+        let (name, mut parameters) = (decoded(name)?, parameters(request.uri().query().unwrap_or_default())?);
+        let verb = match route {
+            "secret" => Verb::Secret,
+            "credentials" => match NewCredentials::from_json(&body(request).await?) {
+                Ok(new) => Verb::Credentials(new),
+                Err(fault) => return Err(Refused { status: StatusCode::BAD_REQUEST, fault }),
+            },
+            "test" => Verb::Test,
+            "attempts" => Verb::Attempts(attempt_query(&mut parameters)?),
+            "resend" => resend(&body(request).await?)?,
+            _ => Verb::State,
+        };
+        let tenant = parameters.remove("tenant");
+        match parameters.into_keys().next() {
+            Some(unknown) => Err(invalid(format!("this route has no parameter {unknown:?}"))),
+            None => Ok(Self { name, tenant, verb }),
+        }
+    }
+}
+
+fn parameters(query: &str) -> Result<BTreeMap<String, String>, Refused> {
+    let mut parameters = BTreeMap::new();
+    for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        if parameters.insert(decoded(name)?, decoded(value)?).is_some() {
+            return Err(invalid(format!("expected the parameter {name:?} once")));
+        }
+    }
+    Ok(parameters)
+}
+
+fn decoded(text: &str) -> Result<String, Refused> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map(Into::into).map_err(|_| invalid("expected percent-encoded UTF-8 in the URL"))
+}
+
+fn attempt_query(parameters: &mut BTreeMap<String, String>) -> Result<AttemptQuery, Refused> {
+    let limit = parameters.remove("limit").map_or(Some(DEFAULT_LIMIT), |limit| limit.parse().ok());
+    let limit = limit.filter(|limit| *limit > 0).ok_or_else(|| invalid("expected a limit of at least 1"))?;
+    let cursor = parameters.remove("cursor").map(|cursor| cursor.parse()).transpose().map_err(invalid)?;
+    Ok(AttemptQuery { event: parameters.remove("event"), limit: limit.min(KEPT_ATTEMPTS), cursor })
+}
+
+fn resend(body: &[u8]) -> Result<Verb, Refused> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    enum Which {
+        Event(String),
+        Since(String),
+        Dead(bool),
+    }
+    match serde_json::from_slice(body) {
+        Ok(Which::Event(id)) => Ok(Verb::ResendEvent(id)),
+        Ok(Which::Since(time)) => parse_time(&time).map(Verb::ResendSince).map_err(invalid),
+        Ok(Which::Dead(true)) => Ok(Verb::ResendDead),
+        _ => Err(invalid(r#"expected one of {"event": "ID"}, {"since": "TIME"} and {"dead": true}"#)),
+    }
+}
+
+async fn body(request: Request) -> Result<Bytes, Refused> {
+    let too_large = format!("expected a body of {MAX_BODY} bytes at most");
+    let body = to_bytes(request.into_body(), MAX_BODY).await;
+    body.map_err(|_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, too_large))
+}
+
+fn invalid(what: impl Into<String>) -> Refused {
+    Refused::request(StatusCode::BAD_REQUEST, what)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    async fn read(line: &str, body: &str) -> Result<TargetRequest, u16> {
+        let (method, uri) = line.split_once(' ').unwrap();
+        let request = Request::builder().method(method).uri(uri).body(body.to_owned().into()).unwrap();
+        TargetRequest::read(request).await.map_err(|refused| refused.status.as_u16())
+    }
+
+    #[tokio::test]
+    async fn any_name_and_any_tenant_can_be_written() {
+        let request = read("GET /targets/a%2Fb+%C3%A9/secret?tenant=x%26y+z", "").await.unwrap();
+        assert_eq!((&*request.name, request.tenant.as_deref()), ("a/b+\u{e9}", Some("x&y z")));
+        assert_eq!(read("GET /targets/a?tenant=", "").await.unwrap().tenant.as_deref(), Some(""));
+    }
+
+    #[tokio::test]
+    async fn what_is_not_understood_is_refused() {
+        for (line, body, status) in [
+            ("GET /targets/a?tenant_id=t", "", 400),
+            ("GET /targets/a?tenant=t&tenant=u", "", 400),
+            ("GET /targets/a?tenant=%FF", "", 400),
+            ("GET /targets/a/attempts?limit=0", "", 400),
+            ("GET /targets/a/attempts?cursor=x", "", 400),
+            ("GET /targets/a/b/secret", "", 404),
+            ("GET /targets/a/test", "", 405),
+            ("POST /targets/a/resend", "{}", 400),
+            ("POST /targets/a/resend", r#"{"dead": false}"#, 400),
+            ("POST /targets/a/resend", r#"{"dead": true, "event": "1"}"#, 400),
+            ("POST /targets/a/resend", r#"{"since": "yesterday"}"#, 400),
+            ("PUT /targets/a/credentials", &" ".repeat(MAX_BODY + 1), 413),
+        ] {
+            assert_eq!(read(line, body).await.err(), Some(status), "{line}");
+        }
+    }
+
+    #[test]
+    fn the_description_has_exactly_these_routes() {
+        let description: Value = serde_json::from_str(crate::targets::OPENAPI).unwrap();
+        assert_eq!(description["paths"].as_object().unwrap().len(), ROUTES.len());
+        for (route, method) in ROUTES {
+            let path = &description["paths"][format!("/targets/{{name}}/{route}").trim_end_matches('/')];
+            assert!(path[method.as_str().to_lowercase()]["responses"]["200"].is_object(), "{route}");
+        }
+    }
+}

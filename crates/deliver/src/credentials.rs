@@ -1,0 +1,279 @@
+//! What a customer gives us: headers for its endpoint, and a secret that it already has from another sender.
+//!
+//! They are stored in the target's row, encrypted with the master key and bound to its id. So whoever can write the
+//! table can neither read them nor give them to another target.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
+use url::Url;
+use waljet_fault::Fault;
+
+use crate::error::CREDENTIALS;
+use crate::http::{check_header, without_blanks};
+use crate::signing::{MasterKey, Signature, Signer};
+use crate::store::TargetRow;
+
+/// The most headers, and the most bytes of their names and values together.
+const HEADERS: usize = 16;
+const HEADER_BYTES: usize = 8 << 10;
+/// The bytes of a secret. Standard Webhooks says 24 to 64, and some senders differ.
+const SECRET_BYTES: std::ops::RangeInclusive<usize> = 16..=128;
+/// The operator may set these for an endpoint of its own. A customer could reach another site of the same server with
+/// them, or change what a request means.
+const OPERATORS_HEADERS: [&str; 7] =
+    ["host", "content-type", "idempotency-key", "keep-alive", "proxy-authorization", "te", "trailer"];
+
+/// A change of a target's credentials. What is missing stays as it is.
+#[derive(Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewCredentials {
+    secret: Option<String>,
+    /// They replace all earlier ones.
+    headers: Option<BTreeMap<String, String>>,
+}
+
+impl fmt::Debug for NewCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NewCredentials").finish_non_exhaustive()
+    }
+}
+
+impl NewCredentials {
+    /// Reads JSON.
+    ///
+    /// # Errors
+    ///
+    /// It has another form. The message does not repeat it.
+    pub fn from_json(json: &[u8]) -> Result<Self, Fault> {
+        let is_object = json.trim_ascii_start().starts_with(b"{");
+        serde_json::from_slice(json).ok().filter(|_| is_object).ok_or_else(|| {
+            Fault::new(CREDENTIALS, "expected a JSON object with the text \"secret\", the object \"headers\", or both")
+                .hint(r#"for example: {"secret": "whsec_…", "headers": {"Authorization": "Bearer …"}}"#)
+        })
+    }
+}
+
+/// What may be shown of a target's credentials.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct CredentialStatus {
+    /// Whether the current secret is the customer's own.
+    pub imported_secret: bool,
+    /// The names of its headers.
+    pub headers: Vec<String>,
+    /// Whether its events wait for new credentials.
+    pub outdated: bool,
+}
+
+/// The new values of a target's row.
+#[derive(Debug)]
+pub(crate) struct SealedCredentials {
+    /// `None` if there are none.
+    pub(crate) text: Option<String>,
+    pub(crate) secret_version: i32,
+}
+
+/// The content of the column `credentials`. Later versions have to read it.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Credentials {
+    /// Imported secrets by the `secret_version` that they stand for. So a rotation replaces them like any other.
+    secrets: BTreeMap<i32, Vec<u8>>,
+    headers: BTreeMap<String, String>,
+    /// The only origin that gets the headers.
+    origin: Option<String>,
+}
+
+impl Credentials {
+    /// Decrypts those of a row. `None` if they belong to another target or master key.
+    pub(crate) fn of(row: &TargetRow, key: &MasterKey) -> Option<Self> {
+        let Some(sealed) = row.credentials.as_deref().filter(|_| !row.configured) else { return Some(Self::default()) };
+        serde_json::from_slice(&key.open(row.id, sealed)?).ok()
+    }
+
+    /// Returns the headers, unless the URL has another origin now.
+    pub(crate) fn headers_for(&self, row: &TargetRow) -> Option<HeaderMap> {
+        if !self.headers.is_empty() && self.origin != origin(row) {
+            return None;
+        }
+        self.headers.iter().map(|(name, value)| header(name, value).ok()).collect()
+    }
+
+    fn imported(&self, row: &TargetRow, version: i32) -> Option<&[u8]> {
+        self.secrets.get(&version).filter(|_| row.options.signature == Signature::Hmac).map(Vec::as_slice)
+    }
+
+    pub(crate) fn signer(&self, row: &TargetRow, key: &MasterKey, version: i32) -> Signer {
+        match self.imported(row, version) {
+            Some(secret) => Signer::new(Signature::Hmac, secret),
+            None => key.signer(row.options.signature, &row.name, version),
+        }
+    }
+
+    /// Returns the current secret, if it is the customer's own.
+    pub(crate) fn imported_secret(&self, row: &TargetRow) -> Option<String> {
+        Some(format!("whsec_{}", BASE64_STANDARD.encode(self.imported(row, row.secret_version)?)))
+    }
+
+    /// Returns what the receiver needs to verify requests.
+    pub(crate) fn for_receiver(&self, row: &TargetRow, key: &MasterKey) -> String {
+        let derived = || key.for_receiver(row.options.signature, &row.name, row.secret_version);
+        self.imported_secret(row).unwrap_or_else(derived)
+    }
+
+    pub(crate) fn status(&self, row: &TargetRow) -> CredentialStatus {
+        CredentialStatus {
+            imported_secret: self.imported(row, row.secret_version).is_some(),
+            headers: self.headers.keys().cloned().collect(),
+            outdated: self.headers_for(row).is_none(),
+        }
+    }
+
+    /// Applies a change. A secret is imported as the next version, so that the one before it signs for 24 more hours.
+    pub(crate) fn changed(
+        mut self,
+        row: &TargetRow,
+        key: &MasterKey,
+        new: &NewCredentials,
+    ) -> Result<SealedCredentials, Fault> {
+        let refused = |expected| Fault::new(CREDENTIALS, format!("credentials of target {:?}: {expected}", row.name));
+        if row.configured {
+            return Err(refused("expected a target of waljet.target").hint("set its headers in [[targets]]"));
+        }
+        let mut secret_version = row.secret_version;
+        if let Some(text) = &new.secret {
+            let secret = secret(text, row.options.signature).map_err(refused)?;
+            // A request that is repeated must not end the time of the previous secret.
+            if self.secrets.get(&secret_version) != Some(&secret) {
+                secret_version = secret_version.wrapping_add(1);
+                self.secrets.retain(|version, _| *version == row.secret_version);
+                self.secrets.insert(secret_version, secret);
+            }
+        }
+        if let Some(headers) = &new.headers {
+            check_headers(headers).map_err(refused)?;
+            (self.headers, self.origin) = (headers.clone(), origin(row));
+        }
+        let is_empty = self.secrets.is_empty() && self.headers.is_empty();
+        let json = serde_json::to_vec(&self).expect("it has only numbers and texts");
+        Ok(SealedCredentials { text: (!is_empty).then(|| key.seal(row.id, json)).transpose()?, secret_version })
+    }
+}
+
+fn origin(row: &TargetRow) -> Option<String> {
+    Some(Url::parse(without_blanks(row.options.url.as_deref()?)).ok()?.origin().ascii_serialization())
+}
+
+fn secret(text: &str, signature: Signature) -> Result<Vec<u8>, &'static str> {
+    if signature != Signature::Hmac {
+        return Err("expected signature = 'hmac' in its row, since a secret is imported");
+    }
+    let text = without_blanks(text);
+    let bytes = BASE64_STANDARD_NO_PAD.decode(text.strip_prefix("whsec_").unwrap_or(text).trim_end_matches('='));
+    let secret = bytes.ok().filter(|bytes| SECRET_BYTES.contains(&bytes.len()));
+    secret.ok_or("expected a secret of whsec_ and 16 to 128 bytes in base64")
+}
+
+fn check_headers(headers: &BTreeMap<String, String>) -> Result<(), &'static str> {
+    let bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if headers.len() > HEADERS || bytes > HEADER_BYTES {
+        return Err("expected at most 16 headers with 8 KiB together");
+    }
+    let parsed: HeaderMap = headers.iter().map(|(name, value)| header(name, value)).collect::<Result<_, _>>()?;
+    if parsed.keys_len() == headers.len() { Ok(()) } else { Err("expected each header once") }
+}
+
+fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
+    let name = check_header(name)?;
+    if OPERATORS_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("waljet-") {
+        return Err("expected a header that waljet does not manage itself");
+    }
+    let value = Some(without_blanks(value)).filter(|value| !value.is_empty() && value.is_ascii());
+    let value = value.and_then(|value| HeaderValue::from_str(value).ok());
+    let mut value = value.ok_or("expected one line of ASCII as the value of a header")?;
+    value.set_sensitive(true);
+    Ok((name, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const FIRST: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+    const SECOND: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
+
+    fn key() -> MasterKey {
+        MasterKey::new(&[1; 32])
+    }
+
+    fn row() -> TargetRow {
+        let row = json!({
+            "id": 7, "name": "acme", "url": "https://a.example/one", "events": ["*"], "order": "none", "concurrency": 1,
+            "body": "raw", "signature": "hmac", "paused": false, "configured": false, "secret_version": 1,
+            "created_at": "2026-01-01T00:00:00Z", "created_lsn": 0, "start_after": 0,
+        });
+        serde_json::from_value(row).unwrap()
+    }
+
+    fn put(row: &mut TargetRow, new: &Value) -> Result<(), Fault> {
+        let new = NewCredentials::from_json(new.to_string().as_bytes())?;
+        let sealed = Credentials::of(row, &key()).unwrap().changed(row, &key(), &new)?;
+        (row.credentials, row.secret_version) = (sealed.text, sealed.secret_version);
+        Ok(())
+    }
+
+    #[test]
+    fn hd42_headers_go_only_to_their_target_and_origin() {
+        let mut row = row();
+        put(&mut row, &json!({ "headers": { "Authorization": " Bearer hunter2\n" } })).unwrap();
+        put(&mut row, &json!({ "secret": FIRST })).unwrap();
+        let at = |url: &str| {
+            let mut row = row.clone();
+            row.options.url = Some(url.to_owned());
+            Credentials::of(&row, &key()).unwrap().headers_for(&row)
+        };
+        assert_eq!(at("https://A.example:443/two").unwrap()["authorization"], "Bearer hunter2");
+        for other in ["https://b.example/one", "https://a.example:8443/one", "http://a.example/one", "nonsense"] {
+            assert_eq!(at(other), None, "{other}");
+        }
+        assert!(Credentials::of(&TargetRow { id: 8, ..row.clone() }, &key()).is_none());
+        assert!(Credentials::of(&row, &MasterKey::new(&[2; 32])).is_none());
+    }
+
+    #[test]
+    fn an_imported_secret_is_a_version_like_any_other() {
+        let mut row = row();
+        for secret in [FIRST, SECOND, SECOND] {
+            put(&mut row, &json!({ "secret": secret })).unwrap();
+        }
+        let credentials = Credentials::of(&row, &key()).unwrap();
+        let of = |secret_version| credentials.for_receiver(&TargetRow { secret_version, ..row.clone() }, &key());
+        assert_eq!((row.secret_version, [of(2), of(3)]), (3, [FIRST, SECOND].map(str::to_owned)));
+        assert_eq!(of(4), key().for_receiver(Signature::Hmac, "acme", 4));
+    }
+
+    #[test]
+    fn what_is_refused_is_not_repeated() {
+        for wrong in [
+            json!("hunter2"),
+            json!([FIRST, {}]),
+            json!({ "hunter2": 1 }),
+            json!({ "secret": "whsec_hunter2" }),
+            json!({ "headers": "hunter2" }),
+            json!({ "headers": { "Bearer hunter2": "x" } }),
+            json!({ "headers": { "X-Key": "hunter2\r\nHost: b.example" } }),
+            json!({ "headers": { "X-Key": "hunter2".repeat(2000) } }),
+            json!({ "headers": { "X-Key": "hunter2", "x-key": "hunter2" } }),
+            json!({ "headers": { "Host": "hunter2" } }),
+            json!({ "headers": { "Webhook-Signature": "hunter2" } }),
+            json!({ "headers": { "Waljet-Tenant-Id": "hunter2" } }),
+        ] {
+            let fault = put(&mut row(), &wrong).unwrap_err();
+            assert!(fault.code == CREDENTIALS && !format!("{fault:?}").contains("hunter2"), "{wrong}");
+        }
+    }
+}

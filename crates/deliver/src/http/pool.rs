@@ -1,0 +1,83 @@
+//! Idle connections. They have no task and no buffer of ours, so thousands of them are cheap.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use http::uri::{Authority, Scheme};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep};
+
+use super::connection::Connection;
+
+/// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
+pub(super) const IDLE: Duration = Duration::from_secs(4);
+/// How often old connections are closed.
+const SWEEP: Duration = Duration::from_millis(500);
+/// The idle connections of all pools. Beyond them, a new one is closed, not an old one: if more hosts take turns than
+/// there are places, the oldest connection is the one that is needed next.
+static PLACES: Semaphore = Semaphore::const_new(2048);
+
+/// Scheme, host and port.
+pub(super) type Origin = (Scheme, Authority);
+
+#[derive(Debug)]
+struct Idle {
+    connection: Connection,
+    until: Instant,
+    _place: SemaphorePermit<'static>,
+}
+
+#[derive(Debug, Default)]
+struct Connections {
+    by_origin: HashMap<Origin, Vec<Idle>>,
+    has_sweeper: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Pool(Arc<Mutex<Connections>>);
+
+impl Pool {
+    /// Takes the connection that was used last, so that those which are not needed grow old.
+    pub(super) fn take(&self, origin: &Origin) -> Option<Connection> {
+        let now = Instant::now();
+        loop {
+            let Idle { mut connection, until, .. } = lock(&self.0).by_origin.get_mut(origin)?.pop()?;
+            if now < until && connection.is_idle() {
+                return Some(connection);
+            }
+        }
+    }
+
+    /// Keeps a connection for a time, if there is a place.
+    pub(super) fn put(&self, origin: Origin, connection: Connection, time: Duration) {
+        let Ok(place) = PLACES.try_acquire() else { return };
+        let mut connections = lock(&self.0);
+        let idle = Idle { connection, until: Instant::now() + time, _place: place };
+        connections.by_origin.entry(origin).or_default().push(idle);
+        if !std::mem::replace(&mut connections.has_sweeper, true) {
+            tokio::spawn(sweep(Arc::downgrade(&self.0)));
+        }
+    }
+}
+
+/// Ends when the pool is empty or gone.
+async fn sweep(pool: Weak<Mutex<Connections>>) {
+    loop {
+        sleep(SWEEP).await;
+        let Some(pool) = pool.upgrade() else { return };
+        let (mut connections, now) = (lock(&pool), Instant::now());
+        connections.by_origin.retain(|_, idle| {
+            idle.retain(|idle| now < idle.until);
+            !idle.is_empty()
+        });
+        if connections.by_origin.is_empty() {
+            *connections = Connections::default();
+            return;
+        }
+    }
+}
+
+fn lock(connections: &Mutex<Connections>) -> MutexGuard<'_, Connections> {
+    connections.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,148 @@
+//! Answers that are untidy, slow, early or endless.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::http::wire::{Head, read_body};
+use crate::http::{Answer, Client, Resolver};
+use crate::mask::READ_OF_ANSWER;
+use crate::options::Access;
+use crate::rules::Reason;
+
+/// Returns status and body, and whether the connection can be used again.
+async fn parse(mut bytes: &[u8]) -> Option<(u16, String, bool)> {
+    let (head, mut body) = (Head::read(&mut bytes).await.ok()?, Vec::new());
+    let is_whole = read_body(&mut bytes, head.framing, &mut body).await.is_ok() && bytes.is_empty();
+    assert!(body.len() <= READ_OF_ANSWER);
+    Some((head.status, String::from_utf8_lossy(&body).into(), is_whole && !head.keep_alive.is_zero()))
+}
+
+#[tokio::test]
+async fn untidy_headers_change_neither_status_nor_body() {
+    let cookies = "Set-Cookie: a=1\r\n".repeat(500);
+    let long = format!("Content-Security-Policy: {}\r\n", "x".repeat(100_000));
+    for untidy in [
+        &b"X-Name: caf\xe9\r\n"[..],
+        b"Content-Length: 2, 2\r\n",
+        b"Policy: a;\r\n  content-length: 7\r\n \r\n",
+        b"Expires : 0\r\n",
+        b"PHP Warning: a module is missing\r\nno colon\n",
+        b"Set-Cookie: a=b\x01\x00\rc\r\n",
+        cookies.as_bytes(),
+        long.as_bytes(),
+    ] {
+        let answer = [b"HTTP/1.1 200 OK\r\n", untidy, b"Content-Length : 2\r\n\r\nok"].concat();
+        assert_eq!(parse(&answer).await, Some((200, "ok".into(), true)), "{:.80}", untidy.escape_ascii().to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_connection_is_used_again_only_if_the_end_of_its_answer_is_certain() {
+    for (answer, is_certain) in [
+        ("HTTP/1.1 100\r\n\r\nHTTP/1.1 103\r\ncontent-length: 9\r\n\r\nHTTP/1.1 200\ncontent-length:2\n\nok", true),
+        ("\r\nhttp/1.1  200 OK\r\ncontent-length: 2\r\nkeep-alive: timeout=2, max=9\r\n\r\nok", true),
+        ("HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;a=b\r\no\r\n01 \r\nk\r\n0\r\nx: y\r\n\r\n", true),
+        ("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nokay\r\n0\r\n\r\n", false),
+        ("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n", false),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: x, Close\r\n\r\nok", false),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\ncontent-length: 1\r\n\r\nok", false),
+        ("HTTP/1.1 200 OK\r\ncontent-length: many\r\n\r\nok", false),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nokHTTP/1.1 200 OK\r\n\r\n", false),
+        ("HTTP/1.0 200 OK\r\ncontent-length: 2\r\n\r\nok", false),
+        ("HTTP/1.1 200 OK\r\n\r\nok", false),
+    ] {
+        assert_eq!(parse(answer.as_bytes()).await, Some((200, "ok".into(), is_certain)), "{answer:?}");
+    }
+    assert_eq!(parse(b"HTTP/1.1 204 \r\n\r\n").await, Some((204, String::new(), true)));
+    assert_eq!(parse(b"HTTP/1.1 204 \r\ncontent-length: 2\r\n\r\n").await, Some((204, String::new(), false)));
+    assert_eq!(parse(b"HTTP/1.1 200 OK\r\nx: y\r\n").await, Some((200, String::new(), false)));
+    for no_answer in ["", "ok\r\n", "HTTP/1.1 20", "HTTP/1.1 2000\r\n\r\n", "HTTP/1.1 100\r\n\r\n", "ICY 200\r\n\r\n"] {
+        assert_eq!(parse(no_answer.as_bytes()).await, None, "{no_answer:?}");
+    }
+}
+
+#[tokio::test]
+async fn no_answer_is_a_success_without_its_status_line() {
+    let parts = "HTTP/1.1 200\r\n|HTTP/1.1 100\n|HTTP/1.1 |500|\r\n|\n| |:|content-length:|\
+                 transfer-encoding: chunked\n|ffffffffffffffff|99999999999999999999|0|2|;|\u{e9}|\
+                 keep-alive: timeout=18446744073709551615";
+    let (parts, mut successes): (Vec<&str>, _) = (parts.split('|').collect(), 0);
+    for seed in 0..10_000 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let answer: String = (0..12).map(|index| parts[random.usize(..parts.len().min(3 + 9 * index))]).collect();
+        if let Some((200, ..)) = parse(answer.as_bytes()).await {
+            assert!(answer.contains("HTTP/1.1 200"), "{answer:?}");
+            successes += 1;
+        }
+    }
+    assert!(successes > 1000);
+}
+
+/// Sends a request to a server that has read its first bytes. Returns the answer, and the result of the server.
+async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (Answer, T) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let request = Request::post(format!("http://{}/", listener.local_addr().unwrap())).body(body).unwrap();
+    let allow_networks = vec!["127.0.0.1/32".parse().unwrap()];
+    let access = Access { allow_networks, timeout: Duration::from_secs(3600), ..Access::default() };
+    let client = Client::new(&access, Resolver::SYSTEM).unwrap();
+    let server = async {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+        serve(socket).await
+    };
+    tokio::join!(client.send_alone(request), server)
+}
+
+#[tokio::test]
+async fn a_body_that_is_written_while_the_handler_works_is_read_to_its_end() {
+    let (answer, ()) = exchange(Bytes::new(), async |mut socket| {
+        socket.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        socket.write_all(b"4\r\ndone\r\n0\r\n\r\n").await.unwrap();
+    })
+    .await;
+    assert_eq!((answer.failure, &*answer.body), (None, &b"done"[..]));
+}
+
+/// Without a limit on the bytes, each would take until the deadline of an hour.
+#[tokio::test]
+async fn an_endless_answer_is_not_read_to_its_end() {
+    const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+    let invalid = Some(Reason::InvalidResponse);
+    for (first, again, reason) in [
+        ("", "HTTP/1.1 100 Continue\r\n\r\n", invalid),
+        ("", "\r\n", invalid),
+        ("HTTP/1.1 200 OK\r\n", "x: y\r\n", invalid),
+        (&format!("{CHUNKED}1"), " ", None),
+        (&format!("{CHUNKED}0\r\n"), "trailer: x\r\n", None),
+        (CHUNKED, "1\r\nx\r\n", None),
+        ("HTTP/1.1 200 OK\r\n\r\n", "x", None),
+    ] {
+        let (answer, ()) = exchange(Bytes::new(), async |mut socket| {
+            socket.write_all(first.as_bytes()).await.unwrap();
+            while socket.write_all(again.repeat(4096).as_bytes()).await.is_ok() {}
+        })
+        .await;
+        assert_eq!(answer.failure.map(|failure| failure.reason), reason, "{again:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_may_answer_before_it_has_read_a_large_request() {
+    let body = Bytes::from(vec![b'x'; 32 << 20]);
+    let (refused, _unread) = exchange(body.clone(), async |mut socket| {
+        socket.write_all(b"HTTP/1.1 413 \r\ncontent-length: 0\r\n\r\n").await.map(|()| socket).unwrap()
+    })
+    .await;
+    let (accepted, read) = exchange(body.clone(), async |mut socket| {
+        socket.write_all(b"HTTP/1.1 204 \r\n\r\n").await.unwrap();
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.unwrap()
+    })
+    .await;
+    assert_eq!((refused.status, accepted.status), (Some(413), Some(204)));
+    assert!(read as usize >= body.len() - 1024);
+}

@@ -1,0 +1,131 @@
+//! How many handshakes requests cost, and what is said about certificates.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::Request;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::ServerSessionMemoryCache;
+use rustls::{HandshakeKind, ServerConfig};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+use tokio::sync::Barrier;
+use tokio_rustls::TlsAcceptor;
+use waljet_testbed::{Authority, Validity};
+
+use crate::http::{Answer, Client, Resolver};
+use crate::options::Access;
+use crate::rules::Reason;
+
+/// Few enough for a limit of 1,024 open files, since both ends of each connection are in this process.
+const TARGETS: usize = 200;
+
+struct Server {
+    port: u16,
+    /// The full handshakes, and the resumed ones.
+    handshakes: Arc<[AtomicUsize; 2]>,
+}
+
+impl Server {
+    /// It answers when this many requests are there, so they are certain to be in flight together.
+    fn start(authority: &Authority, together: usize) -> Self {
+        let chain = CertificateDer::pem_file_iter(authority.path("server.crt")).unwrap().map(Result::unwrap).collect();
+        let key = PrivateKeyDer::from_pem_file(authority.path("server.key")).unwrap();
+        let config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let mut config = config.with_single_cert(chain, key).unwrap();
+        config.session_storage = ServerSessionMemoryCache::new(100 * TARGETS);
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (listener, acceptor) = (socket.listen(1024).unwrap(), TlsAcceptor::from(Arc::new(config)));
+        let server = Self { port: listener.local_addr().unwrap().port(), handshakes: Arc::default() };
+        let (counts, barrier) = (server.handshakes.clone(), Arc::new(Barrier::new(together)));
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let (accepted, counts, barrier) = (acceptor.accept(socket), counts.clone(), barrier.clone());
+                tokio::spawn(async move {
+                    let (mut socket, mut request) = (accepted.await?, [0; 256]);
+                    let is_resumed = socket.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed);
+                    counts[usize::from(is_resumed)].fetch_add(1, SeqCst);
+                    while socket.read(&mut request).await? > 0 {
+                        let connection = if request.starts_with(b"POST /close") { "close" } else { "keep-alive" };
+                        barrier.wait().await;
+                        socket
+                            .write_all(format!("HTTP/1.1 204 \r\nconnection: {connection}\r\n\r\n").as_bytes())
+                            .await?;
+                    }
+                    std::io::Result::Ok(())
+                });
+            }
+        });
+        server
+    }
+
+    async fn send(&self, client: &Client, host: &str, path: &str) -> Answer {
+        client.send(Request::post(format!("https://{host}:{}/{path}", self.port)).body("".into()).unwrap()).await
+    }
+
+    async fn send_all(&self, client: &Client, hosts: &[String], path: &str) {
+        let answers = join_all(hosts.iter().map(|host| self.send(client, host, path))).await;
+        answers.iter().for_each(|answer| assert_eq!(answer.status, Some(204), "{answer:?}"));
+    }
+
+    fn handshakes(&self) -> [usize; 2] {
+        self.handshakes.each_ref().map(|count| count.load(SeqCst))
+    }
+}
+
+fn authority(validity: Validity) -> Authority {
+    let authority = Authority::create().unwrap();
+    authority.issue("server", "server", &["DNS:*.hooks.test"], validity).unwrap();
+    authority
+}
+
+fn client(trusted: &Authority) -> Client {
+    let access = Access {
+        allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
+        authorities: Some(trusted.path("ca.crt")),
+        timeout: Duration::from_secs(120),
+        ..Access::default()
+    };
+    Client::new(&access, Resolver { resolve: |_| Ok(vec![[127, 0, 0, 1].into()]), ..Resolver::SYSTEM }).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_targets_on_one_host_or_on_many_keep_their_connections_and_resume_their_sessions() {
+    // While a blocking task runs, the paused clock stands still. So no connection grows old on a busy machine.
+    let (_running, ended) = tokio::sync::oneshot::channel::<()>();
+    tokio::task::spawn_blocking(move || ended.blocking_recv());
+    let authority = authority(Validity::InForce);
+    for count in [1, TARGETS] {
+        let (server, client) = (Server::start(&authority, TARGETS), client(&authority));
+        let hosts: Vec<_> = (0..TARGETS).map(|number| format!("h{}.hooks.test", number % count)).collect();
+        for _ in 0..10 {
+            server.send_all(&client, &hosts, "").await;
+        }
+        server.send_all(&client, &hosts, "close").await;
+        let [full, resumed] = server.handshakes();
+        assert_eq!(full + resumed, TARGETS, "{count} hosts");
+        if count == TARGETS {
+            server.send_all(&client, &hosts, "").await;
+            assert_eq!(server.handshakes(), [TARGETS, TARGETS]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_fault_of_a_certificate_has_its_text() {
+    let (good, expired) = (authority(Validity::InForce), authority(Validity::Expired));
+    for (issuer, trusted, host, text) in [
+        (&expired, &expired, "a.hooks.test", "expired on Sat, 01 Feb 2020"),
+        (&good, &good, "other.test", "issue one with other.test"),
+        (&good, &expired, "a.hooks.test", "chain"),
+    ] {
+        let answer = Server::start(issuer, 1).send(&client(trusted), host, "").await;
+        assert_eq!(answer.failure, Some(Reason::TlsCertificate.into()));
+        assert!(answer.explanation.as_ref().unwrap().contains(text), "{answer:?}");
+    }
+}

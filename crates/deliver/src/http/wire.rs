@@ -1,0 +1,240 @@
+//! HTTP/1.1 as it is written and read.
+//!
+//! An endpoint that has answered with 200 has the event, however untidy a firewall or a framework leaves the rest. So
+//! only the status line has to be right, and other lines that make no sense are skipped. A connection is used again
+//! only if the end of its answer is certain. No answer needs more memory than one line and the beginning of the body.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::pool::IDLE;
+use crate::mask::READ_OF_ANSWER;
+
+/// A body up to this size goes out together with the headers. A larger one is not copied.
+const SMALL_BODY: usize = 8 << 10;
+/// The most lines before the body, with those of interim answers.
+const HEAD_LINES: usize = 2000;
+/// The rest of a longer line is skipped.
+const LINE_BYTES: usize = 1024;
+
+/// How the names of headers are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Spelling {
+    Lower,
+    Title,
+}
+
+pub(super) async fn write(
+    socket: &mut (impl AsyncWrite + Unpin),
+    request: &Request<Bytes>,
+    spelling: Spelling,
+) -> io::Result<()> {
+    let (body, uri) = (request.body(), request.uri());
+    let (with_head, rest) = body.split_at(if body.len() <= SMALL_BODY { body.len() } else { 0 });
+    let mut head = Vec::with_capacity(768 + with_head.len());
+    let query = uri.query().map_or([""; 2], |query| ["?", query]);
+    for part in ["POST ", uri.path(), query[0], query[1], " HTTP/1.1\r\n"] {
+        head.extend_from_slice(part.as_bytes());
+    }
+    for (name, value) in request.headers() {
+        let begin = head.len();
+        head.extend_from_slice(name.as_ref());
+        if spelling == Spelling::Title {
+            let words = head[begin..].split_mut(|byte| *byte == b'-');
+            words.filter_map(<[u8]>::first_mut).for_each(u8::make_ascii_uppercase);
+        }
+        [b": ", value.as_bytes(), b"\r\n"].into_iter().for_each(|part| head.extend_from_slice(part));
+    }
+    head.extend_from_slice(b"\r\n");
+    head.extend_from_slice(with_head);
+    socket.write_all(&head).await?;
+    drop(head);
+    socket.write_all(rest).await?;
+    socket.flush().await
+}
+
+/// Where a body ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framing {
+    Length(u64),
+    Chunks,
+    UntilClosed,
+    /// The headers contradict each other.
+    Unknown,
+}
+
+/// What matters of an answer's status line and headers.
+#[derive(Debug)]
+pub(super) struct Head {
+    pub(super) status: u16,
+    pub(super) date: Option<String>,
+    pub(super) location: Option<String>,
+    pub(super) retry_after: Option<String>,
+    pub(super) framing: Framing,
+    /// For how long the connection can be used again after the body.
+    pub(super) keep_alive: Duration,
+}
+
+impl Head {
+    /// Reads the head of the final answer.
+    pub(super) async fn read(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Self> {
+        let (mut line, mut current) = (Vec::with_capacity(128), None::<Self>);
+        for _ in 0..HEAD_LINES {
+            if let Err(error) = read_line(socket, &mut line).await {
+                let is_cut = |head: &Self| head.is_final() && error.kind() == ErrorKind::UnexpectedEof;
+                let cut = current.filter(is_cut).map(|head| Self { framing: Framing::Unknown, ..head });
+                return cut.ok_or(error);
+            }
+            let text = String::from_utf8_lossy(&line);
+            current = match current {
+                Some(head) if !text.is_empty() => Some(head.with_header(&text)),
+                Some(head) if head.is_final() => return Ok(head.complete()),
+                None if !text.trim_ascii().is_empty() => Some(Self::begin(&text).ok_or(ErrorKind::InvalidData)?),
+                _ => None,
+            };
+        }
+        Err(ErrorKind::InvalidData.into())
+    }
+
+    fn begin(status_line: &str) -> Option<Self> {
+        let mut words = status_line.trim_start_matches('\u{feff}').split_ascii_whitespace();
+        let (_, version) = words.next()?.split_once('/').filter(|(name, _)| name.eq_ignore_ascii_case("HTTP"))?;
+        let status = words.next()?.split(|c: char| !c.is_ascii_digit()).next()?;
+        Some(Self {
+            status: status.parse().ok().filter(|status| (100..1000).contains(status))?,
+            date: None,
+            location: None,
+            retry_after: None,
+            framing: Framing::UntilClosed,
+            keep_alive: if version == "1.1" { IDLE } else { Duration::ZERO },
+        })
+    }
+
+    fn is_final(&self) -> bool {
+        self.status >= 200 || self.status == 101
+    }
+
+    /// A folded line begins with a blank, so it matches no name.
+    fn with_header(mut self, line: &str) -> Self {
+        let Some((name, value)) = line.split_once(':') else { return self };
+        let (name, value) = (name.trim_ascii_end(), value.trim_ascii());
+        let is = |known: &str| name.eq_ignore_ascii_case(known);
+        let mut items = value.split(',').map(str::trim_ascii);
+        if is("content-length") {
+            self.framing = items.fold(self.framing, |earlier, item| match (earlier, item.parse()) {
+                (Framing::Chunks, _) => earlier,
+                (Framing::UntilClosed, Ok(length)) => Framing::Length(length),
+                (Framing::Length(length), Ok(again)) if again == length => earlier,
+                _ => Framing::Unknown,
+            });
+        } else if is("transfer-encoding") && items.any(|item| item.eq_ignore_ascii_case("chunked")) {
+            self.framing = Framing::Chunks;
+        } else if is("connection") && items.any(|item| item.eq_ignore_ascii_case("close")) {
+            self.keep_alive = Duration::ZERO;
+        } else if is("keep-alive")
+            && let Some(seconds) = items.find_map(|item| item.strip_prefix("timeout=")?.parse().ok())
+        {
+            self.keep_alive = self.keep_alive.min(Duration::from_secs(seconds) / 5 * 4);
+        } else if is("date") {
+            self.date = Some(value.to_owned());
+        } else if is("location") {
+            self.location = Some(value.to_owned());
+        } else if is("retry-after") {
+            self.retry_after = Some(value.to_owned());
+        }
+        self
+    }
+
+    fn complete(mut self) -> Self {
+        let has_no_body = matches!(self.status, 101 | 204 | 304);
+        let is_end_certain = match self.framing {
+            // Some servers send the body that they have announced, although the status forbids it.
+            _ if has_no_body => self.status != 101 && matches!(self.framing, Framing::UntilClosed | Framing::Length(0)),
+            Framing::Length(_) | Framing::Chunks => true,
+            Framing::UntilClosed | Framing::Unknown => false,
+        };
+        if !is_end_certain {
+            self.keep_alive = Duration::ZERO;
+        }
+        if has_no_body {
+            self.framing = Framing::Length(0);
+        }
+        self
+    }
+}
+
+/// Reads a body to its end, and keeps its beginning.
+pub(super) async fn read_body(
+    socket: &mut (impl AsyncBufRead + Unpin),
+    framing: Framing,
+    beginning: &mut Vec<u8>,
+) -> io::Result<()> {
+    match framing {
+        Framing::Length(length) => read_bytes(socket, length, beginning).await,
+        Framing::UntilClosed | Framing::Unknown => read_bytes(socket, u64::MAX, beginning).await,
+        Framing::Chunks => read_chunks(socket, beginning).await,
+    }
+}
+
+async fn read_chunks(socket: &mut (impl AsyncBufRead + Unpin), beginning: &mut Vec<u8>) -> io::Result<()> {
+    let mut line = Vec::new();
+    loop {
+        read_line(socket, &mut line).await?;
+        let digits = line.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
+        let size = str::from_utf8(digits).ok().and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        let size = size.ok_or(ErrorKind::InvalidData)?;
+        read_bytes(socket, size, beginning).await?;
+        read_line(socket, &mut line).await?;
+        if size == 0 {
+            break;
+        }
+        if !line.is_empty() {
+            return Err(ErrorKind::InvalidData.into());
+        }
+    }
+    // Trailers.
+    while !line.is_empty() {
+        read_line(socket, &mut line).await?;
+    }
+    Ok(())
+}
+
+async fn read_bytes(socket: &mut (impl AsyncBufRead + Unpin), mut left: u64, kept: &mut Vec<u8>) -> io::Result<()> {
+    while left > 0 {
+        let arrived = fill(socket).await?;
+        let count = arrived.len().min(left.try_into().unwrap_or(usize::MAX));
+        extend_up_to(READ_OF_ANSWER, kept, &arrived[..count]);
+        socket.consume(count);
+        left -= count as u64;
+    }
+    Ok(())
+}
+
+/// Reads a line without its end, which may be a bare line feed.
+async fn read_line(socket: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>) -> io::Result<()> {
+    line.clear();
+    loop {
+        let arrived = fill(socket).await?;
+        let end = memchr::memchr(b'\n', arrived);
+        let count = end.unwrap_or(arrived.len());
+        extend_up_to(LINE_BYTES, line, &arrived[..count]);
+        socket.consume(count + usize::from(end.is_some()));
+        if end.is_some() {
+            line.pop_if(|last| *last == b'\r');
+            return Ok(());
+        }
+    }
+}
+
+async fn fill(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<&[u8]> {
+    let arrived = socket.fill_buf().await?;
+    if arrived.is_empty() { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(arrived) }
+}
+
+fn extend_up_to(limit: usize, kept: &mut Vec<u8>, more: &[u8]) {
+    kept.extend_from_slice(&more[..more.len().min(limit.saturating_sub(kept.len()))]);
+}

@@ -1,0 +1,78 @@
+//! What is kept of an answer. Error pages often repeat the path of the request, and some repeat its headers.
+
+/// The most bytes that are kept.
+const KEPT: usize = 1024;
+/// Any run of this many bytes of a secret is masked: a page may escape some characters, or cut the secret.
+const RUN: usize = 8;
+/// A shorter part of a secret is masked, too, if it has at least this many bytes and stands between separators.
+const SHORTEST_PART: usize = 6;
+/// How much of an answer is needed to recognise a secret that begins in its last bytes.
+pub(crate) const READ_OF_ANSWER: usize = KEPT + RUN;
+
+/// Returns the beginning of a body as text, with `***` in the place of secrets.
+pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -> Box<str> {
+    let mut is_secret = vec![false; body.len()];
+    let mut runs = Vec::new();
+    for secret in secrets.filter(|secret| secret.len() > 1) {
+        if body.len() >= RUN {
+            runs.extend(secret.windows(RUN).filter_map(number));
+        }
+        let parts = secret.split(|byte| b"/?&= ".contains(byte)).filter(|part| part.len() >= SHORTEST_PART);
+        for short in parts.chain([secret]).filter(|part| part.len() < RUN) {
+            memchr::memmem::find_iter(body, short).for_each(|at| is_secret[at..at + short.len()].fill(true));
+        }
+    }
+    runs.sort_unstable();
+    for (at, run) in body.windows(RUN).filter_map(number).enumerate() {
+        if runs.binary_search(&run).is_ok() {
+            is_secret[at..at + RUN].fill(true);
+        }
+    }
+    let (mut kept, mut rest) = (Vec::with_capacity(body.len()), body);
+    for span in is_secret[..body.len().min(KEPT)].chunk_by(|one, next| one == next) {
+        let bytes = rest.split_off(..span.len()).unwrap_or_default();
+        kept.extend_from_slice(if span[0] { b"***" } else { bytes });
+    }
+    let mut text = String::from_utf8_lossy(&kept).into_owned();
+    // Masks and replacement characters can be longer than what they stand for.
+    while text.len() > KEPT {
+        text.pop();
+    }
+    text.into()
+}
+
+fn number(run: &[u8]) -> Option<u64> {
+    run.try_into().ok().map(u64::from_ne_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kept(body: &[u8]) -> Box<str> {
+        let secrets = ["/hooks/T0123/aBcDeFgH12?key=s3cret", "Bearer tok/en+0123456789", "pin", "/"];
+        masked(&body[..body.len().min(READ_OF_ANSWER)], secrets.map(str::as_bytes).into_iter())
+    }
+
+    #[test]
+    fn a_secret_is_masked_whole_escaped_or_cut() {
+        for (body, expected) in [
+            ("no /hooks/T0123/aBcDeFgH12?key=s3cret here", "no *** here"),
+            (r#"{"path":"\/aBcDeFgH12","key":"s3cret"}"#, r#"{"path":"\***","key":"***"}"#),
+            ("invalid token 'tok/en+012...'", "invalid token '***...'"),
+            ("wrong pin", "wrong ***"),
+            ("ok / done", "ok / done"),
+        ] {
+            assert_eq!(&*kept(body.as_bytes()), expected);
+        }
+    }
+
+    #[test]
+    fn no_part_of_a_secret_is_left_where_the_answer_is_cut() {
+        for before in KEPT - 20..KEPT + 2 {
+            let text = kept(format!("{}tok/en+0123456789{}", ".".repeat(before), ".".repeat(50)).as_bytes());
+            assert!(text.len() <= KEPT && text.bytes().all(|byte| b".*".contains(&byte)), "{text}");
+        }
+        assert_eq!(kept(&[0xff; 2000]).len(), KEPT / 3 * 3);
+    }
+}

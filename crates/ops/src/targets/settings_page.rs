@@ -1,0 +1,135 @@
+//! What a customer's settings page needs besides SQL: credentials, the log of attempts, and single resends.
+
+use serde::Serialize;
+use waljet_deliver::error::TABLES;
+use waljet_deliver::{Attempt, AttemptLog, AttemptQuery, CredentialStatus, EventResend, NewCredentials, Reason, Time};
+use waljet_job::halt;
+
+use super::{Target, Targets};
+use crate::dead_letters::history_entry;
+use crate::{Caller, Operation, Outcome};
+
+/// How often credentials are written, if their row has changed meanwhile.
+const TRIES: usize = 10;
+
+/// A target, and what may be shown of its credentials.
+#[derive(Debug, Serialize)]
+pub struct TargetState {
+    /// The target.
+    #[serde(flatten)]
+    pub target: Target,
+    /// Its credentials.
+    pub credentials: CredentialStatus,
+}
+
+/// An attempt, as a customer sees it.
+#[derive(Debug, Serialize)]
+#[allow(missing_docs, reason = "`Attempt` describes the members")]
+pub struct AttemptReport {
+    pub at: Time,
+    pub event_id: Box<str>,
+    pub event_type: Box<str>,
+    pub attempt: u32,
+    pub status: Option<u16>,
+    pub reason: Option<Reason>,
+    /// What the reason means, and what helps.
+    pub explanation: Option<String>,
+    pub latency_seconds: f64,
+    pub response: Option<Box<str>>,
+}
+
+/// Some attempts of a target, the newest one first.
+#[derive(Debug, Serialize)]
+pub struct Attempts {
+    /// The attempts.
+    pub attempts: Vec<AttemptReport>,
+    /// Where the next page begins, if there is one.
+    pub cursor: Option<String>,
+}
+
+/// The event that a target gets again.
+#[derive(Debug, Serialize)]
+pub struct EventResent {
+    /// The target.
+    pub name: String,
+    /// The event.
+    pub event_id: String,
+}
+
+/// The dead letters that a target gets again.
+#[derive(Debug, Serialize)]
+pub struct DeadLettersResent {
+    /// The target.
+    pub name: String,
+    /// Their number.
+    pub dead_letters: u64,
+}
+
+impl From<Attempt> for AttemptReport {
+    fn from(attempt: Attempt) -> Self {
+        let Attempt { at, event_id, event_type, attempt, status, reason, latency_ms, response, .. } = attempt;
+        let explanation = reason.map(|reason| reason.explain(status));
+        let latency_seconds = (latency_ms * 1e3).round() / 1e6;
+        Self { at, event_id, event_type, attempt, status, reason, explanation, latency_seconds, response }
+    }
+}
+
+impl<'a> Targets<'a> {
+    /// Reads the state, the counters and the last failure of a target.
+    pub fn state(&'a self, name: &'a str) -> Operation<'a, TargetState> {
+        Box::pin(async move {
+            let (prepared, (row, status)) = (self.prepared()?, self.find(name).await?);
+            let credentials = prepared.credentials(&row);
+            Ok(Outcome::of(TargetState { target: Target::new(row, status), credentials }))
+        })
+    }
+
+    /// Stores a customer's own secret, its headers, or both.
+    pub fn set_credentials(&'a self, name: &'a str, new: &'a NewCredentials) -> Operation<'a, TargetState> {
+        Box::pin(async move {
+            let prepared = self.prepared()?;
+            // Another request may change the secret or the headers between reading and writing.
+            for _ in 0..TRIES {
+                if self.store.set_credentials(&self.find(name).await?.0, &prepared, new).await? {
+                    return self.state(name).await;
+                }
+            }
+            let fault = halt(TABLES, format!("could not store the credentials of target {name:?}"));
+            Err(fault.hint("try again; if it fails again, check that no policy keeps this role from the row").into())
+        })
+    }
+
+    /// Reads a page of the log of attempts.
+    pub fn attempts(&'a self, name: &'a str, query: AttemptQuery) -> Operation<'a, Attempts> {
+        Box::pin(async move {
+            let (row, _) = self.find(name).await?;
+            let page = query.select(AttemptLog::of(&self.store, self.source().await?, &row).await?);
+            let cursor = page.cursor.map(|cursor| cursor.to_string());
+            let more = cursor.as_ref().map(|cursor| format!("for older attempts, add: --cursor {cursor}"));
+            let attempts = page.attempts.into_iter().map(Into::into).collect();
+            Ok(Outcome::of(Attempts { attempts, cursor }).remarks(more))
+        })
+    }
+
+    /// Sends one event again, whether it has arrived, waits for its next try, or is a dead letter.
+    pub fn resend_event(&'a self, name: &'a str, event_id: &'a str, caller: Caller) -> Operation<'a, EventResent> {
+        Box::pin(async move {
+            let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
+            let entry = history_entry(caller, "retry");
+            let resend = EventResend { target: &row, event_id, prepared: &prepared, entry: &entry };
+            Box::pin(resend.run(&self.store, self.source().await?)).await?;
+            let outcome = Outcome::of(EventResent { name: row.name, event_id: event_id.to_owned() });
+            Ok(outcome.remarks(self.without_deliverer().await?))
+        })
+    }
+
+    /// Retries all dead letters of a target.
+    pub fn resend_dead(&'a self, name: &'a str, caller: Caller) -> Operation<'a, DeadLettersResent> {
+        Box::pin(async move {
+            let (row, _) = self.find(name).await?;
+            let dead_letters = self.store.resend_dead(&row, &history_entry(caller, "retry")).await?;
+            let outcome = Outcome::of(DeadLettersResent { name: row.name, dead_letters });
+            Ok(outcome.remarks(self.without_deliverer().await?))
+        })
+    }
+}
