@@ -14,6 +14,7 @@ mod odd_input;
 mod polling;
 mod requests;
 mod routes;
+mod settings_page;
 mod streams;
 mod targets;
 mod world;
