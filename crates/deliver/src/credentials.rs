@@ -112,15 +112,15 @@ impl Credentials {
         }
     }
 
-    /// Returns the current secret, if it is the customer's own.
-    pub(crate) fn imported_secret(&self, row: &TargetRow) -> Option<String> {
-        Some(format!("whsec_{}", BASE64_STANDARD.encode(self.imported(row, row.secret_version)?)))
+    /// Returns the customer's own secrets as it knows them, also the previous one.
+    pub(crate) fn imported_secrets(&self) -> Box<[String]> {
+        self.secrets.values().map(|secret| secret_text(secret)).collect()
     }
 
     /// Returns what the receiver needs to verify requests.
     pub(crate) fn for_receiver(&self, row: &TargetRow, key: &MasterKey) -> String {
         let derived = || key.for_receiver(row.options.signature, &row.name, row.secret_version);
-        self.imported_secret(row).unwrap_or_else(derived)
+        self.imported(row, row.secret_version).map_or_else(derived, secret_text)
     }
 
     pub(crate) fn status(&self, row: &TargetRow) -> CredentialStatus {
@@ -160,6 +160,10 @@ impl Credentials {
         let json = serde_json::to_vec(&self).expect("it has only numbers and texts");
         Ok(SealedCredentials { text: (!is_empty).then(|| key.seal(row.id, json)).transpose()?, secret_version })
     }
+}
+
+fn secret_text(secret: &[u8]) -> String {
+    format!("whsec_{}", BASE64_STANDARD.encode(secret))
 }
 
 fn origin(row: &TargetRow) -> Option<String> {

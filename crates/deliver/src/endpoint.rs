@@ -35,8 +35,8 @@ pub struct Endpoint {
     client: Arc<Client>,
     /// The customer's headers; `None` while it waits for new credentials.
     headers: Option<HeaderMap>,
-    /// Only to mask it in answers.
-    imported_secret: Option<Box<str>>,
+    /// Only to mask them in answers.
+    imported_secrets: Box<[String]>,
     signer: Signer,
     previous: Option<Box<(Signer, Time)>>,
     has_warned_of_clock: AtomicBool,
@@ -72,8 +72,8 @@ impl Endpoint {
         let previous =
             row.previous_version.zip(row.rotated_at).map(|(version, at)| Box::new((signer(version), at + OVERLAP)));
         let signer = signer(row.secret_version);
-        let imported_secret = credentials.imported_secret(&row).map(Into::into);
-        Self { address, client, headers, imported_secret, signer, previous, has_warned_of_clock: false.into(), row }
+        let imported_secrets = credentials.imported_secrets();
+        Self { address, client, headers, imported_secrets, signer, previous, has_warned_of_clock: false.into(), row }
     }
 
     /// Sends an event of the type `waljet.test`.
@@ -167,7 +167,7 @@ impl Endpoint {
         let path = self.address.iter().filter_map(|(uri, _)| uri.path_and_query()).map(|path| path.as_str().as_bytes());
         let values = self.headers.iter().chain([&self.client.headers]).flat_map(HeaderMap::values);
         let secrets =
-            path.chain(values.map(HeaderValue::as_bytes)).chain(self.imported_secret.as_deref().map(str::as_bytes));
+            path.chain(values.map(HeaderValue::as_bytes)).chain(self.imported_secrets.iter().map(String::as_bytes));
         (!body.is_empty()).then(|| masked(body, secrets))
     }
 }

@@ -35,8 +35,7 @@ use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_ops::Caller;
-use waljet_ops::Effect;
+use waljet_ops::{Caller, Effect};
 
 use crate::render::data;
 use crate::{signal, telemetry};
@@ -243,6 +242,9 @@ fn runtime() -> Result<Runtime, Fault> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
+    use waljet_event::Timestamp;
+    use waljet_job::now;
+
     use clap::CommandFactory;
 
     use super::*;
