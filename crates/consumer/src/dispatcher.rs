@@ -15,10 +15,10 @@ use self::remote::RemoteWorkers;
 use crate::database::Abandoned;
 use crate::engine::Halt;
 use crate::keeper::{Job, Keeper, Reply};
+use crate::outlet::End;
 pub use crate::rules::dispatch::Census;
 use crate::rules::{Limits, Retries};
 use crate::service::{Service, Start, stopped};
-use crate::session::End;
 use crate::sql::Pool;
 pub use crate::sql::{Connection, Row, SqlError};
 

@@ -14,11 +14,11 @@ use crate::delivery::{Delivery, Ownership};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
-use crate::outlet::{LocalHandlers, Outlet};
+use crate::outlet::{End, LocalHandlers, Outlet};
 use crate::rules::gap::{Gap, Seen, can_begin};
 use crate::rules::{Flow, Position};
 use crate::service::{Service, Start, stopped};
-use crate::session::{End, Session};
+use crate::session::Session;
 
 /// The pause after the broker gave no answer.
 const AGAIN: Duration = Duration::from_secs(1);

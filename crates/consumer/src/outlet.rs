@@ -8,8 +8,21 @@ use tokio::time::sleep_until;
 use crate::delivery::{Delivery, Outcome, Ownership};
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
+use crate::rules::gap::Gap;
 use crate::rules::{Arrived, Flow, Position, Read};
-use crate::session::End;
+
+/// Why an ownership ended.
+#[derive(Debug)]
+pub(crate) enum End {
+    Stopped,
+    TakenOver,
+    Gap(Gap),
+    /// Messages in this range were removed behind an older one, and not all of them were read.
+    Removed {
+        from: u64,
+        to: u64,
+    },
+}
 
 /// Starts the events of a flow, and tells it what became of them.
 pub(crate) trait Outlet: Send {

@@ -13,7 +13,7 @@ use crate::database::{DUE_AT_ONCE, Takeover, WAKE};
 use crate::delivery::Ownership;
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
-use crate::outlet::Outlet;
+use crate::outlet::{End, Outlet};
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
 use crate::rules::{Arrived, Flow, Position, REMEMBERED, Read, Time};
 use crate::service::{Service, stopped};
@@ -26,19 +26,6 @@ const HEARTBEAT: Duration = Duration::from_secs(3);
 const IDLE: Duration = Duration::from_secs(5);
 /// Messages between the reader and the rules.
 const READ_AHEAD: usize = 256;
-
-/// Why an ownership ended.
-#[derive(Debug)]
-pub(crate) enum End {
-    Stopped,
-    TakenOver,
-    Gap(Gap),
-    /// Messages in this range were removed behind an older one, and not all of them were read.
-    Removed {
-        from: u64,
-        to: u64,
-    },
-}
 
 /// What the stream looked like, and what was read and finished before it was asked.
 type Look = BoxFuture<'static, (u64, Position, Result<Seen, Refused>)>;

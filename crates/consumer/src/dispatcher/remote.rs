@@ -13,10 +13,9 @@ use super::post::{Mail, Post};
 use crate::delivery::Ownership;
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
-use crate::outlet::Outlet;
+use crate::outlet::{End, Outlet};
 use crate::rules::dispatch::{Answer, Beat, Census, Declaration, Dispatch};
 use crate::rules::{Arrived, Failure, Flow, Position, Read};
-use crate::session::End;
 
 /// The time between two beats.
 const BEAT: Duration = Duration::from_secs(1);

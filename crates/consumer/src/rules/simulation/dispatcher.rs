@@ -6,7 +6,6 @@ use super::super::dispatch::{Declaration, Dispatch};
 use super::super::{Flow, Ticket, Time};
 use super::crew::Crew;
 use super::database::Database;
-use super::process::LIMITS;
 use super::stream::Message;
 
 /// A batch has room for three events.
@@ -21,7 +20,7 @@ pub(super) struct Dispatcher {
 }
 
 fn declaration(database: &Database) -> Declaration {
-    Declaration { types: database.types.clone(), attempts: LIMITS.retries.attempts }
+    Declaration { types: database.types.clone(), attempts: 5 }
 }
 
 impl Dispatcher {

@@ -11,7 +11,7 @@ use super::dispatcher::Dispatcher;
 use super::stream::{Message, Stream};
 
 /// Few lanes and short times, so that every limit is met.
-pub(super) const LIMITS: Limits =
+const LIMITS: Limits =
     Limits { lanes: 4, retries: Retries { in_memory: Time::from_millis(200), attempts: 5 }, queued: 8, window: 12 };
 
 /// Why a process stops.
