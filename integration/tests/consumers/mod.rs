@@ -6,6 +6,7 @@ mod first_time;
 mod provider;
 mod recipes;
 mod service;
+mod workers;
 
 use anyhow::{Context, Result, ensure};
 use waljet_testbed::{Rig, connect};
