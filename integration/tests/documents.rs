@@ -149,12 +149,12 @@ fn the_architecture_lists_each_crate() -> Result<()> {
 
 #[test]
 fn every_test_that_the_guarantees_rest_on_exists() -> Result<()> {
-    let page = read(&root().join("docs/guarantees.md"))?;
-    let (_, shown) = page.split_once("\n## Tests\n").context("docs/guarantees.md has no section Tests")?;
+    let page = read(&root().join("docs/testing.md"))?;
+    let (_, shown) = page.split_once("\n## Tests of the guarantees\n").context("the section is missing")?;
     let tests = Tests::read()?;
     let names = spans(shown);
     let missing: Vec<&String> = names.iter().filter(|name| !tests.has(name)).collect();
-    ensure!(missing.is_empty(), "docs/guarantees.md names tests that do not exist: {missing:?}");
+    ensure!(missing.is_empty(), "docs/testing.md names tests that do not exist: {missing:?}");
     ensure!(names.len() > 20, "only {} names were found", names.len());
     Ok(())
 }

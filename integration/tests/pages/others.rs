@@ -15,8 +15,7 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),
     ("docs/polling.md", "integration/tests/polling/setup.rs"),
     ("docs/backfill.md", "integration/tests/migration/backfill.rs"),
-    ("docs/migrate-from-inline-calls.md", "integration/tests/migration/mod.rs"),
-    ("docs/migrate-from-poller.md", "integration/tests/migration/mod.rs"),
+    ("docs/migrate.md", "integration/tests/migration/mod.rs"),
 ];
 
 /// The beginnings of commands that are not run.
