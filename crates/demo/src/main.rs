@@ -9,6 +9,7 @@ mod progress;
 mod report;
 mod run;
 mod webhooks;
+mod workers;
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -61,7 +61,7 @@ impl Progress {
                     Ok(Ok(stored)) => stored.to_string(),
                     _ => "broker not available".to_owned(),
                 };
-                let text = format!("events committed by the workers {committed}, messages stored {stored}");
+                let text = format!("events committed by the producers {committed}, messages stored {stored}");
                 match &progress.bar {
                     Some(bar) => bar.set_message(text),
                     None => note(&format!("demo: {text}")),

@@ -7,12 +7,15 @@ use serde_json::json;
 use waljet_testbed::Comparison;
 
 use crate::webhooks::Webhooks;
+use crate::workers::Receipts;
 
 /// The comparison of committed with stored events, and the faults that the demo caused.
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
     /// The comparison.
     pub(crate) comparison: Comparison,
+    /// What the workers have done.
+    pub(crate) receipts: Receipts,
     /// What the endpoint of webhooks has seen.
     pub(crate) webhooks: Webhooks,
     /// Transactions that the service knows to be committed.
@@ -45,7 +48,9 @@ impl Report {
     fn json(&self) -> String {
         let Comparison { committed, stored, lost, duplicated, reordered, unexpected, .. } = self.comparison;
         let hooks = self.webhooks;
+        let Receipts { committed: payments, written, failed_attempts } = self.receipts;
         let value = json!({
+            "workers": { "committed": payments, "effects": written, "failed_attempts": failed_attempts },
             "webhooks": { "committed": hooks.committed, "arrived": hooks.arrived, "refused": hooks.refused, "reordered": hooks.reordered },
             "committed": committed, "stored": stored,
             "lost": lost, "doubled": duplicated, "reordered": reordered, "foreign": unexpected,
@@ -64,6 +69,7 @@ impl Report {
             "EVENTS WERE LOST, DUPLICATED OR REORDERED."
         };
         let Webhooks { committed: sent, arrived, refused, .. } = self.webhooks;
+        let Receipts { committed: payments, written, failed_attempts } = self.receipts;
         let killed = self.kills.join(", ");
         format!(
             "\n  committed  {committed:>9}   events in the outbox table, in {} transactions\n  \
@@ -72,6 +78,7 @@ impl Report {
              duplicated {duplicated:>9}\n  \
              reordered  {reordered:>9}\n  \
              unexpected {unexpected:>9}   of {} rolled back transactions and {} savepoints\n  \
+             receipts   {written:>9}   of {payments} payments, by workers, with {failed_attempts} failed attempts\n  \
              webhooks   {arrived:>9}   of {sent} arrived, in order, at an endpoint that had refused {refused} requests\n\n  \
              killed on the way: {killed}; stopped cleanly in {:.1} s; largest transaction {} rows; {:.0} s in all\n  \
              {verdict}\n",

@@ -11,7 +11,7 @@ use waljet_testbed::{
 
 use crate::progress::Progress;
 use crate::report::Report;
-use crate::webhooks;
+use crate::{webhooks, workers};
 
 /// The options of the demo.
 #[derive(Clone, Copy, Debug)]
@@ -72,8 +72,10 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
     let deliverer = rig.deliverer(&[], &[])?;
     progress.show("comparing every event of the outbox table with every message of the stream");
     let comparison = rig.compare().await?;
+    let receipts = Box::pin(workers::show(&rig, &progress)).await?;
     let (webhooks, _endpoint) = webhooks::show(&rig, &deliverer, &progress).await?;
     let report = Report {
+        receipts,
         webhooks,
         comparison,
         transactions: Counters::get(&counters.committed) + 1,

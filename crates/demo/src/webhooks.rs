@@ -1,4 +1,4 @@
-//! The second part of the demo: a customer's endpoint fails and comes back.
+//! The third part of the demo: a customer's endpoint fails and comes back.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
