@@ -337,6 +337,7 @@ fn scripts_can_be_run() -> Result<()> {
         ".ci/run",
         ".ci/dependencies",
         "deploy/check",
+        "deploy/libraries",
         "deploy/materials",
         "deploy/program",
         "deploy/release",
