@@ -10,6 +10,7 @@ mod consumers;
 mod cost;
 mod dead_letters;
 mod delivery;
+mod dev;
 mod documents;
 mod faults;
 mod formats;

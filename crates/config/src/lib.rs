@@ -7,6 +7,7 @@
 mod build;
 mod check;
 mod deliver;
+mod dev;
 mod dispatch;
 mod environment;
 pub mod error;
@@ -33,6 +34,7 @@ use std::path::{Path, PathBuf};
 
 pub use self::dispatch::Dispatch;
 pub use deliver::Deliver;
+pub use dev::{DEV_SETTINGS, DevSettings, load_for_dev};
 pub use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};
 pub use reference::reference;
@@ -124,6 +126,7 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
         origin: ValueOrigin::Flag(flag),
     };
     given.extend(inputs.flags.iter().map(flag));
+    given.extend(dev::read(inputs.file.as_deref(), &given));
     typed::tidy(&mut given, std::env::home_dir().as_deref());
     let mut effective = resolve::resolve(&given, &read_text, &mut faults);
     (effective.file, effective.ignored) = (file, ignored);

@@ -20,6 +20,8 @@ pub enum ValueOrigin {
         /// The line, from 1.
         line: usize,
     },
+    /// The `waljet dev` that runs in this folder.
+    Dev,
     /// An environment variable that is not waljet's own.
     Common(&'static str),
     /// An environment variable.
@@ -41,6 +43,7 @@ impl fmt::Display for ValueOrigin {
             Self::Default => f.write_str("default"),
             Self::Preset(name) => write!(f, "preset {name}"),
             Self::File { path, line } => write!(f, "{path}:{line}"),
+            Self::Dev => f.write_str("waljet dev"),
             Self::Libpq(variable) | Self::Common(variable) => write!(f, "environment {variable}"),
             Self::Environment(variable) => write!(f, "environment {variable}"),
             Self::Flag(flag) => write!(f, "flag {flag}"),

@@ -107,6 +107,13 @@ impl Effective {
         self.entries.iter().filter_map(number).max().map_or(0, |last| last + 1)
     }
 
+    /// Returns whether the user has chosen a value for a key in waljet's own configuration, even an invalid one.
+    pub fn is_given(&self, path: &str) -> bool {
+        let is_chosen =
+            |entry: &Entry| matches!(entry.origin, ValueOrigin::File { .. }) || entry.origin > ValueOrigin::Dev;
+        self.faulty.contains(path) || self.entry(path).is_some_and(is_chosen)
+    }
+
     /// Returns whether a value was given for a key, even an invalid one.
     pub fn is_set(&self, path: &str) -> bool {
         self.faulty.contains(path) || self.value(path).is_some()

@@ -2,6 +2,7 @@
 
 mod post;
 mod remote;
+mod results;
 
 use std::sync::Arc;
 
@@ -113,6 +114,7 @@ impl Dispatcher {
                 Arc::clone(&ownership),
                 service.broker.clone(),
                 role,
+                results::ResultLog::new(service.name.clone()),
             );
             service.own(ownership, &takeover, flow, workers).await
         };

@@ -12,6 +12,8 @@ pub const CONSUMER_IN_USE: Code = Code::halt("consumer-in-use");
 pub const NO_GAP: Code = Code::halt("consumer-no-gap");
 /// The reason of the dead letters of a consumer.
 pub const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
+/// `waljet dev` cannot use its folder or its NATS server.
+pub const DEV: Code = Code::halt("dev");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -35,5 +37,10 @@ pub const CODES: &[(Code, &str)] = &[
     (
         CONSUMER_HANDLER,
         "The handler of a consumer has failed for this event, or for an earlier one of its aggregate. `waljet dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, then retry it; or discard it.",
+    ),
+    (
+        DEV,
+        "`waljet dev` cannot use its folder `.waljet`, or the nats-server that it starts. Only one can run in a \
+         folder. The server's log is `.waljet/nats-server.log`. To use a server of your own, set `NATS_URL`.",
     ),
 ];

@@ -30,6 +30,8 @@ pub struct InitRequest {
     pub failover: bool,
     /// The rows that are in the table already are published by [`backfill`], which then creates the slot.
     pub backfill: bool,
+    /// A polled table gets no index, which a migration tool would want to drop.
+    pub without_index: bool,
     /// Who gets privileges.
     pub roles: Roles,
     /// The configuration file that was named, for the hints.
@@ -177,6 +179,7 @@ impl InitRequest {
         Ok(ProvisionOptions {
             message_prefix: relay.outbox.message_prefix.clone(),
             polled: source.polled.clone(),
+            index: !self.without_index,
             failover: self.failover(),
             checkpoint: relay.checkpoint.store == CheckpointStore::Postgres,
             dead_letters: relay.dead_letter_store == DeadLetterStore::Postgres,

@@ -10,6 +10,7 @@ pub mod check;
 pub mod consumers;
 pub mod dead_letters;
 pub mod deliverer;
+pub mod dev;
 mod dispatcher;
 pub mod error;
 pub mod init;
@@ -30,3 +31,6 @@ pub mod trace;
 
 pub use json::json_text;
 pub use outcome::{Caller, Effect, Operation, Outcome};
+
+/// The target of the debug lines with which dispatcher and deliverer report each result. [`dev`] shows them.
+pub const RESULTS: &str = "waljet_results";

@@ -5,6 +5,7 @@ mod config;
 mod consumers;
 mod dead_letters;
 mod demo;
+mod dev;
 mod docs;
 pub(crate) mod help;
 mod init;
@@ -123,6 +124,12 @@ fn load_quietly(inputs: &Inputs) -> Result<Config, Failure> {
 /// What waljet can do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Run everything on your own machine, and print each event and each result; needs only DATABASE_URL
+    ///
+    /// It creates missing tables, starts the nats-server on PATH unless nats.url or NATS_URL names a running one, and
+    /// allows webhooks to this machine. Its files are in the folder .waljet. While it runs, other commands in the same
+    /// folder use its settings. It follows a database that is dropped WITH (FORCE) and migrated again.
+    Dev,
     /// Publish events until a signal (SIGTERM, SIGINT or SIGQUIT) stops it; a second signal stops it at once
     Run(run::Run),
     /// Check both servers, then create what is missing: tables, publication, slot and stream
@@ -177,6 +184,7 @@ pub(crate) enum Command {
 /// Runs the command.
 pub(crate) fn dispatch(cli: &Cli) -> Result<Exit, Failure> {
     match &cli.command {
+        Command::Dev => dev::run(&cli.global),
         Command::Run(args) => run::relay(&cli.global, args),
         Command::Init(args) => init::run(&cli.global, args),
         Command::Schema(args) => schema::run(args),

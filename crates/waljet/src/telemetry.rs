@@ -3,13 +3,13 @@
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
 use waljet_fault::{Fault, plain_output, plain_text};
 
 use crate::error::PANIC;
@@ -27,16 +27,34 @@ use waljet_job::halt;
 ///
 /// `RUST_LOG` is not a filter, or a log has been started already.
 pub(crate) fn start(log: &Log) -> Result<(), Fault> {
-    let filter = filter(log, std::env::var("RUST_LOG").ok())?;
-    let registry = tracing_subscriber::registry().with(filter);
+    install(lines(log)?)
+}
+
+/// Starts the log of `waljet dev`, and prints the results of workers and webhooks to standard output.
+///
+/// # Errors
+///
+/// As for [`start`].
+pub(crate) fn start_with_results(log: &Log) -> Result<(), Fault> {
+    let results = tracing_subscriber::fmt::layer().without_time().with_level(false).with_target(false);
+    let results = results.with_ansi(false).fmt_fields(PlainFields).log_internal_errors(false);
+    let results = results.with_filter(Targets::new().with_target(waljet_ops::RESULTS, LevelFilter::DEBUG));
+    install(lines(log)?.and_then(results))
+}
+
+fn lines(log: &Log) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault> {
     let layer = tracing_subscriber::fmt::layer().with_timer(Utc);
-    let started = if is_for_machines(log) {
-        registry.with(layer.with_writer(|| JsonLines).json().flatten_event(true).with_span_list(false)).try_init()
+    let layer = if is_for_machines(log) {
+        layer.with_writer(|| JsonLines).json().flatten_event(true).with_span_list(false).boxed()
     } else {
         let layer = layer.with_writer(Stderr::default).fmt_fields(PlainFields);
-        registry.with(layer.with_target(false).with_ansi(Style::of(&io::stderr()) == Style::Colour)).try_init()
+        layer.with_target(false).with_ansi(Style::of(&io::stderr()) == Style::Colour).boxed()
     };
-    started.map_err(|error| halt(START, "start the log").cause(error))?;
+    Ok(layer.with_filter(filter(log, std::env::var("RUST_LOG").ok())?))
+}
+
+fn install(layer: impl Layer<Registry> + Send + Sync) -> Result<(), Fault> {
+    tracing_subscriber::registry().with(layer).try_init().map_err(|error| halt(START, "start the log").cause(error))?;
     std::panic::set_hook(Box::new(end_on_panic));
     Ok(())
 }

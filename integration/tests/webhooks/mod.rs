@@ -20,3 +20,4 @@ mod targets;
 mod world;
 
 pub(crate) use monitoring::with_problems;
+pub(crate) use world::is_signed;

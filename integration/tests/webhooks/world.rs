@@ -220,7 +220,7 @@ impl World {
 }
 
 /// Returns whether the reference library of Standard Webhooks accepts a request.
-pub(super) fn is_signed(request: &Received, secret: &str) -> Result<bool> {
+pub(crate) fn is_signed(request: &Received, secret: &str) -> Result<bool> {
     let headers = request
         .headers()
         .map(|(name, value)| Ok((name.parse::<http::HeaderName>()?, value.parse()?)))

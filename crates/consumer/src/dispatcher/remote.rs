@@ -10,6 +10,7 @@ use waljet_stream::Broker;
 
 use super::Role;
 use super::post::{Mail, Post};
+use super::results::ResultLog;
 use crate::delivery::Ownership;
 use crate::event::Event;
 use crate::keeper::{Job, Reply};
@@ -29,6 +30,7 @@ pub(super) struct RemoteWorkers {
     ownership: Arc<Ownership>,
     broker: Broker,
     role: watch::Sender<Role>,
+    results: ResultLog,
     ticks: Interval,
     last_beat: Instant,
     /// The beats since the declaration was read.
@@ -46,6 +48,7 @@ impl RemoteWorkers {
         ownership: Arc<Ownership>,
         broker: Broker,
         role: watch::Sender<Role>,
+        results: ResultLog,
     ) -> Self {
         let mut ticks = interval(BEAT);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -57,6 +60,7 @@ impl RemoteWorkers {
             ownership,
             broker,
             role,
+            results,
             ticks,
             last_beat,
             declaration_age: 0,
@@ -70,7 +74,8 @@ impl RemoteWorkers {
         let now = self.ownership.since.elapsed();
         match mail {
             Mail::Request(inbox, worker, request) => {
-                for (_, answer) in &request.answers {
+                for (task, answer) in &request.answers {
+                    self.results.answered(*task, answer);
                     if let Answer::Failed(_, reason) = answer {
                         tracing::debug!(worker, reason, "a task has failed");
                     }
@@ -146,6 +151,7 @@ impl Outlet for RemoteWorkers {
     fn start(&mut self, flow: &mut Flow<Event>) {
         let limit = self.post.max_payload;
         let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), limit);
+        self.results.sent(&assignments);
         for (task, size) in self.post.send(&assignments) {
             let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
             self.rules.end(task, Answer::Failed(Failure::Rejected, reason));

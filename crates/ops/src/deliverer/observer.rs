@@ -98,6 +98,7 @@ impl Observer for ProcessObserver {
     }
 
     fn ended(&self, request: &Ended<'_>) {
+        tracing::debug!(target: crate::RESULTS, "{}", line(request));
         self.seconds.observe(request.attempt.latency_ms / 1000.0);
         match request.attempt.reason {
             None => self.delivered.inc(),
@@ -121,4 +122,13 @@ impl Observer for ProcessObserver {
             });
         }
     }
+}
+
+/// Describes a request for `waljet dev`.
+fn line(Ended { target, attempt, .. }: &Ended<'_>) -> String {
+    let result = match attempt.reason {
+        None => "delivered".to_owned(),
+        Some(reason) => format!("attempt {} failed: {}", attempt.attempt, reason.explain(attempt.status)),
+    };
+    format!("webhook  {}  {}  id={}  {result}", target.name, attempt.event_type, attempt.event_id)
 }

@@ -61,6 +61,8 @@ pub struct ProvisionOptions {
     pub create_slot: bool,
     /// The tables once more, if they are polled. Then there is neither a publication nor a slot.
     pub polled: Option<Vec<PolledTable>>,
+    /// Whether polled tables get their index. Small ones work without it.
+    pub index: bool,
     /// The last event in the stream. If there is one, the first checkpoint of a polling relay has a gap.
     pub last_stored: Option<Position>,
 }
@@ -105,6 +107,7 @@ impl ProvisionOptions {
             dead_letters: true,
             create_slot: true,
             polled: None,
+            index: true,
             last_stored: None,
         }
     }
@@ -256,7 +259,8 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> R
             Kind::Rounds if objects::is_migrated(&control).await? => Outcome::Existed,
             Kind::Rounds => create(&control, &step).await.map(|()| Outcome::Created)?,
             Kind::Polled(index) => {
-                created_if(objects::prepare_table(&control, &options.source().polled_tables()[index]).await?)
+                let source = options.source();
+                created_if(objects::prepare_table(&control, &source.polled_tables()[index], options.index).await?)
             }
             Kind::FirstCheckpoint => {
                 let stored = control.value_as_owner("store the first checkpoint", &["checkpoint", "round"], &step.sql);

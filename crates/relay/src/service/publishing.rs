@@ -80,7 +80,9 @@ async fn checked(config: &RelayOptions, control: SharedControl) -> Result<(), Fa
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),
-            Finding::Warning { message, hint } => warn!(end, check = check.name, found = message, hint, "check warns"),
+            Finding::Warning { message, hint } => {
+                warn!(target: "waljet_checks", end, check = check.name, found = message, hint, "check warns");
+            }
             Finding::Fault(fault) if fault.action == Action::Retry => {
                 let hint = fault.hint.as_deref();
                 warn!(end, check = check.name, code = %fault.code, error = fault.summary(), hint, "waiting until this is fixed");

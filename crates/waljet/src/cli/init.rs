@@ -53,7 +53,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     }
     let config = global.load_quietly()?;
     let Init { partitioned, failover, backfill, .. } = *args;
-    let request = InitRequest { partitioned, failover, backfill, roles, config_file: global.config.clone() };
+    let config_file = global.config.clone();
+    let request = InitRequest { partitioned, failover, backfill, roles, config_file, without_index: false };
     match (args.deliver, args.print) {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,

@@ -69,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
 }
 
 /// Writes an event on one line for a person.
-fn line(event: &Event) -> String {
+pub(super) fn line(event: &Event) -> String {
     let mut parts = vec![event.subject.clone()];
     parts.extend(event.fields.aggregate().map(|aggregate| format!("aggregate={aggregate}")));
     parts.extend(event.fields.id.as_ref().map(|id| format!("id={id}")));

@@ -63,7 +63,7 @@ fn trigger(table: &str, xid: &str) -> String {
 }
 
 /// Creates the index and the triggers of a table, and turns off the cache of its sequence. Returns whether anything was changed.
-pub(crate) async fn prepare_table(control: &Control, table: &PolledTable) -> Result<bool, Fault> {
+pub(crate) async fn prepare_table(control: &Control, table: &PolledTable, wants_index: bool) -> Result<bool, Fault> {
     let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
     if let Some(fault) = found.before_init().into_iter().next() {
         return Err(fault);
@@ -79,7 +79,8 @@ pub(crate) async fn prepare_table(control: &Control, table: &PolledTable) -> Res
     if let Some(sql) = found.uncache() {
         control.rows(&context, &sql).await?;
     }
-    if !found.has_index() {
+    let lacks_index = wants_index && !found.has_index();
+    if lacks_index {
         create_index(control, &context, table).await?;
     }
     let mut is_guarded = false;
@@ -88,7 +89,7 @@ pub(crate) async fn prepare_table(control: &Control, table: &PolledTable) -> Res
         let column = SequenceColumn::read(control, table, sequence).await?;
         is_guarded = Box::pin(column.guard(control, &context)).await?;
     }
-    Ok(is_guarded || !done.is_empty() || found.uncache().is_some() || !found.has_index())
+    Ok(is_guarded || !done.is_empty() || found.uncache().is_some() || lacks_index)
 }
 
 async fn create_index(control: &Control, context: &str, table: &PolledTable) -> Result<(), Fault> {

@@ -1,0 +1,100 @@
+//! What `waljet dev` adds to the configuration.
+
+use std::net::{Ipv4Addr, TcpListener};
+
+use waljet_config::error::{CONFIG_CONFLICT, CONFIG_MISSING};
+use waljet_config::{Config, DevSettings, Inputs};
+use waljet_job::{Failure, halt};
+
+use super::folder::MASTER_KEY;
+
+/// These have priority over the file, which may have been written for a server.
+const FIXED: [(&str, &str); 5] = [
+    ("postgres.source", "poll"),
+    ("checkpoint.store", "postgres"),
+    ("replay.window", "0s"),
+    ("deliver.allow_http", "true"),
+    ("postgres.slot", "waljet_dev"),
+];
+
+const DEFAULTS: [(&str, &str); 6] = [
+    ("poll.idle_interval", "100ms"),
+    ("deliver.master_key_file", MASTER_KEY),
+    ("deliver.allow_networks", "127.0.0.0/8, ::1"),
+    ("deliver.retry_initial", "1s"),
+    ("log.format", "text"),
+    // The warnings of the checks are about production, such as that there is only one NATS server.
+    ("log.level", "warn,waljet_checks=off"),
+];
+
+const NATS_PORT: u16 = 4222;
+const ADMIN_PORT: u16 = 9464;
+
+/// Returns the settings, and the port of the NATS server if we have to start it.
+pub(super) fn complete(inputs: &Inputs) -> Result<(DevSettings, Option<u16>), Failure> {
+    // Faults are reported when the whole configuration is loaded.
+    let (given, _) = waljet_config::read(inputs);
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let mut settings = DevSettings { file: inputs.file.clone(), ..DevSettings::default() };
+    let mut set = |key: &str, value: &str| drop(settings.values.insert(key.to_owned(), value.to_owned()));
+    FIXED.into_iter().for_each(|(key, value)| set(key, value));
+    DEFAULTS.into_iter().filter(|(key, _)| !given.is_given(key)).for_each(|(key, value)| set(key, value));
+    match variable("WALJET_POSTGRES__URL").or_else(|| variable("DATABASE_URL")) {
+        Some(url) if !given.is_given("postgres.host") => set("postgres.url", &url),
+        _ if given.is_set("postgres.url") || given.is_set("postgres.host") => {}
+        _ => {
+            let hint = "export DATABASE_URL=postgres://USER:PASSWORD@localhost/DATABASE";
+            return Err(Failure::usage([halt(CONFIG_MISSING, "DATABASE_URL is not set").hint(hint)]));
+        }
+    }
+    if !given.is_given("admin.listen") {
+        set("admin.listen", &format!("127.0.0.1:{}", free_port(ADMIN_PORT)));
+    }
+    let mut port = None;
+    if !given.is_given("nats.url") {
+        let named = variable("NATS_URL");
+        // The variable stays set in a terminal after the server that an earlier run has printed is gone.
+        port = named.as_deref().map_or_else(|| Some(free_port(NATS_PORT)), unused_local_port);
+        set("nats.url", &port.map(|port| format!("nats://127.0.0.1:{port}")).or(named).unwrap_or_default());
+    }
+    Ok((settings, port))
+}
+
+/// Refuses what an environment variable has changed although it must not change.
+pub(super) fn check(config: &Config) -> Result<(), Failure> {
+    if config.relay.polls() {
+        return Ok(());
+    }
+    let fault = halt(CONFIG_CONFLICT, "waljet dev polls, so that no slot stays behind, but postgres.source is \"wal\"");
+    Err(Failure::usage([fault.hint("unset WALJET_POSTGRES__SOURCE")]))
+}
+
+/// Returns the first free port from `first` on, so that it is the same after a restart.
+fn free_port(first: u16) -> u16 {
+    (first..first.saturating_add(100)).find(|port| is_free(*port)).unwrap_or(first)
+}
+
+/// Returns the port of a URL of this machine, if no server has it.
+fn unused_local_port(url: &str) -> Option<u16> {
+    let address = url.strip_prefix("nats://").unwrap_or(url);
+    let port = address.strip_prefix("127.0.0.1:").or_else(|| address.strip_prefix("localhost:"))?;
+    port.parse().ok().filter(|port| *port != 0 && is_free(*port))
+}
+
+fn is_free(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_that_a_server_has_is_left_to_it() {
+        let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = server.local_addr().unwrap().port();
+        assert!(free_port(port) > port);
+        assert_eq!(unused_local_port(&format!("nats://127.0.0.1:{port}")), None);
+        assert_eq!(unused_local_port(&format!("nats://broker.example:{}", free_port(port))), None);
+    }
+}
