@@ -5,6 +5,7 @@ mod install;
 mod others;
 mod page;
 mod terminal;
+mod tutorial;
 
 pub(crate) use page::{blocks, commands, read, section};
 pub(crate) use terminal::{Terminal, prints, run_sql};

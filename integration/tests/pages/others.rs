@@ -11,6 +11,7 @@ use super::terminal::{Terminal, interrupt, prints, run_sql};
 const OWN_TEST: &[(&str, &str)] = &[
     ("docs/access.md", "integration/tests/privileges.rs"),
     ("docs/install.md", "integration/tests/pages/install.rs"),
+    ("docs/tutorial.md", "integration/tests/pages/tutorial.rs"),
     ("docs/webhooks.md", "integration/tests/webhooks/examples.rs"),
     ("docs/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),
     ("docs/polling.md", "integration/tests/polling/setup.rs"),

@@ -26,6 +26,11 @@ impl Terminal {
         Ok(Self { folder, exports })
     }
 
+    /// Takes a command that changes the shell itself.
+    pub(super) fn keep(&mut self, command: &str) {
+        self.exports.push_str(&format!("{command}\n"));
+    }
+
     /// Starts a command.
     pub(crate) fn start(&self, command: &str) -> Result<Program> {
         // With exec, a signal reaches the program itself.
@@ -49,7 +54,7 @@ impl Terminal {
     /// Runs a command that must succeed, and returns its output.
     pub(crate) fn run(&mut self, command: &str) -> Result<String> {
         if command.starts_with("export ") {
-            self.exports.push_str(&format!("{command}\n"));
+            self.keep(command);
             return Ok(String::new());
         }
         let (code, output) = self.try_run(command)?;

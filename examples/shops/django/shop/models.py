@@ -1,0 +1,11 @@
+from django.db import models
+
+
+class Order(models.Model):
+    customer = models.TextField()
+    total = models.IntegerField()
+
+
+class Invoice(models.Model):
+    order = models.ForeignKey(Order, models.PROTECT)
+    total = models.IntegerField()
