@@ -205,6 +205,17 @@ groups:
             No process works for it. Start its service. If it is not needed any more: waljet consumers remove NAME.
           runbook: docs/monitoring.md#waljetconsumerstopped
 
+      - alert: WaljetDurableConsumerStuck
+        expr: min without (instance, pod) (waljet_durable_consumer_stuck) == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Durable consumer {{ $labels.consumer }} does not move
+          description: >-
+            A message comes again and again, or nobody reads it. waljet consumers says which.
+          runbook: docs/monitoring.md#waljetdurableconsumerstuck
+
       - alert: WaljetConsumerLate
         expr: min without (instance, pod) (waljet_consumer_lag_seconds) > 300
         for: 10m

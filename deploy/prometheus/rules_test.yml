@@ -301,6 +301,20 @@ tests:
         eval_time: 70m
         exp_samples: [{ labels: '{alertname="WaljetDispatcherStopped"}', value: 1 }]
 
+  - name: a durable consumer gets a message twice, and is later stuck for good
+    interval: 1m
+    input_series:
+      - series: 'waljet_durable_consumer_stuck{job="waljet", instance="a:9464", consumer="billing"}'
+        values: 0x4 1 1 0x9 1x10
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname="WaljetDurableConsumerStuck"}[15m])
+        eval_time: 15m
+        exp_samples: []
+      - expr: sum by (alertname) (ALERTS{alertstate="firing", alertname="WaljetDurableConsumerStuck"})
+        eval_time: 24m
+        exp_samples:
+          - { labels: '{alertname="WaljetDurableConsumerStuck"}', value: 1 }
+
   - name: a target has a short outage, then a long one, and then the deliverer disappears
     interval: 1m
     input_series:

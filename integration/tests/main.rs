@@ -22,6 +22,7 @@ mod migration;
 mod modes;
 mod nats;
 mod outbox;
+mod overview;
 mod pages;
 mod polling;
 mod postgres;

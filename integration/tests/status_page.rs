@@ -10,7 +10,7 @@ use waljet_testbed::{HttpResponse, Rig, Workload, WorkloadOptions, connect, http
 /// For states that last; a browser takes its time.
 const LIMIT: Duration = Duration::from_secs(60);
 
-const TOKEN: &str = "a-token-for-tests";
+pub(crate) const TOKEN: &str = "a-token-for-tests";
 
 /// Starts a relay that lets whoever has the token act.
 async fn rig() -> Result<Rig> {
@@ -159,12 +159,12 @@ async fn page(rig: &Rig) -> Result<Browser> {
     let config = rig.config();
     let mut browser = Browser::start(config.parent().context("the rig has no folder")?).await?;
     browser.open(&format!("http://127.0.0.1:{}/", rig.admin_port())).await?;
-    shows(&mut browser, "state", "Ready").await?;
+    shows(&mut browser, "way", "outbox").await?;
     Ok(browser)
 }
 
 /// Waits until an element of the page has a text.
-async fn shows(browser: &mut Browser, id: &str, text: &str) -> Result<()> {
+pub(crate) async fn shows(browser: &mut Browser, id: &str, text: &str) -> Result<()> {
     let script = format!("document.getElementById('{id}')?.textContent ?? ''");
     let limit = tokio::time::Instant::now() + LIMIT;
     loop {
@@ -178,7 +178,7 @@ async fn shows(browser: &mut Browser, id: &str, text: &str) -> Result<()> {
 }
 
 /// Presses the button, enters a name and the token if they are requested, and confirms.
-async fn press(browser: &mut Browser, token: Option<&str>) -> Result<()> {
+pub(crate) async fn press(browser: &mut Browser, token: Option<&str>) -> Result<()> {
     let token = json!(token);
     let script = format!(
         "(() => {{
@@ -229,7 +229,7 @@ async fn the_page_shows_events_flow_and_takes_the_token_to_act() -> Result<()> {
 }
 
 /// Returns the texts with a contrast below 4.5 to 1 (WCAG 2, AA), and the elements that are wider than the window.
-const UNREADABLE: &str = "(() => {
+pub(crate) const UNREADABLE: &str = "(() => {
     const parts = (colour) => colour.match(/[\\d.]+/g).map(Number);
     const light = ([r, g, b]) => [r, g, b].map((part) => part / 255)
         .map((part) => (part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4))
@@ -258,8 +258,8 @@ async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_
     refused(&rig, 1).await?;
     dead(&rig, 1).await?;
     let mut browser = page(&rig).await?;
-    shows(&mut browser, "letters", "header-reserved").await?;
-    browser.run("document.getElementById('open-letters').click()").await?;
+    shows(&mut browser, "problems", "relay: 1 dead letter").await?;
+    browser.run("document.querySelector('#problems button').click()").await?;
     press(&mut browser, Some(TOKEN)).await?;
     // The values of a row are shown as plain text.
     shows(&mut browser, "letters", "order/1 <i>changed</i>").await?;
@@ -278,7 +278,7 @@ async fn the_page_can_be_read_in_light_and_dark_and_on_a_phone_and_settles_dead_
     browser.run("document.querySelector('[aria-label=\"Discard dead letter 1\"]').click()").await?;
     browser.run("document.getElementById('ask-reason').value = 'a test'").await?;
     press(&mut browser, None).await?;
-    shows(&mut browser, "letters-count", "none").await?;
+    shows(&mut browser, "state", "Ready").await?;
     dead(&rig, 0).await
 }
 
@@ -307,7 +307,7 @@ async fn the_page_of_each_process_shows_targets_and_their_names_as_plain_text() 
             shows(&mut browser, "targets", text).await?;
         }
     }
-    shows(&mut browser, "state", "Delivering").await?;
+    shows(&mut browser, "state", "Events are stuck").await?;
     let complaints = browser.complaints().await?;
     ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
     Ok(())

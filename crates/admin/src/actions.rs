@@ -1,6 +1,5 @@
-//! What people can do over HTTP with the token: pause and resume the relay, retry and discard dead letters.
-//!
-//! As with `waljet dead-letters`, a decision is recorded in the store of dead letters, with who and why, and the relay acts on it.
+//! What people can do over HTTP with `admin.token`: look up an event, read, retry and discard dead letters, pause and
+//! resume the relay or a target.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::to_bytes;
 use axum::extract::{ConnectInfo, Path, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
 use serde::{Deserialize, Serialize};
@@ -18,16 +17,18 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 use waljet_config::Config;
 use waljet_job::{Failure, halt};
-use waljet_ops::dead_letters::{DeadLetters, DecideRequest, Filter, ListRequest, Owner, Selection};
-use waljet_ops::{Caller, Outcome, process};
+use waljet_ops::consumers::Consumers;
+use waljet_ops::dead_letters::{DeadLetters, DecideRequest, Filter, ListRequest, Owner, Selection, ShowRequest};
+use waljet_ops::process::{self, Process};
+use waljet_ops::targets::Targets;
+use waljet_ops::{Caller, Outcome, trace};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
-use waljet_relay::service::RelayHandle;
 
 use crate::error::ADMIN_TOKEN;
 use crate::guard::{self, Refused};
 use crate::listener::Remote;
-use crate::routes::{JSON, answer};
+use crate::routes::{JSON, answer, parameter};
 
 /// The largest body: numbers of a thousand dead letters and a reason.
 const MAX_BODY: usize = 16 * 1024;
@@ -38,18 +39,13 @@ const MAX_TEXT: usize = 500;
 /// How many dead letters are listed.
 const LISTED: usize = 100;
 
-/// How long the store of dead letters may take: the connection is closed soon after.
-const STORE: Duration = Duration::from_secs(8);
+/// How long a server may take: the connection is closed soon after.
+const PATIENCE: Duration = Duration::from_secs(8);
 
 /// What can be done.
 const ACTIONS: [&str; 4] = ["pause", "resume", "retry", "discard"];
 
-/// What actions act on.
-#[derive(Clone)]
-struct Actions {
-    config: Arc<Config>,
-    relay: RelayHandle,
-}
+type Shared = State<Arc<Process>>;
 
 /// The body of a request.
 #[derive(Debug, Default, Deserialize)]
@@ -61,25 +57,45 @@ struct ActionRequest {
     reason: String,
     /// The dead letters that it is about.
     letters: Vec<u64>,
+    /// The consumer that it is about, and the name of its database if several have one of this name.
+    consumer: Option<String>,
+    database: Option<String>,
+    /// The target that it is about. Without consumer and target, it is about the relay.
+    target: Option<String>,
 }
 
 /// Routes the paths that need the token.
-pub(super) fn routes<S>(config: &Arc<Config>, relay: &RelayHandle) -> Router<S> {
-    let actions = Actions { config: Arc::clone(config), relay: relay.clone() };
-    Router::new().route("/dead-letters", get(list)).route("/actions/{action}", post(act)).with_state(actions)
+pub(super) fn routes() -> Router<Arc<Process>> {
+    Router::new()
+        .route("/event", get(event))
+        .route("/dead-letters", get(list))
+        .route("/dead-letters/{number}", get(show))
+        .route("/actions/{action}", post(act))
+}
+
+async fn event(State(process): Shared, uri: Uri, headers: HeaderMap) -> Result<Response, Refused> {
+    allow(&process.config, &headers)?;
+    let id = parameter(&uri, "id").ok_or_else(|| bad_request("expected the parameter id"))?;
+    in_time(trace::trace(&process.config, &id, None)).await
 }
 
 /// Lists what waits for an operator. Rows' ids and keys are in it, so it needs the token, too.
-async fn list(State(actions): State<Actions>, headers: HeaderMap) -> Result<Response, Refused> {
-    actions.allow(&headers)?;
-    let states = vec![DeadLetterState::Dead, DeadLetterState::Retry];
+async fn list(State(process): Shared, uri: Uri, headers: HeaderMap) -> Result<Response, Refused> {
+    allow(&process.config, &headers)?;
+    let (whose, states) = (ActionRequest::of(&uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
     let request = ListRequest { filter: Filter::default(), states, limit: LISTED };
-    in_time(async { DeadLetters::of(&actions.config, Owner::Relay).await?.report.list(request).await }).await
+    in_time(async { whose.dead_letters(&process.config).await?.list(request).await }).await
+}
+
+async fn show(State(process): Shared, Path(number): Path<u64>, uri: Uri, headers: HeaderMap) -> Result<Response, Refused> {
+    allow(&process.config, &headers)?;
+    let (whose, request) = (ActionRequest::of(&uri), ShowRequest { number, values: true, save: None });
+    in_time(async { whose.dead_letters(&process.config).await?.show(request).await }).await
 }
 
 /// Performs an action, and logs it.
 async fn act(
-    State(actions): State<Actions>,
+    State(process): Shared,
     ConnectInfo(Remote { address: remote, .. }): ConnectInfo<Remote>,
     Path(action): Path<String>,
     request: Request,
@@ -88,50 +104,72 @@ async fn act(
         let what = format!("expected one of the actions {}", ACTIONS.join(", "));
         return Err(Refused::request(StatusCode::NOT_FOUND, what));
     };
-    actions.perform(action, remote, request).await.inspect_err(|Refused { status, fault }| {
+    perform(&process, action, remote, request).await.inspect_err(|Refused { status, fault }| {
         let what = "an action over HTTP was refused";
         // Whoever tries one token after the other must not fill the log.
-        if process::note_refusal(&actions.relay, fault.code, what) {
+        if process.note_refusal(fault.code, what) {
             warn!(action, %remote, status = status.as_u16(), code = %fault.code, error = fault.summary(), "{what}");
         }
     })
 }
 
-impl Actions {
-    /// Checks that the caller may perform actions.
-    fn allow(&self, headers: &HeaderMap) -> Result<(), Refused> {
-        let Some(token) = &self.config.admin_token else {
-            let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
-            let fault = fault.hint("set admin.token_file, or admin.token, and start the relay again");
-            return Err(Refused { status: StatusCode::FORBIDDEN, fault });
-        };
-        guard::same_site(headers)?;
-        guard::has_token(headers, token, "admin.token")
+async fn perform(process: &Process, action: &str, remote: IpAddr, request: Request) -> Result<Response, Refused> {
+    let config = &process.config;
+    allow(config, request.headers())?;
+    guard::is_json(request.headers())?;
+    let wanted = read(request).await?;
+    let ActionRequest { by, reason, letters, consumer, target, .. } = &wanted;
+    let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
+    let caller = Caller { name: who(by, remote), reason };
+    info!(action, by = caller.name, reason = caller.reason, ?letters, consumer, name = target, "action requested over HTTP");
+    let relay = || process.relay().filter(|_| consumer.is_none()).ok_or_else(|| bad_request("expected a target"));
+    let decision = match (action, target) {
+        ("pause", Some(name)) => return in_time(Targets::new(config).pause(name)).await,
+        ("resume", Some(name)) => return in_time(Targets::new(config).resume(name)).await,
+        ("pause", None) => return Ok(respond(&process::pause(relay()?, caller))),
+        ("resume", None) => return Ok(respond(&process::resume(relay()?, &caller))),
+        ("retry", _) => Decision::Retry,
+        _ if caller.reason.is_some() => Decision::Discard,
+        _ => return Err(bad_request("a reason is needed to discard a dead letter: its history keeps it")),
+    };
+    if letters.is_empty() {
+        return Err(bad_request("expected the numbers of dead letters"));
+    }
+    let request = DecideRequest { decision, selection: Selection::AnyOf(letters.clone()), caller };
+    in_time(async { wanted.dead_letters(config).await?.decide(request).await }).await
+}
+
+impl ActionRequest {
+    /// Reads from a query whose dead letters are meant.
+    fn of(uri: &Uri) -> Self {
+        let [consumer, database, target] = ["consumer", "database", "target"].map(|name| parameter(uri, name));
+        Self { consumer, database, target, ..Self::default() }
     }
 
-    async fn perform(&self, action: &str, remote: IpAddr, request: Request) -> Result<Response, Refused> {
-        self.allow(request.headers())?;
-        guard::is_json(request.headers())?;
-        let ActionRequest { by, reason, letters } = read(request).await?;
-        let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
-        let caller = Caller { name: who(&by, remote), reason };
-        info!(action, by = caller.name, reason = caller.reason, ?letters, "action requested over HTTP");
-        let refused = |what| Err(Refused::request(StatusCode::BAD_REQUEST, what));
-        let decision = match action {
-            "pause" => return Ok(respond(&process::pause(&self.relay, caller))),
-            "resume" => return Ok(respond(&process::resume(&self.relay, &caller))),
-            "retry" => Decision::Retry,
-            _ if caller.reason.is_none() => {
-                return refused("a reason is needed to discard a dead letter: its history keeps it");
-            }
-            _ => Decision::Discard,
+    async fn dead_letters<'a>(&self, config: &'a Config) -> Result<DeadLetters<'a>, Failure> {
+        let consumers = self.database.iter().fold(Consumers::new(config, None), |all, database| all.only(database));
+        let owner = match (&self.consumer, &self.target) {
+            (Some(name), _) => Owner::Consumer(&consumers, name),
+            (None, Some(name)) => Owner::Target(name),
+            (None, None) => Owner::Relay,
         };
-        if letters.is_empty() {
-            return refused("expected the numbers of dead letters");
-        }
-        let request = DecideRequest { decision, selection: Selection::AnyOf(letters), caller };
-        in_time(async { DeadLetters::of(&self.config, Owner::Relay).await?.report.decide(request).await }).await
+        Ok(DeadLetters::of(config, owner).await?.report)
     }
+}
+
+/// Checks that the caller has the token.
+fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
+    let Some(token) = &config.admin_token else {
+        let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
+        let fault = fault.hint("set admin.token_file, or admin.token, and start the process again");
+        return Err(Refused { status: StatusCode::FORBIDDEN, fault });
+    };
+    guard::same_site(headers)?;
+    guard::has_token(headers, token, "admin.token")
+}
+
+fn bad_request(what: impl Into<String>) -> Refused {
+    Refused::request(StatusCode::BAD_REQUEST, what)
 }
 
 /// Reads the body.
@@ -139,14 +177,13 @@ async fn read(request: Request) -> Result<ActionRequest, Refused> {
     let too_large =
         |_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, format!("expected a body of {MAX_BODY} bytes at most"));
     let body = to_bytes(request.into_body(), MAX_BODY).await.map_err(too_large)?;
-    let refused = |what: String| Refused::request(StatusCode::BAD_REQUEST, what);
     // Some actions need no body.
     let wanted: ActionRequest =
         if body.is_empty() { Ok(ActionRequest::default()) } else { serde_json::from_slice(&body) }
-            .map_err(|error| refused(format!("the body is not valid: {error}")))?;
+            .map_err(|error| bad_request(format!("the body is not valid: {error}")))?;
     for text in [&wanted.by, &wanted.reason] {
         if text.chars().count() > MAX_TEXT || text.chars().any(char::is_control) {
-            return Err(refused(format!("expected a name and a reason of one line and {MAX_TEXT} characters at most")));
+            return Err(bad_request(format!("expected a name and a reason of one line and {MAX_TEXT} characters at most")));
         }
     }
     Ok(wanted)
@@ -158,18 +195,18 @@ fn who(name: &str, remote: IpAddr) -> String {
     if name.is_empty() { remote.to_string() } else { format!("{name} at {remote}") }
 }
 
-/// Waits for an operation on the store of dead letters while the connection of the request is still open.
+/// Waits for an operation while the connection of the request is still open.
 async fn in_time<R: Serialize>(
     operation: impl Future<Output = Result<Outcome<R>, Failure>>,
 ) -> Result<Response, Refused> {
     let status = StatusCode::SERVICE_UNAVAILABLE;
-    let faults = match timeout(STORE, operation).await {
+    let faults = match timeout(PATIENCE, operation).await {
         Ok(Ok(Outcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
         Ok(Ok(Outcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
         Err(_) => Vec::new(),
     };
     Err(faults.into_iter().next().map_or_else(
-        || Refused::request(status, format!("the store of dead letters did not answer within {} s", STORE.as_secs())),
+        || Refused::request(status, format!("a server did not answer within {} s", PATIENCE.as_secs())),
         |fault| Refused { status, fault },
     ))
 }

@@ -87,20 +87,14 @@ impl Admin {
                 return Ok(None);
             }
         };
-        let token = match main {
-            MainPart::Relay(_) => config.admin_token.as_ref().map(|_| ", and admin.token is sent unencrypted"),
-            MainPart::Dispatcher(_) => None,
-            MainPart::Deliverer(_) => {
-                config.deliver.token.as_ref().map(|_| ", and deliver.token and secrets are sent unencrypted")
-            }
-        };
+        let has_token = config.admin_token.is_some() || config.deliver.token.is_some();
         let config = Arc::clone(config);
         let admin = Self::serve(listener, listen, || Process::start(config, main, others));
         let admin = admin.map_err(|error| halt(START, "start the admin endpoint").cause(error))?;
         let address = admin.address;
         info!(%address, "admin endpoint listens");
         if !address.ip().is_loopback() {
-            let token = token.unwrap_or_default();
+            let token = if has_token { ", and tokens and secrets are sent unencrypted" } else { "" };
             warn!(%address, "the admin endpoint listens on the network: everybody who can reach it can read it{token}");
         }
         Ok(Some(admin))

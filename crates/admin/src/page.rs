@@ -6,22 +6,29 @@ use axum::routing::get;
 
 use crate::routes::answer;
 
-/// The two pages.
-pub(super) const OF_RELAY: &str = include_str!("page/index.html");
-pub(super) const OF_DELIVERER: &str = include_str!("page/deliverer.html");
+/// Names a file by its path, with its content type and its text.
+macro_rules! asset {
+    ($name:literal, $kind:expr) => {
+        (concat!("/", $name), $kind, include_str!(concat!("page/", $name)))
+    };
+}
 
-/// What they load: path, content type and text.
-const FILES: [(&str, &str, &str); 10] = [
-    ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
-    ("/page.js", SCRIPT, include_str!("page/page.js")),
-    ("/plot.js", SCRIPT, include_str!("page/plot.js")),
-    ("/dead-letters.js", SCRIPT, include_str!("page/dead-letters.js")),
-    ("/consumers.js", SCRIPT, include_str!("page/consumers.js")),
-    ("/targets.js", SCRIPT, include_str!("page/targets.js")),
-    ("/deliverer.js", SCRIPT, include_str!("page/deliverer.js")),
-    ("/ask.js", SCRIPT, include_str!("page/ask.js")),
-    ("/values.js", SCRIPT, include_str!("page/values.js")),
-    ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+const FILES: &[(&str, &str, &str)] = &[
+    ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
+    asset!("page.css", "text/css; charset=utf-8"),
+    asset!("icon.svg", "image/svg+xml"),
+    asset!("ask.js", SCRIPT),
+    asset!("consumers.js", SCRIPT),
+    asset!("dead-letters.js", SCRIPT),
+    asset!("dom.js", SCRIPT),
+    asset!("lookup.js", SCRIPT),
+    asset!("page.js", SCRIPT),
+    asset!("plot.js", SCRIPT),
+    asset!("relay.js", SCRIPT),
+    asset!("targets.js", SCRIPT),
+    asset!("values.js", SCRIPT),
+    asset!("verdict.js", SCRIPT),
+    asset!("way.js", SCRIPT),
 ];
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -30,10 +37,9 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                                  base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Routes a page and the files.
-pub(super) fn routes<S: Clone + Send + Sync + 'static>(page: &'static str) -> Router<S> {
-    let file = |router: Router<S>, (path, kind, text): (&'static str, &'static str, &'static str)| {
+/// Routes the page and its files.
+pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    FILES.iter().fold(Router::new(), |router, &(path, kind, text)| {
         router.route(path, get(async move || answer(StatusCode::OK, kind, text)))
-    };
-    FILES.into_iter().chain([("/", "text/html; charset=utf-8", page)]).fold(Router::new(), file)
+    })
 }

@@ -10,7 +10,7 @@ use axum::{Router, middleware};
 use serde_json::json;
 use waljet_fault::plain_text;
 use waljet_ops::json_text;
-use waljet_ops::process::{Health, MainPart, Process};
+use waljet_ops::process::{Health, Process};
 use waljet_ops::status::STANDBY_TOO;
 
 use crate::{actions, guard, page, targets};
@@ -23,17 +23,14 @@ pub(crate) const JSON: &str = "application/json";
 
 /// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
 pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
-    let of_part = match &process.main {
-        MainPart::Relay(relay) => page::routes(page::OF_RELAY).merge(actions::routes(&process.config, relay)),
-        MainPart::Dispatcher(_) => Router::new(),
-        MainPart::Deliverer(_) => page::routes(page::OF_DELIVERER),
-    };
     let of_targets = process.deliverer().map(|deliverer| targets::routes(&process.config, deliverer));
     Router::new()
         .route("/readyz", get(readyz))
         .route("/status", get(status))
         .route("/metrics", get(metrics))
-        .merge(of_part)
+        .route("/overview", get(overview))
+        .merge(page::routes())
+        .merge(actions::routes())
         .merge(of_targets.unwrap_or_default())
         .layer(middleware::from_fn_with_state(only_name, guard::known_by_name))
         .route("/livez", get(livez))
@@ -87,6 +84,17 @@ fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: Op
 
 async fn status(State(process): State<Arc<Process>>) -> Response {
     answer(StatusCode::OK, JSON, json_text(&process.status().await))
+}
+
+async fn overview(State(process): State<Arc<Process>>, uri: Uri) -> Response {
+    let search = parameter(&uri, "search").unwrap_or_default();
+    answer(StatusCode::OK, JSON, json_text(&process.overview(&search).await))
+}
+
+/// Returns a parameter of the query. A NUL is left out: PostgreSQL has no text with one.
+pub(crate) fn parameter(uri: &Uri, name: &str) -> Option<String> {
+    let mut all = url::form_urlencoded::parse(uri.query()?.as_bytes());
+    all.find(|(found, _)| found == name).map(|(_, value)| value.replace('\0', ""))
 }
 
 async fn metrics(State(process): State<Arc<Process>>) -> Response {

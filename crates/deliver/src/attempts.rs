@@ -71,7 +71,7 @@ pub struct Attempt {
 
 impl Attempt {
     /// Returns whether its event has this id, as it is or as the log has it.
-    pub(crate) fn is_of(&self, event_id: &str) -> bool {
+    pub fn is_of(&self, event_id: &str) -> bool {
         *self.event_id == *event_id || self.event_id == short(event_id)
     }
 

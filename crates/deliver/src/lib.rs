@@ -38,7 +38,8 @@ pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
 pub use service::{Deliverer, Ended, Observer, OnGap, State};
 pub use signing::Signature;
-pub use store::{Overview, TargetRow, TargetStatus, Targets};
+pub use store::{Overview, TargetRow, TargetStatus, Targets, Totals};
 pub use stream::Source;
+pub use waljet_consumer::Event;
 
 pub use crate::http::{check_header, check_proxy, check_url};

@@ -29,6 +29,7 @@ pub use publish::limits::largest_message;
 pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{BulkReader, Expiry, StreamMessage};
+pub use read::durable::{DurableConsumer, DurableConsumers, StuckMessage};
 pub use read::follow::{Arrived, Begin, FollowOptions, Follower};
 pub use read::removed::remains;
 pub use read::seek::{

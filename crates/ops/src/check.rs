@@ -1,5 +1,7 @@
 //! Checks the configuration against both servers.
 
+use std::sync::Arc;
+
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
@@ -7,6 +9,8 @@ use waljet_fault::{Action, Check, Code, Finding};
 use waljet_postgres::SharedControl;
 use waljet_relay::preflight::Preflight;
 
+use crate::consumers::durable;
+use crate::overview::Observer;
 use crate::status::client;
 use crate::{Operation, Outcome, deliverer, dispatcher};
 
@@ -74,6 +78,12 @@ pub fn check(config: &Config) -> Operation<'_, Checks> {
             preflight.deliver = deliverer::checks::check(config).await.into_iter().filter(is_new).collect();
         }
         preflight.postgres.extend(dispatcher::check(config).await);
+        // Those who may not list the consumers learn nothing about them, and need no warning for it.
+        if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
+            && let Ok(stream) = Observer::new(&Arc::new(config.clone())).durable.read().await
+        {
+            preflight.nats.extend(durable::checks(config, &stream));
+        }
         let runs = match &config.admin_listen {
             Some(listen) => client::probe(listen, "/livez").await.is_ok(),
             None => false,

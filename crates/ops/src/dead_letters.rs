@@ -24,8 +24,10 @@ pub use self::decide::{DecideRequest, Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
 pub use self::show::{Details, ShowRequest};
+pub(crate) use self::show::redacted;
 use self::store::Store;
 use crate::consumers::{Consumers, reading};
+use crate::overview::{self, Problem};
 use crate::{Caller, Operation, Outcome};
 
 /// Whose dead letters are meant.
@@ -90,7 +92,10 @@ pub struct Summary {
 
 impl<'a> DeadLetters<'a> {
     /// Finds the owner.
-    pub fn of(config: &'a Config, owner: Owner<'a>) -> Operation<'a, Self> {
+    pub fn of<'b>(config: &'a Config, owner: Owner<'b>) -> Operation<'b, Self>
+    where
+        'a: 'b,
+    {
         Box::pin(async move {
             let store = match owner {
                 Owner::Relay => Store::Relay(RelayDeadLetters::new(&config.relay)),
@@ -107,6 +112,14 @@ impl<'a> DeadLetters<'a> {
         })
     }
 
+    /// Says which consumers and targets have failed events, and how to list them.
+    pub fn elsewhere(&self) -> Operation<'_, Vec<String>> {
+        Box::pin(async move {
+            let failed = |problems: Vec<Problem>| problems.iter().filter(|problem| problem.has_events).map(Problem::to_string).collect();
+            Ok(overview::problems(self.config).await?.map(failed))
+        })
+    }
+
     /// Lists dead letters and the events that wait for them, without payloads.
     pub fn list(&self, request: ListRequest) -> Operation<'_, Listing> {
         Box::pin(async move {
@@ -114,20 +127,18 @@ impl<'a> DeadLetters<'a> {
             let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
             let (mut letters, mut more) = (Vec::new(), 0);
             let each = |record: DeadLetterRecord| match filter.takes(&record) && states.contains(&record.letter.state) {
-                true if letters.len() < limit => letters.push(Summary::of(&record)),
+                true if letters.len() < limit => letters.push(self.summary(&record)),
                 wanted => more += usize::from(wanted),
             };
             self.store.list(&scope, each).await?;
             let remark = match more {
-                0 => letters.is_empty().then(|| NONE.to_owned()),
+                0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
             };
             Ok(Outcome::of(Listing { letters, more }).remarks(remark))
         })
     }
 }
-
-const NONE: &str = "there are none";
 
 /// Returns whether a dead letter is neither stored nor discarded.
 pub fn is_open(state: DeadLetterState) -> bool {

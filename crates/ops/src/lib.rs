@@ -17,6 +17,7 @@ pub mod init;
 mod json;
 mod metrics;
 mod outcome;
+pub mod overview;
 pub mod process;
 pub mod replay;
 pub mod retention;

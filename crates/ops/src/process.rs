@@ -4,6 +4,7 @@ mod companions;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus::TextEncoder;
 use serde::Serialize;
@@ -11,7 +12,7 @@ use waljet_config::Config;
 use waljet_dispatch::Monitor;
 use waljet_fault::Code;
 use waljet_job::now;
-use waljet_pipeline::{Part, Paused};
+use waljet_pipeline::{Changes, Part, Paused};
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::process_state::ProcessHistory;
 use waljet_relay::service::RelayHandle;
@@ -21,7 +22,12 @@ pub use self::companions::{CompanionHandles, Companions};
 use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
 use crate::deliverer::DelivererHandle;
 use crate::deliverer::monitor::{TargetMonitor, WebhooksStatus};
+use crate::overview::{Observer, Overview, RelayReading};
+use crate::consumers::durable;
 use crate::{Caller, dispatcher};
+
+/// How long a scrape waits for the durable consumers. The reading goes on, for the next one.
+const SCRAPE_WAIT: Duration = Duration::from_millis(500);
 
 /// A reading that may wait for a server, for a limited time.
 type Reading<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -45,6 +51,9 @@ pub struct Process {
     companions: CompanionHandles,
     consumers: ConsumerMonitor,
     targets: TargetMonitor,
+    observer: Arc<Observer>,
+    /// For a process without a relay.
+    refusals: Changes,
 }
 
 /// The answers to probes.
@@ -100,6 +109,16 @@ enum MainStatus {
     },
 }
 
+/// All parts, as a process sees them.
+#[derive(Debug, Serialize)]
+pub struct ProcessOverview {
+    process: &'static str,
+    /// Whether it has a token.
+    actions: bool,
+    #[serde(flatten)]
+    overview: Overview,
+}
+
 /// The result of a pause, or of its end.
 #[derive(Debug, Serialize)]
 pub struct PauseResult {
@@ -114,7 +133,9 @@ impl Process {
             MainPart::Relay(_) => (ConsumerMonitor::start(&config), TargetMonitor::start(&config)),
             MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Default::default(),
         };
-        Self { config, main, companions, consumers, targets }
+        let observer = Arc::new(Observer::new(&config));
+        tokio::spawn(Arc::clone(&observer).tidy());
+        Self { config, main, companions, consumers, targets, observer, refusals: Changes::new(now) }
     }
 
     /// Returns its deliverer, be it the main part or one beside the relay.
@@ -171,6 +192,34 @@ impl Process {
         })
     }
 
+    /// Adds a refused request to the recent changes. Returns `false` if it only repeats the last one.
+    pub fn note_refusal(&self, code: Code, what: &str) -> bool {
+        let changes = self.relay().map(|relay| relay.views().process.changes.clone());
+        changes.as_ref().unwrap_or(&self.refusals).note(Part::Relay, Some(code.name()), what)
+    }
+
+    /// Returns the relay, if it is the main part.
+    pub fn relay(&self) -> Option<&RelayHandle> {
+        if let MainPart::Relay(relay) = &self.main { Some(relay) } else { None }
+    }
+
+    /// Reads all parts, also those of other processes. Only targets that match `search` are listed.
+    pub fn overview<'a>(&'a self, search: &'a str) -> Reading<'a, ProcessOverview> {
+        Box::pin(async move {
+            let relay = self.relay().and_then(|relay| RelayReading::of(relay.views().snapshot()));
+            let mut overview = self.observer.overview(relay, search).await;
+            for (part, reason) in self.companions.stopped() {
+                overview.add_stopped(part, reason);
+            }
+            let process = match self.main {
+                MainPart::Relay(_) => "relay",
+                MainPart::Dispatcher(_) => "dispatcher",
+                MainPart::Deliverer(_) => "deliverer",
+            };
+            ProcessOverview { process, actions: self.config.admin_token.is_some(), overview }
+        })
+    }
+
     /// Returns the metrics in Prometheus' text format.
     pub fn metrics(&self) -> Reading<'_, Result<String, prometheus::Error>> {
         Box::pin(async move {
@@ -194,6 +243,13 @@ impl Process {
             self.companions.add_metrics(&mut text, &mut families).await;
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             self.consumers.write_metrics(&mut text);
+            if self.relay().is_some() {
+                let observer = Arc::clone(&self.observer);
+                let reading = tokio::spawn(async move { observer.durable.read().await });
+                if let Ok(Ok(Ok(stream))) = tokio::time::timeout(SCRAPE_WAIT, reading).await {
+                    durable::write_metrics(stream, &mut text);
+                }
+            }
             Ok(text)
         })
     }
@@ -218,9 +274,4 @@ pub fn resume(relay: &RelayHandle, caller: &Caller) -> PauseResult {
     }
     process.note(format!("resumed by {}", caller.name));
     PauseResult { done: true, what: "the relay continues" }
-}
-
-/// Adds a refused request to the recent changes of the relay. Returns `false` if it only repeats the last one.
-pub fn note_refusal(relay: &RelayHandle, code: Code, what: &str) -> bool {
-    relay.views().process.changes.note(Part::Relay, Some(code.name()), what)
 }

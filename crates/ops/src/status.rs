@@ -11,6 +11,7 @@ use waljet_postgres::{PolledDatabase, SlotState, slot};
 use waljet_relay::RelayOptions;
 
 use self::running::RunningRelay;
+use crate::overview::{self, Problem};
 use crate::{Operation, Outcome};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
@@ -25,6 +26,8 @@ pub struct Status {
     /// What it has said.
     #[serde(flatten)]
     pub answer: Answer,
+    /// What needs attention at consumers and targets.
+    pub problems: Vec<Problem>,
 }
 
 /// What the relay or the servers have said. A member that could not be read is `None`.
@@ -79,13 +82,22 @@ pub enum Probe {
     Standby,
 }
 
-/// Asks the running relay, or both servers if no relay answers.
+/// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
+    Box::pin(async move {
+        let (relay, problems) = tokio::join!(relay_status(config), overview::problems(config));
+        let problems = problems?.report;
+        Ok(relay?.map(|status| Status { problems, ..status }))
+    })
+}
+
+/// Asks the running relay, or both servers if no relay answers.
+pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let why = match running_relay(config).await {
             Ok((relay, listen)) => {
                 let answer = Answer::Relay(Box::new(relay));
-                return Ok(Outcome::of(Status { from: format!("the relay at {listen}"), answer }));
+                return Ok(Outcome::of(Status { from: format!("the relay at {listen}"), answer, problems: Vec::new() }));
             }
             Err(why) => why,
         };
@@ -105,7 +117,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
             let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
             Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
         };
-        Ok(Outcome::of(Status { from: format!("the servers, since {why}"), answer }).missing(faults))
+        Ok(Outcome::of(Status { from: format!("the servers, since {why}"), answer, problems: Vec::new() }).missing(faults))
     })
 }
 

@@ -38,7 +38,7 @@ pub(crate) enum Viewer {
 }
 
 /// A target with its settings and its state.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Target {
     /// The host of its URL.
     pub host: Option<String>,
@@ -112,7 +112,7 @@ pub struct Removal {
 }
 
 impl Target {
-    fn new(row: TargetRow, status: TargetStatus) -> Self {
+    pub(crate) fn new(row: TargetRow, status: TargetStatus) -> Self {
         let host = row.host();
         let TargetRow { paused, configured, secret_version, created_at, options, .. } = row;
         Self { host, paused, configured, secret_version, created_at, options, status }

@@ -1,10 +1,13 @@
-//! Where one event is, from the table to the stream.
+//! Where one event is, from the table to each effect.
 
+mod effects;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use waljet_config::Config;
-use waljet_event::Timestamp;
+use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::StoredEvent;
 use waljet_job::now;
@@ -16,7 +19,12 @@ use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
+pub use self::effects::{Step, StepState};
+use self::effects::StoredMessage;
+use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
+use crate::deliverer::source;
+use crate::overview::Observer;
 use crate::status::running_relay;
 use crate::{Operation, Outcome};
 
@@ -30,6 +38,8 @@ pub struct Trace {
     pub id: String,
     /// How far it has come.
     pub state: State,
+    /// What that means.
+    pub meaning: &'static str,
     /// Its row.
     pub table: InTable,
     /// Its message.
@@ -38,6 +48,10 @@ pub struct Trace {
     pub relay: Option<RelayAnswer>,
     /// The dead letter with its id.
     pub dead_letter: Option<Letter>,
+    /// The consumers that want it.
+    pub consumers: Vec<Step>,
+    /// The targets that want it.
+    pub targets: Vec<Step>,
 }
 
 /// Where an event is. Scripts rely on the names of these states.
@@ -54,6 +68,23 @@ pub enum State {
     Missing,
     /// Neither in the table nor in the stream.
     Unknown,
+}
+
+impl State {
+    fn meaning(self) -> &'static str {
+    match self {
+        Self::Stored => "the stream holds it",
+        Self::DeadLettered => "a dead letter: it cannot be published, or waits for an earlier event that cannot",
+        Self::Pending => "committed, and not in the stream yet",
+        Self::Missing => {
+            "committed, and not in the stream: it was removed there, or skipped at a gap, or is being published now"
+        }
+        Self::Unknown => {
+            "neither in the table nor in the stream: its transaction is open or was rolled back, or row and message \
+             are deleted"
+        }
+    }
+}
 }
 
 /// What the outbox table has of an event.
@@ -152,9 +183,40 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         };
         let stream = InStream { name: relay.stream.stream.clone(), ..stored.map(InStream::of).unwrap_or_default() };
         let relay = if state == State::Pending { Some(ask_relay(config).await) } else { None };
-        let trace = Trace { id: id.to_owned(), state, table, stream, relay, dead_letter: letter };
-        Ok(Outcome::of(trace).shows_fault(!matches!(state, State::Stored | State::Pending)))
+        let (id, meaning, consumers, targets) = (id.to_owned(), state.meaning(), Vec::new(), Vec::new());
+        let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter: letter, consumers, targets };
+        let unread = Box::pin(trace.follow(config)).await;
+        let unread = unread.into_iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
+        Ok(Outcome::of(trace).remarks(unread).shows_fault(!matches!(state, State::Stored | State::Pending)))
     })
+}
+
+impl Trace {
+    /// Adds the consumers and the targets. Returns why some could not be read.
+    async fn follow(&mut self, config: &Config) -> Vec<String> {
+        let stored_at = self.stream.stored_at.as_deref().and_then(headers::parse_commit_time);
+        let Some((sequence, stored_at)) = self.stream.sequence.zip(stored_at) else { return Vec::new() };
+        let message = match async { source(config).await?.event(sequence, stored_at).await }.await {
+            Ok(Some(event)) => StoredMessage { event, sequence, stored_at },
+            other => return other.err().iter().map(Fault::summary).collect(),
+        };
+        let mut unread = Vec::new();
+        for database in &Consumers::new(config, None).databases {
+            match effects::at_consumers(config, database, &message).await {
+                Ok(steps) => self.consumers.extend(steps),
+                Err(fault) => unread.push(fault.summary()),
+            }
+        }
+        match Observer::new(&Arc::new(config.clone())).durable.read().await {
+            Ok(stream) => self.consumers.extend(effects::at_durable_consumers(&stream, &message)),
+            Err(why) => unread.push(why),
+        }
+        match effects::at_targets(config, &message).await {
+            Ok(steps) => self.targets = steps,
+            Err(fault) => unread.push(fault.summary()),
+        }
+        unread
+    }
 }
 
 impl InStream {

@@ -1,6 +1,7 @@
 //! What an operator reads and changes in the tables of the crate `waljet-consumer`, which creates them in a service's database.
 
 mod declarations;
+mod progress;
 mod waiting;
 
 use std::time::Duration;
@@ -14,6 +15,7 @@ use waljet_fault::Fault;
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::declarations::{Crew, DeclarationRow};
+pub use self::progress::{EventProgress, OpenRow};
 pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
@@ -33,9 +35,11 @@ const IS_OWNED: &str = "p.seen_at >= now() - $1::float8 * interval '1 s'
 
 const CONSUMERS: &str = "
     SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, e.waiting, e.dead,
+        e.failing,
         CASE WHEN IS_OWNED THEN c.owner END AS owner
     FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id,
-        LATERAL (SELECT count(*) FILTER (WHERE NOT dead) AS waiting, count(*) FILTER (WHERE dead) AS dead
+        LATERAL (SELECT count(*) FILTER (WHERE NOT dead) AS waiting, count(*) FILTER (WHERE dead) AS dead,
+                count(*) FILTER (WHERE NOT dead AND attempts > 0) AS failing
             FROM waljet.consumer_event WHERE consumer = c.id) e
     ORDER BY c.name";
 
@@ -59,6 +63,8 @@ pub struct ConsumerRow {
     pub owner: Option<String>,
     /// Events that wait for their next attempt, or for an earlier event of their aggregate.
     pub waiting: u64,
+    /// Those of them that have failed.
+    pub failing: u64,
     /// Events that are not tried any more.
     pub dead_letters: u64,
 }
@@ -181,6 +187,7 @@ fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
         stored_at: Some(Timestamp(row.try_get("stored_at")?)).filter(|time| time.0 != 0),
         owner: row.try_get("owner")?,
         waiting: number("waiting")?,
+        failing: number("failing")?,
         dead_letters: number("dead")?,
     })
 }

@@ -153,7 +153,7 @@ pub(crate) enum Command {
     Route(route::RouteSample),
     /// Show which rows the clean-up of the outbox tables would remove, or remove them once
     Retention(retention::Retention),
-    /// Find one event: not published yet, in the stream, or a dead letter
+    /// Follow one event from its row to the stream, and to each consumer and target
     Trace(trace::Trace),
     /// Compare the outbox tables with the stream: missing, duplicated, changed and reordered events (exit code 3)
     Verify(verify::Verify),
@@ -254,6 +254,8 @@ mod tests {
     use waljet_job::now;
 
     use clap::CommandFactory;
+    use waljet_event::Timestamp;
+    use waljet_job::now;
 
     use super::*;
 

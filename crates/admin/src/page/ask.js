@@ -17,7 +17,7 @@ async function send({ path, body }, reason) {
 /** Returns the answer, or throws what a person has to know. */
 async function answer(request, reason) {
   const response = await send(request, reason).catch(() => {
-    throw new Error('The relay does not answer.');
+    throw new Error('waljet does not answer.');
   });
   const reply = await response.json().catch(() => ({}));
   wasRight = response.status !== 401 && (wasRight || response.ok);
@@ -26,21 +26,25 @@ async function answer(request, reason) {
     if (reply.done === false) throw new Error(refused ? `Dead letter ${refused.letter} ${refused.what}.` : reply.what);
     return reply;
   }
-  const message = reply.error?.message ?? `the relay answered ${response.status}`;
+  const message = reply.error?.message ?? `waljet answered ${response.status}`;
   throw new Error(`${message[0].toUpperCase()}${message.slice(1)}.`);
 }
 
 /**
  * Shows what would be done, and does it once that is confirmed. `reason` is 'required', 'optional' or nothing. Returns the
- * answer, or nothing where it was called off. What only reads is not asked about once there is a token.
+ * answer, or nothing where it was called off. What only reads is not asked about once there is a token, and throws
+ * if it fails.
  */
 export async function ask(request) {
   const { title, what, verb, reason, body } = request;
   const dialog = at('ask');
   if (body === undefined && token) {
-    const found = await answer(request).catch(() => undefined);
-    if (wasRight) return found;
-    token = undefined;
+    try {
+      return await answer(request);
+    } catch (error) {
+      if (wasRight) throw error;
+      token = undefined;
+    }
   }
   if (dialog.open) return undefined;
   at('ask-title').textContent = title;

@@ -1,47 +1,44 @@
-// The consumers in the databases of consumers.databases.
+// @ts-check
+// The consumers that keep their position in a database, and the durable consumers of the stream.
 
-import { at, duration, element, heading, number } from './values.js';
+import { byId, fill, table, tag, wrong } from './dom.js';
+import { duration, number } from './values.js';
 
-const COLUMNS = ['Owner', 'Lag', 'Waiting events', 'Dead letters'];
-let shown;
+/** @import { Consumer, DurableConsumer, Overview } from './types.d.ts' */
 
-/** Shows them, if the relay watches any database. */
-export function consumers({ consumers: all, consumer_faults: faults = [] }) {
-  at('consumers').hidden = !all;
-  const key = JSON.stringify([all, faults]);
-  if (!all || shown === key) return;
-  shown = key;
-  at('consumer-table').hidden = !all.length;
-  at('consumer-columns').replaceChildren(...['Name', ...COLUMNS].map((name) => heading(name, 'col')));
-  at('consumer-rows').replaceChildren(...all.map(row));
-  const notes = faults.map(({ database, message }) => element('p', `Consumers of ${database}: ${message}`, 'wrong'));
-  if (!all.length && !faults.length) notes.push(element('p', 'No consumer has started yet.'));
-  if (all.some((consumer) => consumer.dead_letters)) {
-    const note = element('p', 'To see the dead letters: ');
-    note.append(element('code', 'waljet dead-letters list --consumer NAME'));
-    notes.push(note);
-  }
-  at('consumer-notes').replaceChildren(...notes);
+/** @param {Overview} overview */
+export function consumers({ consumers: own, durable_consumers: durable }) {
+  byId('consumers').hidden = !own.length && !durable.length;
+  fill('consumer-table', table(['Name', 'Owner', 'Lag', 'Waiting events', 'Dead letters'], own.map(ownRow)));
+  fill('durable-table', table(['Durable consumer', 'Lag', 'Stuck on'], durable.map(durableRow)));
 }
 
-function row(consumer) {
-  const name = heading(consumer.name, 'row');
-  name.append(element('small', consumer.database));
-  const cells = [
-    element('td', consumer.owner ?? 'not running', !consumer.owner && 'wrong'),
-    element('td', lag(consumer), consumer.gap && 'wrong'),
-    element('td', number(consumer.waiting)),
-    element('td', number(consumer.dead_letters), consumer.dead_letters && 'wrong'),
+/** @param {Consumer} consumer */
+function ownRow({ name, database, owner, gap, waiting, dead_letters: dead, lag_messages: messages, lag_seconds: age }) {
+  return [
+    [name, tag('small', {}, database)],
+    owner ?? wrong('not running'),
+    gap ? wrong(`events may be missing (${gap})`) : lag(messages, age),
+    number(waiting),
+    dead ? wrong(number(dead)) : '0',
   ];
-  // A narrow screen has no row of headings.
-  cells.forEach((cell, index) => cell.setAttribute('data-label', COLUMNS[index]));
-  const made = element('tr');
-  made.append(name, ...cells);
-  return made;
 }
 
-function lag({ gap, lag_messages: messages, lag_seconds: seconds }) {
-  if (gap) return `events may be missing (${gap})`;
+/** @param {DurableConsumer} consumer */
+function durableRow({ name, subjects, waiting, lag_seconds: age, stuck_on: stuck }) {
+  const times = stuck?.deliveries ? `, delivered ${number(stuck.deliveries)} times` : '';
+  return [
+    [name, tag('small', {}, subjects.join(' '))],
+    lag(waiting, age),
+    stuck ? wrong(`sequence ${stuck.sequence}${times}`) : '–',
+  ];
+}
+
+/**
+ * @param {number | null} messages
+ * @param {number | null} seconds
+ */
+function lag(messages, seconds) {
   if (!messages) return number(messages);
   return `${number(messages)} ${messages === 1 ? 'message' : 'messages'}, ${duration(seconds)}`;
 }

@@ -1,91 +1,118 @@
-// Open dead letters: how many there are of each error code, and for those who have the token which ones, and what to do about them.
+// @ts-check
+// The failed events of the relay, a consumer or a target, for those who have the token: read, retry and discard.
 
 import { ask } from './ask.js';
-import { at, element, heading, number, set, timed } from './values.js';
+import { button, byId, fill, messageOf, table, tag, wrong } from './dom.js';
+import { number, set, timed } from './values.js';
 
-let shown;
-let listed = false;
-let known = 0;
+/** @import { Letter, LetterDetails, Owner } from './types.d.ts' */
 
-/** Shows what the status says of them. */
-export function deadLetters({ dead = 0, parked = 0, reasons = {}, fault } = {}, actions) {
-  const waiting = (events) => {
-    if (!events) return '';
-    return `, and ${number(events)} later ${events === 1 ? 'event waits' : 'events wait'}`;
-  };
-  set(at('letters-count'), dead || parked ? number(dead) : 'none');
-  listed &&= dead > 0;
-  at('open-letters').hidden = !actions || !dead || listed;
-  if (listed && dead !== known) list();
-  known = dead;
-  const key = JSON.stringify([reasons, fault?.message, listed]);
-  if (listed || shown === key) return;
-  shown = key;
-  const lines = Object.entries(reasons).map(([reason, of]) => {
-    const line = element('p', `${number(of.dead)} `);
-    line.append(element('code', reason), waiting(of.parked));
-    return line;
-  });
-  if (fault) lines.push(element('p', `They cannot be read: ${fault.message}`, 'wrong'));
-  at('letters').replaceChildren(...lines);
-}
-
-/** Lists them. */
-export async function list() {
-  const found = await ask({
-    title: 'Show open dead letters',
-    what: 'The list has ids and types of events, so it needs the token.',
-    verb: 'Show',
-    path: 'dead-letters',
-  });
-  if (!found) return;
-  listed = true;
-  at('open-letters').hidden = true;
-  const [table, top, body, head] = ['table', 'thead', 'tbody', 'tr'].map((name) => element(name));
-  table.className = 'letters';
-  head.append(...['Number', 'Event', 'Why', 'Since', 'What to do'].map((name) => heading(name, 'col')));
-  top.append(head);
-  body.append(...found.letters.map(row));
-  table.append(top, body);
-  const more = found.more ? [element('p', `${number(found.more)} more: waljet dead-letters list`)] : [];
-  at('letters').replaceChildren(table, ...more);
-}
-
-function row(letter) {
-  const made = element('tr');
-  const [event, why, since, buttons] = ['td', 'td', 'td', 'td'].map((name) => element(name));
-  const key = `${letter.aggregate_type ?? '–'}/${letter.aggregate_id ?? '–'}`;
-  event.append(element('b', key), ' ', letter.event_type ?? '', element('br'), element('code', `id ${letter.id ?? '–'}`));
-  why.append(element('code', letter.reason), ' ', letter.error);
-  since.append(timed(letter.set_aside_at));
-  if (letter.state === 'retry') buttons.append('is being retried');
-  else buttons.append(...['retry', 'discard'].map((action) => decide(action, letter)));
-  made.append(heading(String(letter.letter), 'row'), event, why, since, buttons);
-  return made;
-}
-
+const READ = { what: 'Events and their errors are shown only with the token.', verb: 'Show' };
 const DECISIONS = {
   retry: {
     verb: 'Retry',
-    what: 'The relay publishes it, and the later events that wait for it. If the cause is not fixed, it becomes a dead letter again.',
+    what: 'It is tried again, and then the later events that wait for it. If the cause is not fixed, it fails again.',
     reason: 'optional',
   },
   discard: {
     verb: 'Discard',
-    what: 'The event will never be published. The later events that wait for it are.',
+    what: 'The event is never tried again. The later events that wait for it continue.',
     reason: 'required',
   },
 };
 
-/** Makes the button that decides about a dead letter. */
-function decide(action, { letter }) {
-  const { verb, what, reason } = DECISIONS[action];
-  const button = element('button', `${verb}…`);
-  button.type = 'button';
-  button.setAttribute('aria-label', `${verb} dead letter ${letter}`);
-  button.addEventListener('click', async () => {
-    const request = { path: `actions/${action}`, body: { letters: [letter] } };
-    if (await ask({ title: `${verb} dead letter ${letter}?`, verb, what, reason, ...request })) await list();
+/**
+ * Returns the members with which a request names whose events it means.
+ * @param {Owner} owner
+ * @returns {Record<string, string>}
+ */
+function whose({ part, name, database }) {
+  if (part === 'relay') return {};
+  return database ? { [part]: name, database } : { [part]: name };
+}
+
+/** @param {Owner} owner */
+export async function showLetters(owner) {
+  const title = `Failed events of ${`${owner.part} ${owner.name}`.trim()}`;
+  try {
+    /** @type {{ letters: Letter[], more: number } | undefined} */
+    const found = await ask({ ...READ, title, path: `dead-letters?${new URLSearchParams(whose(owner))}` });
+    if (!found) return;
+    const rows = table(
+      ['Number', 'Event', 'Why', 'Since', ''],
+      found.letters.map((letter) => row(owner, letter)),
+    );
+    const more = found.more > 0 && tag('p', {}, `${number(found.more)} more: waljet dead-letters list`);
+    // Another owner may have events that look the same.
+    byId('letters').replaceChildren();
+    fill('letters', rows || tag('p', {}, 'There are none.'), more);
+  } catch (error) {
+    fill('letters', tag('p', {}, wrong(messageOf(error))));
+  }
+  set(byId('letters-title'), title);
+  byId('letter').hidden = true;
+  byId('letters-section').hidden = false;
+  byId('letters-title').focus();
+}
+
+/**
+ * @param {Owner} owner
+ * @param {Letter} letter
+ */
+function row(owner, letter) {
+  const key = `${letter.aggregate_type ?? '–'}/${letter.aggregate_id ?? '–'}`;
+  const isDead = letter.state === 'dead';
+  return [
+    String(letter.letter),
+    [tag('b', {}, key), ` ${letter.event_type ?? ''}`, tag('small', {}, `id ${letter.id ?? '–'}`)],
+    [letter.error, tag('small', {}, `${letter.reason}; ${isDead ? 'dead letter' : 'is tried again'}`)],
+    timed(letter.set_aside_at),
+    [
+      button('Read', `Read dead letter ${letter.letter}`, () => read(owner, letter)),
+      isDead && decide('retry', owner, letter),
+      (isDead || owner.part !== 'relay') && decide('discard', owner, letter),
+    ],
+  ];
+}
+
+/**
+ * @param {Owner} owner
+ * @param {Letter} letter
+ */
+async function read(owner, { letter }) {
+  const title = `Dead letter ${letter}`;
+  /** @param {unknown} value */
+  const text = (value) => tag('pre', {}, typeof value === 'string' ? value : JSON.stringify(value ?? null, null, 2));
+  try {
+    /** @type {LetterDetails | undefined} */
+    const found = await ask({ ...READ, title, path: `dead-letters/${letter}?${new URLSearchParams(whose(owner))}` });
+    if (!found) return;
+    const history = found.history.map(({ at, did, by, reason }) => `${timed(at)} ${did} by ${by}: ${reason ?? '–'}`);
+    const parts = {
+      Error: found.error,
+      Headers: found.headers,
+      Payload: found.payload,
+      History: history.join('\n') || '–',
+    };
+    const shown = Object.entries(parts).flatMap(([name, value]) => [tag('small', {}, name), text(value)]);
+    fill('letter', tag('h2', {}, `${title}, attempts: ${number(found.attempts)}`), ...shown);
+  } catch (error) {
+    fill('letter', wrong(messageOf(error)));
+  }
+  byId('letter').hidden = false;
+  byId('letter').focus();
+}
+
+/**
+ * @param {'retry' | 'discard'} action
+ * @param {Owner} owner
+ * @param {Letter} letter
+ */
+function decide(action, owner, { letter }) {
+  const decision = DECISIONS[action];
+  const label = `${decision.verb} dead letter ${letter}`;
+  return button(`${decision.verb}…`, label, async () => {
+    const body = { ...whose(owner), letters: [letter] };
+    if (await ask({ ...decision, title: `${label}?`, path: `actions/${action}`, body })) await showLetters(owner);
   });
-  return button;
 }

@@ -1,54 +1,62 @@
-// The targets of webhooks.
+// @ts-check
+// The targets of webhooks: those that fail first, or those that match a search.
 
-import { at, element, heading, number, set, timed } from './values.js';
+import { ask } from './ask.js';
+import { showLetters } from './dead-letters.js';
+import { button, byId, fill, input, table, tag, wrong } from './dom.js';
+import { number, set, timed } from './values.js';
 
-const COLUMNS = ['State', 'Delivered', 'Waiting events', 'Dead letters', 'Last success', 'Last failure'];
+/** @import { Overview, Target } from './types.d.ts' */
+
+const COLUMNS = ['Name', 'Tenant', 'State', 'Delivered', 'Waiting', 'Dead letters', 'Last failure', ''];
 const CAUSES = { gone: 'paused: it answered with 410', outage: 'paused: it failed for too long' };
-let shown;
+const PAUSE = { verb: 'Pause', what: 'It gets nothing until it is resumed. Its events wait.', path: 'actions/pause' };
+const RESUME = { verb: 'Resume', what: 'Its waiting events are sent now, in order.', path: 'actions/resume' };
 
-/** Shows them, if this installation has webhooks. */
-export function targets({ webhooks }) {
-  at('targets').hidden = !webhooks;
-  const key = JSON.stringify(webhooks);
-  if (!webhooks || shown === key) return;
-  shown = key;
-  set(at('target-owner'), webhooks.owner ? `delivered by ${webhooks.owner}` : '');
-  at('target-table').hidden = !webhooks.targets.length;
-  at('target-columns').replaceChildren(...['Name', ...COLUMNS].map((name) => heading(name, 'col')));
-  at('target-rows').replaceChildren(...webhooks.targets.map(row));
-  at('target-notes').replaceChildren(...notes(webhooks));
+/** @param {Overview} overview */
+export function targets({ webhooks, actions }) {
+  byId('targets').hidden = !webhooks;
+  if (!webhooks) return;
+  const { owner, target_count: count, targets: shown } = webhooks;
+  set(byId('target-owner'), owner ? `sent by ${owner}` : 'no deliverer runs');
+  fill(
+    'target-table',
+    table(
+      COLUMNS,
+      shown.map((target) => row(target, actions)),
+    ),
+  );
+  const which = input('target-search').value ? 'that match' : 'those that fail first';
+  const note = count > shown.length ? `${number(shown.length)} of ${number(count)} targets, ${which}.` : '';
+  set(byId('target-note'), count ? note : 'There is no target yet: INSERT INTO waljet.target (name, url) VALUES (…)');
 }
 
-function notes({ fault, owner, target_count: count, targets: all }) {
-  if (fault) return [note(`${fault.message}. `, fault.hint ?? fault.code, 'wrong')];
-  return [
-    !owner && note('No deliverer runs, so all events wait. Start one: ', 'waljet deliver', 'wrong'),
-    !count && note('There is no target yet. Add one: ', 'INSERT INTO waljet.target (name, url) VALUES (…)'),
-    count > all.length && note(`These are ${all.length} of ${number(count)}, those with problems first. To see all: `, 'waljet targets'),
-    all.some((target) => target.last_reason) && note('To see the last attempts: ', 'waljet targets show NAME'),
-    all.some((target) => target.dead_letters) && note('To see the dead letters: ', 'waljet dead-letters list --target NAME'),
-  ].filter(Boolean);
-}
-
-function note(text, command, type) {
-  const made = element('p', text, type);
-  made.append(element('code', command));
-  return made;
-}
-
-function row(target) {
+/**
+ * @param {Target} target
+ * @param {boolean} actions
+ */
+function row(target, actions) {
+  const { name, state, pause_cause: cause, dead_letters: dead } = target;
   const failure = target.last_status ? `status ${target.last_status}` : target.last_reason;
-  const cells = [
-    element('td', CAUSES[target.pause_cause] ?? target.state, target.state !== 'healthy' && 'wrong'),
-    element('td', number(target.delivered)),
-    element('td', number(target.waiting)),
-    element('td', number(target.dead_letters), target.dead_letters && 'wrong'),
-    element('td', target.last_success_at ? timed(target.last_success_at) : '–'),
-    element('td', failure ? `${timed(target.last_failure_at)}, ${failure}` : '–'),
+  // Resuming also tries an unhealthy target at once.
+  const changes = target.paused ? [RESUME] : state === 'healthy' ? [PAUSE] : [RESUME, PAUSE];
+  const buttons = changes.map((change) => {
+    const label = `${change.verb} target ${name}`;
+    return button(`${change.verb}…`, label, () => ask({ ...change, title: `${label}?`, body: { target: name } }));
+  });
+  if (dead || target.waiting) {
+    buttons.unshift(
+      button('Events…', `Show the failed events of ${name}`, () => showLetters({ part: 'target', name })),
+    );
+  }
+  return [
+    [name, tag('small', {}, target.host)],
+    target.tenant_id ?? 'all',
+    state === 'healthy' ? state : wrong(cause ? CAUSES[cause] : state),
+    number(target.delivered),
+    number(target.waiting),
+    dead ? wrong(number(dead)) : '0',
+    failure ? [failure, tag('small', {}, timed(target.last_failure_at))] : '–',
+    actions && buttons,
   ];
-  // A narrow screen has no row of headings.
-  cells.forEach((cell, index) => cell.setAttribute('data-label', COLUMNS[index]));
-  const made = element('tr');
-  made.append(heading(target.name, 'row'), ...cells);
-  return made;
 }

@@ -56,9 +56,3 @@ export function element(name, text, type) {
   if (type) made.className = type;
   return made;
 }
-
-export function heading(text, scope) {
-  const made = element('th', text);
-  made.scope = scope;
-  return made;
-}

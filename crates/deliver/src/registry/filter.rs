@@ -25,6 +25,11 @@ impl TargetRow {
             && self.wants_type(&type_of(event))
     }
 
+    /// Returns whether it wants an event, and is older.
+    pub(crate) fn takes(&self, event: &Event, stored_at: Time) -> bool {
+        self.wants(event) && self.precedes(&Commit::of(event, stored_at))
+    }
+
     pub(super) fn wants_type(&self, event_type: &str) -> bool {
         let ends = ends(event_type);
         self.options.events.iter().any(|pattern| {

@@ -117,7 +117,7 @@ impl Targets {
         &self.0
     }
 
-    async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
+    pub(super) async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
         let sql = format!(
             "SET LOCAL jit = off; SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) FROM ({TARGETS} WHERE {condition}) t"
         );

@@ -357,12 +357,11 @@ impl Api {
     }
 
     /// Reads all consumers of a stream.
-    pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>, ApiError> {
+    pub(crate) async fn consumers<T: DeserializeOwned>(&self, stream: &str) -> Result<Vec<T>, ApiError> {
         #[derive(Deserialize)]
-        struct Page {
+        struct Page<T> {
             total: usize,
-            #[serde(default)]
-            consumers: Option<Vec<ConsumerInfo>>,
+            consumers: Option<Vec<T>>,
         }
         let mut consumers = Vec::new();
         loop {

@@ -16,6 +16,7 @@ use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 pub struct StreamTimes {
     api: Api,
     stream: String,
+    pub(crate) subjects: Vec<String>,
     /// When the stream was created.
     pub created: Option<Timestamp>,
     /// The first sequence that it still has, or will have.
@@ -39,7 +40,7 @@ impl StreamTimes {
                 api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
             let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
             let (created, last_at) = (parse_commit_time(&info.created), parse_commit_time(&info.state.last_ts));
-            Ok(Self { api, stream: stream.to_owned(), created, first, last, last_at })
+            Ok(Self { api, stream: stream.to_owned(), subjects: info.config.subjects, created, first, last, last_at })
         })
     }
 

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_jetstream::{Client, Gap, NatsOptions, StreamTimes};
+use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_stream::{Broker, Requests, StreamPosition};
@@ -31,6 +31,8 @@ pub struct ConsumerState {
     pub position: u64,
     /// Events that wait in the database.
     pub waiting: u64,
+    /// Those of them that have failed.
+    pub failing: u64,
     /// Events that are not tried any more.
     pub dead_letters: u64,
     /// The messages of the stream from the consumer's next one on, including those of other subjects.
@@ -39,6 +41,9 @@ pub struct ConsumerState {
     pub lag_seconds: Option<f64>,
     /// The code with which the crate reports that events may be missing.
     pub gap: Option<&'static str>,
+    /// Set for a durable consumer of NATS, which has no database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durable: Option<DurableConsumer>,
     /// Set if workers have declared it.
     #[serde(flatten)]
     pub of_workers: Option<WorkersState>,
@@ -72,9 +77,9 @@ pub(crate) struct Location {
 impl ConsumerState {
     /// Takes what the database knows.
     pub(crate) fn new(database: &ConnectOptions, row: &ConsumerRow) -> Self {
-        let ConsumerRow { name, stream, subjects, owner, position, waiting, dead_letters, .. } = row.clone();
+        let ConsumerRow { name, stream, subjects, owner, position, waiting, failing, dead_letters, .. } = row.clone();
         let database = database_name(database);
-        Self { name, database, stream, subjects, owner, position, waiting, dead_letters, ..Self::default() }
+        Self { name, database, stream, subjects, owner, position, waiting, failing, dead_letters, ..Self::default() }
     }
 
     /// Adds the lag, or the gap.
@@ -101,16 +106,16 @@ impl ConsumerState {
 }
 
 /// Reads the consumers of one database, again and again if necessary. It keeps its connections until a fault.
-pub(crate) struct Reader<'a> {
-    database: &'a ConnectOptions,
-    nats: &'a NatsOptions,
+pub(crate) struct Reader {
+    pub(crate) database: ConnectOptions,
+    nats: NatsOptions,
     tables: Option<ConsumerTables>,
     client: Option<Client>,
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(database: &'a ConnectOptions, nats: &'a NatsOptions) -> Self {
-        Self { database, nats, tables: None, client: None }
+impl Reader {
+    pub(crate) fn new(database: &ConnectOptions, nats: &NatsOptions) -> Self {
+        Self { database: database.clone(), nats: nats.clone(), tables: None, client: None }
     }
 
     /// Returns what can be read, and why the rest cannot. Without NATS, only the lag is missing.
@@ -123,17 +128,17 @@ impl<'a> Reader<'a> {
     async fn read_into(&mut self, reports: &mut Vec<ConsumerState>) -> Result<(), Fault> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
-            None => connect(self.database).await?,
+            None => connect(&self.database).await?,
         };
         let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
         self.tables = Some(tables);
-        reports.extend(rows.iter().map(|row| ConsumerState::new(self.database, row)));
+        reports.extend(rows.iter().map(|row| ConsumerState::new(&self.database, row)));
         for declaration in declarations {
             let name = declaration.name.clone();
             match reports.iter_mut().find(|report| report.name == name) {
                 Some(report) => report.of_workers = Some(declaration.into()),
                 None => {
-                    let (database, of_workers) = (database_name(self.database), Some(declaration.into()));
+                    let (database, of_workers) = (database_name(&self.database), Some(declaration.into()));
                     reports.push(ConsumerState { name, database, of_workers, ..ConsumerState::default() });
                 }
             }
@@ -143,12 +148,12 @@ impl<'a> Reader<'a> {
         }
         let client = match self.client.take() {
             Some(client) => client,
-            None => waljet_jetstream::connect(self.nats).await?,
+            None => waljet_jetstream::connect(&self.nats).await?,
         };
         // A stream that is missing must not hide the lag of other streams' consumers.
         let mut result = Ok(());
         for (report, row) in reports.iter_mut().zip(&rows) {
-            result = result.and(report.compare(row, &client, self.nats).await);
+            result = result.and(report.compare(row, &client, &self.nats).await);
         }
         self.client = result.is_ok().then_some(client);
         result
@@ -211,7 +216,7 @@ pub(crate) async fn stream_of(client: &Client, nats: &NatsOptions, row: &Consume
 }
 
 /// Connects. The usual hints would name the keys of the outbox's database.
-async fn connect(database: &ConnectOptions) -> Result<ConsumerTables, Fault> {
+pub(crate) async fn connect(database: &ConnectOptions) -> Result<ConsumerTables, Fault> {
     let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
     ConsumerTables::connect(database).await.map_err(|fault| fault.hint(hint))
 }

@@ -10,7 +10,7 @@ use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
 
-use super::{DeadLetters, Filter, NONE, Store, history_entry};
+use super::{DeadLetters, Filter, Store, history_entry};
 use crate::error::DEAD_LETTER;
 use crate::{Caller, Effect, Operation, Outcome};
 
@@ -94,7 +94,7 @@ impl DeadLetters<'_> {
                 }
                 decisions.add(*number, (done, what));
             }
-            Ok(Outcome::of(decisions).remarks(found.is_empty().then_some(NONE)))
+            Ok(Outcome::of(decisions).remarks(found.is_empty().then(|| self.store.none())))
         })
     }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
@@ -71,7 +72,7 @@ impl DeadLetters<'_> {
             };
             let redaction = Redaction { names: &self.config.redact, shows_values: values };
             let details = Details {
-                summary: redaction.summary(Summary::of(&record)),
+                summary: self.summary(&record),
                 headers: record.letter.event.headers.as_deref().map_or(Value::Null, |text| redaction.headers(text)),
                 payload: payload.filter(|_| values).map(|payload| redaction.payload(&payload)),
                 would_be_refused: would.as_ref().and_then(|would| would.as_ref().err()).map(ToString::to_string),
@@ -81,6 +82,15 @@ impl DeadLetters<'_> {
             };
             Ok(Outcome::of(details).remarks(saved))
         })
+    }
+
+    /// Describes a dead letter without the values that must stay hidden. The relay's own errors have no values.
+    pub(super) fn summary(&self, record: &DeadLetterRecord) -> Summary {
+        let mut summary = Redaction { names: &self.config.redact, shows_values: true }.summary(Summary::of(record));
+        if !matches!(self.store, Store::Relay(_)) {
+            summary.error = redacted(self.config, summary.error);
+        }
+        summary
     }
 
     /// Returns the subject that a dead letter would be published to now, or why it would not. The broker's limits are
@@ -94,6 +104,19 @@ impl DeadLetters<'_> {
             letter.event.payload = self.store.payload(record.number).await?;
         }
         Ok(preview(&relay.message_options(), &letter).map(|subject| subject.to_string()))
+    }
+}
+
+/// Returns the error of a handler or the answer of a customer, without the values that `dead_letter.redact` names.
+///
+/// In free text, nothing marks where a value ends. So a text that mentions such a name is hidden as a whole.
+pub(crate) fn redacted(config: &Config, text: String) -> String {
+    let lowercase = text.to_lowercase();
+    let Some(name) = config.redact.iter().find(|name| lowercase.contains(&name.to_lowercase())) else { return text };
+    let redaction = Redaction { names: &config.redact, shows_values: true };
+    match redaction.payload(text.as_bytes()) {
+        json @ (Value::Object(_) | Value::Array(_)) => json.to_string(),
+        _ => format!("{HIDDEN}: it mentions {name}, which dead_letter.redact names"),
     }
 }
 
@@ -188,6 +211,15 @@ fn redact(value: &mut Value, hides: &impl Fn(&str) -> bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_is_hidden_as_far_as_it_may_have_a_redacted_value() {
+        let config = waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"iban\"]\n");
+        let shown = |text: &str| redacted(&config, text.to_owned());
+        assert_eq!(shown("no such order"), "no such order");
+        assert_eq!(shown(r#"{"IBAN": "DE7", "why": "late"}"#), r#"{"IBAN":"[hidden]","why":"late"}"#);
+        assert!(!shown("Key (iban)=(DE7) already exists").contains("DE7"));
+    }
 
     #[test]
     fn members_are_hidden_at_any_depth_and_in_any_case() {

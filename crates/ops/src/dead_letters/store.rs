@@ -115,6 +115,12 @@ impl Store {
         why.to_owned()
     }
 
+    /// Says that nothing matches, so that nobody takes it for all parts.
+    pub(super) fn none(&self) -> String {
+        let whose = if matches!(self, Self::Relay(_)) { " at the relay" } else { "" };
+        format!("there are none{whose}")
+    }
+
     pub(super) fn missing(&self, number: u64) -> Fault {
         halt(DEAD_LETTER, format!("there is no dead letter {number}")).hint(self.hint("waljet dead-letters list --all"))
     }

@@ -14,6 +14,7 @@ use waljet_job::{Failure, Job, Shutdown, Trigger, halt};
 use super::Health;
 use crate::deliverer::{self, DelivererHandle};
 use crate::dispatcher;
+use crate::overview::Part;
 
 /// Why a part has stopped for good, once it has.
 type Ending = Arc<OnceLock<Problem>>;
@@ -129,6 +130,14 @@ impl Companions {
 impl CompanionHandles {
     pub(super) fn deliverer(&self) -> Option<&DelivererHandle> {
         self.deliverer.as_ref().map(|(deliverer, _)| deliverer)
+    }
+
+    /// Returns the parts that do not work, and why.
+    pub(super) fn stopped(&self) -> impl Iterator<Item = (Part, String)> {
+        self.status().parts.into_iter().filter(|part| !part.standby && part.code.is_some()).filter_map(|part| {
+            let (place, name) = if part.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
+            Some((place, format!("the {name} of this process: {}", part.reason?)))
+        })
     }
 
     pub(super) fn status(&self) -> CompanionsStatus {

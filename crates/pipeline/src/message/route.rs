@@ -324,6 +324,15 @@ impl Route {
         Self::new(template, self.unsafe_token)
     }
 
+    /// Returns filters that together match every subject that it can write, such as `outbox.*.*`.
+    pub fn filters(&self) -> impl Iterator<Item = String> {
+        self.templates().map(|template| {
+            let star = |part: &Part| if let Part::Literal(literal) = part { literal.clone() } else { "*".to_owned() };
+            let text: String = template.parts.iter().map(star).collect();
+            text.split('.').map(|token| if token.contains('*') { "*" } else { token }).collect::<Vec<_>>().join(".")
+        })
+    }
+
     fn templates(&self) -> impl Iterator<Item = &Template> {
         let of_tables = self.tables.iter().map(|(_, template)| template);
         let of_rules = self.rules.iter().filter_map(|rule| rule.subject.as_ref());

@@ -65,7 +65,11 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
         let letters = dead_letters::DeadLetters::of(&config, owner).await?.report;
         match &args.command {
             Command::List(args) => {
-                print(letters.list(args.request()).await?.map(|listing| listing.letters), args.json, |all| list(all))
+                let mut listed = letters.list(args.request()).await?.map(|listing| listing.letters);
+                if matches!(owner, Owner::Relay) {
+                    listed.remarks.extend(letters.elsewhere().await?.report);
+                }
+                print(listed, args.json, |all| list(all))
             }
             Command::Show(Show { number, payload, save, json }) => {
                 let request = ShowRequest { number: *number, values: *payload, save: save.clone() };

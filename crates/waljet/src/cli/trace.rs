@@ -3,7 +3,7 @@
 use clap::Args;
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
-use waljet_ops::trace::{self, Letter, State};
+use waljet_ops::trace::{self, Letter};
 
 use super::{Global, time, wait};
 use crate::render::{lines, print, word};
@@ -28,19 +28,7 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     print(wait(trace::trace(&config, &args.id, args.since))?, args.json, text)
 }
 
-fn text(trace::Trace { id, state, table, stream, relay, dead_letter }: &trace::Trace) -> String {
-    let meaning = match state {
-        State::Stored => "the stream holds it",
-        State::DeadLettered => "a dead letter: it cannot be published, or waits for an earlier event that cannot",
-        State::Pending => "committed, and not in the stream yet",
-        State::Missing => {
-            "committed, and not in the stream: it was removed there, or skipped at a gap, or is being published now"
-        }
-        State::Unknown => {
-            "neither in the table nor in the stream: its transaction is open or was rolled back, or row and message \
-             are deleted"
-        }
-    };
+fn text(trace::Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets }: &trace::Trace) -> String {
     let row = match (table.committed, table.written_at) {
         (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
         (Some(true), None) => format!("{}, there", table.name),
@@ -64,6 +52,12 @@ fn text(trace::Trace { id, state, table, stream, relay, dead_letter }: &trace::T
         };
         rows.push(("relay", answer));
         rows.extend(relay.readiness.as_ref().and_then(|readiness| readiness.hint.clone()).map(|hint| ("hint", hint)));
+    }
+    for (part, steps) in [("consumer", consumers), ("target", targets)] {
+        for step in steps {
+            rows.push((part, format!("{}: {}: {}", step.name, word(&step.state), step.what)));
+            rows.extend(step.hint.clone().map(|hint| ("hint", hint)));
+        }
     }
     lines(rows)
 }

@@ -1,6 +1,7 @@
 //! The status as text, one line for each item.
 
 use waljet_job::units::human_bytes;
+use waljet_ops::overview::{Condition, Problem};
 use waljet_ops::status::running::{Checkpoint, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
 use waljet_ops::status::{Answer, Status, StreamState};
 
@@ -36,9 +37,12 @@ pub(super) fn text(status: &Status, style: Style) -> String {
             rows.extend(stream(stream_state.as_ref()));
         }
     }
+    let label = |problem: &Problem| if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
+    rows.extend(status.problems.iter().map(|problem| (label(problem), problem.to_string())));
     let paint = |line: &str| match &status.answer {
-        Answer::Relay(relay) if line.starts_with("ready ") && relay.ready => style.green(line) + "\n",
-        Answer::Relay(_) if line.starts_with("ready ") => style.red(line) + "\n",
+        Answer::Relay(relay) if line.starts_with("ready ") && !relay.ready => style.red(line) + "\n",
+        Answer::Relay(_) if line.starts_with("ready ") && status.problems.is_empty() => style.green(line) + "\n",
+        _ if line.starts_with("STUCK ") => style.red(line) + "\n",
         _ => format!("{line}\n"),
     };
     lines(rows).lines().map(paint).collect()
@@ -175,7 +179,7 @@ mod tests {
             "nats": { "server": "n1", "server_version": "2.12.0", "stream": "OUTBOX" },
         });
         let answer = Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap()));
-        let status = Status { from: "the relay at 127.0.0.1:9464".to_owned(), answer };
+        let status = Status { from: "the relay at 127.0.0.1:9464".to_owned(), answer, problems: Vec::new() };
         let expected = "\
 from          the relay at 127.0.0.1:9464
 ready         no: publishing: no stream [stream-missing]
@@ -218,7 +222,7 @@ slot          does not exist, or cannot be read
             server_version: "2.12.0".into(),
         };
         let answer = Answer::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
-        let status = Status { from: "the servers, since admin.listen is \"off\"".to_owned(), answer };
+        let status = Status { from: "the servers, since admin.listen is \"off\"".to_owned(), answer, problems: Vec::new() };
         let expected = "\
 from        the servers, since admin.listen is \"off\"
 slot        waljet, nobody reads it, confirmed 0/10, WAL kept 4.0 KiB (no limit), wal_status reserved

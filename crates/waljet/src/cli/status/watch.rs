@@ -10,7 +10,7 @@ use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::Outcome;
 use waljet_ops::status::running::{Events, RunningRelay};
-use waljet_ops::status::{Answer, Status, status};
+use waljet_ops::status::{Answer, Status, relay_status, status};
 
 use super::text;
 use crate::render::{Style, data, fault_text, word};
@@ -47,10 +47,17 @@ impl Screen {
 /// Refreshes until Ctrl-C, which counts as success.
 pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: Shutdown) -> Result<Exit, Failure> {
     let (screen, interval) = (Screen::new(args.json), args.interval);
-    let mut before = None;
+    let (mut before, mut problems) = (None, None);
     loop {
         let refresh = async {
-            let Outcome { report: status, faults, .. } = status(config).await?;
+            // Other parts need new connections to the servers, so they are read less often.
+            let is_whole = problems.as_ref().is_none_or(|(at, _): &(Instant, _)| at.elapsed() >= PAUSE_WITHOUT_RELAY);
+            let read = if is_whole { status(config) } else { relay_status(config) };
+            let Outcome { report: mut status, faults, .. } = read.await?;
+            match &problems {
+                Some((_, earlier)) if !is_whole => status.problems = Vec::clone(earlier),
+                _ => problems = Some((Instant::now(), status.problems.clone())),
+            }
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
             match &screen {
@@ -108,8 +115,9 @@ fn line(status: &Status, rate: Option<f64>) -> String {
     let (lag, behind) =
         (word(&details.lag_bytes.map(human_bytes)), word(&details.lag_seconds.map(|lag| format!("{lag:.1} s"))));
     let rate = rate.map(|rate| format!(", {rate:.0} a second")).unwrap_or_default();
+    let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
     let why = details.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    format!("{ready}, lag {lag} and {behind}, in flight {}, settled {settled}{rate}{why}", details.window.events)
+    format!("{ready}, lag {lag} and {behind}, in flight {}, settled {settled}{rate}{why}{problems}", details.window.events)
 }
 
 #[cfg(test)]
@@ -125,7 +133,7 @@ mod tests {
         });
         let expected =
             "not ready, lag 2.0 KiB and 3.2 s, in flight 7, settled 6, 2 a second: sink: no stream [stream-missing]";
-        let from = |answer| Status { from: "the servers".to_owned(), answer };
+        let from = |answer| Status { from: "the servers".to_owned(), answer, problems: Vec::new() };
         let status = from(Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap())));
         assert_eq!(line(&status, Some(2.0)), expected);
         assert_eq!(line(&from(Answer::Replicated { slot: None, stream: None }), None), "no relay: from the servers");

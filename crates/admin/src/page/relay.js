@@ -1,0 +1,161 @@
+// The details of the relay, if this process has one: plots, recent changes, positions and limits.
+
+import { Plot } from './plot.js';
+import { at, between, bytes, dated, duration, element, number, rate, set, timed } from './values.js';
+
+/** How much is plotted, in seconds. */
+const SPAN = 300;
+
+/** The parts of the relay, as people call what they do. */
+export const PARTS = {
+  source: 'reading',
+  sink: 'publishing',
+  relay: 'waljet',
+  'dead-letters': 'dead letters',
+};
+
+/** Writes names and values into a list, anew only where something changed. */
+function facts(list, rows) {
+  const shown = rows.filter(Boolean);
+  if (list.children.length !== shown.length) {
+    list.replaceChildren(
+      ...shown.map(() => {
+        const row = element('div');
+        row.append(element('dt'), element('dd'), element('dd'));
+        return row;
+      }),
+    );
+  }
+  shown.forEach(([name, value, more], index) => {
+    const [term, text, further] = list.children[index].children;
+    set(term, name);
+    set(text, String(value));
+    set(further, more ?? '');
+  });
+}
+
+/** What the source or the sink is doing, in a word or two. */
+function doing(end) {
+  if (end.fault) return `failing for ${duration(end.fault.seconds)}`;
+  return end.state === 'open' ? 'connected' : end.state ?? '';
+}
+
+function ends(status) {
+  const { source = {}, sink = {}, window = {}, postgres = {}, nats = {}, events = {}, checkpoint = {} } = status;
+  const { slot } = postgres;
+  set(at('source-state'), doing(source));
+  set(at('sink-state'), doing(sink));
+  // The server's end is looked up once a second; what was received may be past that.
+  const [end] = [postgres.wal_end, source.received_lsn].filter(Boolean).sort((a, b) => (between(a, b) ? 1 : -1));
+  const behind = (lsn) => (lsn && end ? `${bytes(between(lsn, end))} behind` : '');
+  const kept = checkpoint.fault ? 'not stored' : checkpoint.store && `in ${checkpoint.store}`;
+  const limit = slot?.safe_wal_size ? `${bytes(slot.safe_wal_size)} left` : 'no limit';
+  facts(at('source'), [
+    ['WAL ends at', end ?? '–'],
+    ['Received', source.received_lsn ?? '–', behind(source.received_lsn)],
+    ['Confirmed', source.confirmed_lsn ?? '–', behind(source.confirmed_lsn)],
+    ['Checkpoint', checkpoint.confirmed_lsn ?? '–', kept],
+    status.polling ? ['WAL kept', 'none', 'no slot'] : ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
+    ['Server', postgres.server_version ?? '–'],
+  ]);
+  facts(at('window'), [
+    ['Events', number(window.events), window.max_events && `limit ${number(window.max_events)}`],
+    ['Bytes', bytes(window.bytes), window.max_bytes && `limit ${bytes(window.max_bytes)}`],
+    ['Oldest unacknowledged', window.events ? duration(window.oldest_unacked_seconds) : '–'],
+    ['Stored since start', number(events.stored)],
+    ['Already stored', number((events.duplicate ?? 0) + (events.skipped ?? 0))],
+    ['Up for', status.started_at ? duration(Math.max(0, clock.relay - new Date(status.started_at) / 1000)) : '–'],
+  ]);
+  facts(at('sink'), [
+    ['Last sequence', number(sink.last_sequence)],
+    ['Publisher mode', sink.mode ?? '–'],
+    ['Replicas', number(nats.replicas), nats.replicas > 1 && nats.leader ? `leader ${nats.leader.slice(0, 24)}` : ''],
+    ['Duplicate window', duration(nats.duplicate_window_seconds)],
+    ['Server', nats.server_version ?? '–'],
+  ]);
+}
+
+// --- The last minutes -----------------------------------------------------------------------------
+
+const samples = new Map();
+const powers = (first, factor) => Array.from({ length: 24 }, (_, step) => first * factor ** step);
+const tens = powers(10, 10).flatMap((power) => [power, 2 * power, 5 * power]);
+const times = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, ...powers(3600, 2)];
+const plots = {
+  rate: new Plot(at('rate'), { scales: tens, format: rate }),
+  bytes: new Plot(at('lag-bytes'), { scales: powers(65536, 4), format: bytes }),
+  seconds: new Plot(at('lag-seconds'), { scales: times, format: duration }),
+};
+
+/** Keeps what the relay remembers: it forgets all when it ends, the page does not. Returns the time of the last sample. */
+function remember({ unix_seconds: seconds = [], events, lag_bytes: lagBytes, lag_seconds: lagSeconds } = {}) {
+  seconds.forEach((second, index) => {
+    samples.set(second, { events: events[index], bytes: lagBytes[index], seconds: lagSeconds[index] });
+  });
+  return seconds.at(-1);
+}
+
+/** After so many seconds without a sample there is a gap: nobody answered. */
+const GAP = 8;
+
+function draw(now) {
+  for (const second of samples.keys()) {
+    // What lies ahead was remembered before the relay's clock was set back.
+    if (second < now - SPAN - GAP || second > now + GAP) samples.delete(second);
+  }
+  const points = { rate: [], bytes: [], seconds: [] };
+  let last;
+  const end = (next) => {
+    if (last && next - last.second > GAP) for (const line of Object.values(points)) line.push([last.second + 1, null]);
+  };
+  for (const second of [...samples.keys()].sort((a, b) => a - b)) {
+    const { events, bytes, seconds } = samples.get(second);
+    end(second);
+    if (last && second - last.second <= GAP) {
+      // Another process counts from 0.
+      const more = events >= last.events ? (events - last.events) / (second - last.second) : null;
+      points.rate.push([second, more]);
+    }
+    points.bytes.push([second, bytes]);
+    points.seconds.push([second, seconds]);
+    last = { second, events };
+  }
+  end(now);
+  for (const [name, plot] of Object.entries(plots)) plot.draw(points[name], now - SPAN, now);
+}
+
+function changes(list = []) {
+  const key = JSON.stringify(list);
+  if (changes.shown === key) return;
+  changes.shown = key;
+  const rows = list.map(({ at: when, first_at: first, times, part, code, what }) => {
+    const row = element('tr', undefined, code ? 'fault' : undefined);
+    const time = element('time', timed(when));
+    time.dateTime = when;
+    time.title = dated(new Date(when));
+    const cells = ['td', 'td', 'td'].map((name) => element(name));
+    cells[0].append(time);
+    cells[1].textContent = PARTS[part] ?? part.replace('-', ' ');
+    cells[2].textContent = what;
+    if (code) cells[2].append(' ', element('code', code));
+    if (times > 1) cells[2].append(' ', element('small', `${number(times)} × since ${timed(first)}`));
+    row.append(...cells);
+    return row;
+  });
+  at('changes').replaceChildren(...rows);
+}
+
+/** The relay's time at its last sample, and when that was seen: its clock may be another one than this machine's. */
+let clock = { relay: Date.now() / 1000, page: performance.now() };
+
+/** Shows the status. Without one, only the plots move on. */
+export function relay(status) {
+  if (status) {
+    at('relay').hidden = !status.samples;
+    const last = remember(status.samples);
+    if (last && last !== clock.relay) clock = { relay: last, page: performance.now() };
+    ends(status);
+    changes(status.changes);
+  }
+  draw(clock.relay + (performance.now() - clock.page) / 1000);
+}

@@ -1,0 +1,124 @@
+// What the page reads: the parts of /status, /overview, /dead-letters and /event that its scripts use.
+
+export type Condition = 'good' | 'attention' | 'stuck' | 'unknown';
+export type Part = 'outbox' | 'stream' | 'relay' | 'consumer' | 'durable consumer' | 'webhooks' | 'target';
+
+export interface Status {
+  version: string;
+  ready: boolean;
+  reason: string | null;
+  hint?: string | null;
+  standby?: boolean;
+  actions?: boolean;
+  paused?: { by: string; reason: string | null; at: string } | null;
+  lag_bytes?: number | null;
+  source?: { fault: { code: string; message: string } | null };
+}
+
+export interface Stage {
+  part: Part;
+  name: string;
+  condition: Condition;
+  state: string;
+  count: number | null;
+  backlog: string | null;
+}
+
+export interface Owner {
+  part: Part;
+  name: string;
+  database?: string | null;
+}
+
+export interface Problem extends Owner {
+  condition: Condition;
+  what: string;
+  hint: string | null;
+  has_events: boolean;
+}
+
+export interface Consumer {
+  name: string;
+  database: string;
+  owner: string | null;
+  waiting: number;
+  dead_letters: number;
+  lag_messages: number | null;
+  lag_seconds: number | null;
+  gap: string | null;
+}
+
+export interface DurableConsumer {
+  name: string;
+  subjects: string[];
+  waiting: number;
+  lag_seconds: number;
+  stuck_on: { sequence: number; deliveries: number | null } | null;
+}
+
+export interface Target {
+  name: string;
+  tenant_id: string | null;
+  host: string | null;
+  state: string;
+  paused: boolean;
+  pause_cause: 'gone' | 'outage' | null;
+  delivered: number;
+  waiting: number;
+  dead_letters: number;
+  last_failure_at: string | null;
+  last_reason: string | null;
+  last_status: number | null;
+}
+
+export interface Overview {
+  read_at: string;
+  process: string;
+  actions: boolean;
+  stages: Stage[];
+  problems: Problem[];
+  consumers: Consumer[];
+  durable_consumers: DurableConsumer[];
+  webhooks: { owner: string | null; target_count: number; targets: Target[] } | null;
+}
+
+export interface Letter {
+  letter: number;
+  state: string;
+  reason: string;
+  error: string;
+  id: string | null;
+  aggregate_type: string | null;
+  aggregate_id: string | null;
+  event_type: string | null;
+  set_aside_at: string;
+  attempts: number;
+}
+
+export interface LetterDetails extends Letter {
+  headers: unknown;
+  payload?: unknown;
+  history: { at: string; by: string; did: string; reason?: string }[];
+}
+
+export interface Step {
+  name: string;
+  state: string;
+  what: string;
+  hint: string | null;
+}
+
+export interface Trace {
+  state: string;
+  meaning: string;
+  dead_letter: { letter: number; error: string } | null;
+  consumers: Step[];
+  targets: Step[];
+}
+
+export interface Verdict {
+  state: 'ready' | 'not-ready' | 'paused' | 'standby' | 'attention' | 'unknown';
+  title: string;
+  reason: string;
+  hint?: string | null | undefined;
+}

@@ -1,0 +1,78 @@
+// @ts-check
+// The headline. It is green only if this process and every part that it can see are.
+
+import { byId } from './dom.js';
+import { PARTS } from './relay.js';
+import { bytes, number, set, timed } from './values.js';
+
+/** @import { Overview, Status, Verdict } from './types.d.ts' */
+
+let said = '';
+
+/**
+ * @param {Status} status
+ * @param {Overview | undefined} overview
+ * @returns {Verdict}
+ */
+export function judge(status, overview) {
+  const { paused } = status;
+  if (paused) {
+    const why = paused.reason ? `: ${paused.reason.replace(/\.$/, '')}` : '';
+    const waits = `${bytes(status.lag_bytes)} of WAL wait until it is resumed.`;
+    return { state: 'paused', title: 'Paused', reason: `By ${paused.by} since ${timed(paused.at)}${why}. ${waits}` };
+  }
+  const standby = status.standby || status.source?.fault?.code === 'slot-active';
+  if (!status.ready && !standby) {
+    return { state: 'not-ready', title: 'Not ready', reason: plainly(status.reason ?? ''), hint: status.hint };
+  }
+  if (!overview) {
+    return { state: 'unknown', title: 'Looking', reason: 'This process works. The other parts have not answered yet.' };
+  }
+  const problems = overview.problems.filter((problem) => problem.condition !== 'unknown');
+  if (problems.length) {
+    const isStuck = problems.some((problem) => problem.condition === 'stuck');
+    const names = [...new Set(problems.map(({ part, name }) => `${part} ${name}`.trim()))];
+    const others = names.length > 4 ? ` and ${number(names.length - 4)} more` : '';
+    const title = isStuck ? 'Events are stuck' : 'Events are late';
+    return {
+      state: isStuck ? 'not-ready' : 'attention',
+      title,
+      reason: `At ${names.slice(0, 4).join(', ')}${others}.`,
+    };
+  }
+  if (standby) {
+    const reason = 'Another process does the work. This one takes over when that one ends.';
+    return { state: 'standby', title: 'Standby', reason };
+  }
+  if (overview.problems.length) {
+    return { state: 'unknown', title: 'Ready, as far as can be seen', reason: 'This process cannot read every part.' };
+  }
+  return { state: 'ready', title: 'Ready', reason: 'Events flow, and none is stuck.' };
+}
+
+/**
+ * Says which part of the relay a reason is about: `sink: …` becomes `publishing: …`.
+ * @param {string} reason
+ */
+function plainly(reason) {
+  const part = Object.entries(PARTS).find(([name]) => reason.startsWith(`${name}: `));
+  const text = part ? reason.replace(...part) : reason;
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+/** @param {Verdict} verdict */
+export function announce({ state, title, reason, hint }) {
+  byId('verdict').dataset.state = state;
+  byId('icon').setAttribute('href', `#${state}`);
+  const [, what, code] = /^(.*?)(?: \[([a-z-]+)\])?$/s.exec(reason) ?? [];
+  set(byId('state'), title);
+  set(byId('reason-text'), what);
+  set(byId('reason-code'), code ?? '');
+  byId('hint').hidden = !hint;
+  set(byId('hint-text'), hint ?? '');
+  document.title = `${title} – waljet`;
+  // Said aloud only when it changes, not with every number in it.
+  const words = `${title}. ${reason}`.replace(/[\d.:]+/g, '');
+  if (said !== words) set(byId('say'), `${title}. ${reason}`);
+  said = words;
+}

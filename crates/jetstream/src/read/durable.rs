@@ -1,0 +1,147 @@
+//! The durable consumers of a stream: how far each is, and on which message it is stuck.
+
+use async_nats::Client;
+use serde::{Deserialize, Serialize};
+use waljet_event::Timestamp;
+use waljet_event::headers::parse_commit_time;
+use waljet_fault::Fault;
+
+use super::times::StreamTimes;
+use crate::connect::api::Api;
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
+
+/// For how many consumers the oldest waiting message is looked up. Each takes a request.
+const MOST_LOOKUPS: usize = 100;
+
+/// A stream with its durable consumers.
+#[derive(Clone, Debug, Default)]
+pub struct DurableConsumers {
+    /// The last sequence of the stream.
+    pub last_sequence: u64,
+    /// The subjects of the stream.
+    pub subjects: Vec<String>,
+    /// The consumers, in the order of their names.
+    pub consumers: Vec<DurableConsumer>,
+}
+
+/// A consumer that NATS keeps. Scripts rely on the member names.
+#[derive(Clone, Debug, Serialize)]
+pub struct DurableConsumer {
+    /// Its name.
+    pub name: String,
+    /// Its filters.
+    pub subjects: Vec<String>,
+    /// All its messages up to this sequence are acknowledged.
+    pub position: u64,
+    /// The last sequence that it has been given.
+    pub delivered: u64,
+    /// Its messages that are not acknowledged.
+    pub waiting: u64,
+    /// The age of the oldest of them.
+    pub lag_seconds: f64,
+    /// How long ago it was given a message; `None` while a client asks for more.
+    pub idle_seconds: Option<f64>,
+    /// The oldest waiting message, if messages come again.
+    pub stuck_on: Option<StuckMessage>,
+}
+
+/// A message that comes again and again.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct StuckMessage {
+    /// Its sequence.
+    pub sequence: u64,
+    /// How often it came. The server shows that only if no later message was delivered.
+    pub deliveries: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Info {
+    created: String,
+    config: Config,
+    delivered: Place,
+    ack_floor: Place,
+    num_pending: u64,
+    num_ack_pending: u64,
+    num_redelivered: u64,
+    num_waiting: u64,
+    push_bound: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Config {
+    durable_name: String,
+    filter_subject: String,
+    filter_subjects: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Place {
+    consumer_seq: u64,
+    stream_seq: u64,
+    last_active: Option<String>,
+}
+
+impl DurableConsumers {
+    /// Reads them.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of a request.
+    pub async fn read(client: &Client, nats: &NatsOptions, stream: &str, now: Timestamp) -> Result<Self, Fault> {
+        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let listed = api.consumers::<Info>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
+        // After the consumers, so that none seems to be ahead of it.
+        let times = StreamTimes::read(client, nats, stream).await?;
+        let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
+        let (mut consumers, mut lookups) = (Vec::new(), 0);
+        for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
+            let (subjects, waiting) = (info.config.subjects(), info.num_pending + info.num_ack_pending);
+            // With nothing in flight, the floor may be older than where the consumer began.
+            let position = if info.num_ack_pending == 0 { info.delivered.stream_seq } else { info.ack_floor.stream_seq };
+            let mut next = Vec::new();
+            lookups += usize::from(waiting > 0);
+            if waiting > 0 && lookups <= MOST_LOOKUPS {
+                for subject in &subjects {
+                    next.extend(times.next(subject, position + 1).await?);
+                }
+            }
+            let oldest = next.into_iter().min();
+            let active = info.delivered.last_active.as_ref().unwrap_or(&info.created);
+            let is_asked = info.num_waiting > 0 || info.push_bound;
+            consumers.push(DurableConsumer {
+                subjects,
+                position,
+                delivered: info.delivered.stream_seq,
+                waiting,
+                lag_seconds: oldest.map_or(0.0, |(_, stored)| age(stored)),
+                idle_seconds: parse_commit_time(active).filter(|_| !is_asked).map(age),
+                stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
+                name: info.config.durable_name,
+            });
+        }
+        consumers.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Self { last_sequence: times.last, subjects: times.subjects, consumers })
+    }
+}
+
+impl Config {
+    fn subjects(&self) -> Vec<String> {
+        match (&self.filter_subjects[..], &*self.filter_subject) {
+            ([], "") => vec![">".to_owned()],
+            ([], one) => vec![one.to_owned()],
+            (several, _) => several.to_vec(),
+        }
+    }
+}
+
+impl Info {
+    fn stuck_on(&self, sequence: u64) -> Option<StuckMessage> {
+        // If no later message was delivered, each delivery after the floor was one of this message.
+        let deliveries = self.delivered.consumer_seq.saturating_sub(self.ack_floor.consumer_seq);
+        let deliveries = (self.delivered.stream_seq == sequence).then_some(deliveries);
+        (self.num_redelivered > 0 && self.num_ack_pending > 0).then_some(StuckMessage { sequence, deliveries })
+    }
+}

@@ -1,0 +1,212 @@
+//! One view of all parts: the way of the events, and what needs attention.
+//!
+//! It reads the servers, not the processes. So a part that has stopped is seen, too, and every process shows the same.
+
+mod judge;
+mod readings;
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_event::Timestamp;
+use waljet_fault::plain_text;
+use waljet_jetstream::DurableConsumer;
+use waljet_job::now;
+
+pub(crate) use self::judge::{of_consumer, of_durable, of_target};
+pub(crate) use self::readings::{Observer, RelayReading, Webhooks};
+use crate::consumers::ConsumerState;
+use crate::{Operation, Outcome};
+
+/// All parts at one moment. Scripts rely on the member names.
+#[derive(Debug, Default, Serialize)]
+pub struct Overview {
+    read_at: Timestamp,
+    /// The outbox, the stream, and everything that reads the stream.
+    pub stages: Vec<Stage>,
+    /// What needs attention, the worst first.
+    pub problems: Vec<Problem>,
+    consumers: Vec<ConsumerState>,
+    durable_consumers: Vec<DurableConsumer>,
+    webhooks: Option<Webhooks>,
+}
+
+/// A kind of station on the way of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the terms of the manual")]
+pub enum Part {
+    Outbox,
+    Relay,
+    Stream,
+    Consumer,
+    #[serde(rename = "durable consumer")]
+    DurableConsumer,
+    Webhooks,
+    Target,
+}
+
+/// How a part is. The worst comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// Events wait until a person acts.
+    Stuck,
+    /// Events are late, and may get through by themselves.
+    Attention,
+    /// It cannot be read from here.
+    Unknown,
+    /// Events flow.
+    Good,
+}
+
+/// One station.
+#[derive(Debug, Serialize)]
+pub struct Stage {
+    part: Part,
+    name: String,
+    condition: Condition,
+    /// The condition in a word or two.
+    state: &'static str,
+    /// A counter of events, for the rate.
+    count: Option<u64>,
+    /// What waits there.
+    backlog: Option<String>,
+}
+
+/// Something that keeps events from their effect. It contains no value of an event, so it needs no token.
+#[derive(Clone, Debug, Serialize)]
+pub struct Problem {
+    /// Where it is.
+    pub part: Part,
+    /// The name of the consumer or the target.
+    pub name: String,
+    /// The database of a consumer.
+    pub database: Option<String>,
+    /// How bad it is.
+    pub condition: Condition,
+    /// What is wrong.
+    pub what: String,
+    /// A command that helps.
+    pub hint: Option<String>,
+    /// Whether `waljet dead-letters list` shows the events.
+    pub has_events: bool,
+    #[serde(skip)]
+    state: &'static str,
+}
+
+/// Reads what needs attention after the stream: at consumers and targets. The worst comes first.
+pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
+    Box::pin(async move { Ok(Outcome::of(Observer::new(&Arc::new(config.clone())).after_the_relay().await.problems)) })
+}
+
+impl Observer {
+    /// Reads all parts. Only targets that match `search` are listed.
+    pub(crate) async fn overview(&self, own_relay: Option<RelayReading>, search: &str) -> Overview {
+        let relay = async {
+            match own_relay {
+                Some(relay) => Ok(relay),
+                None => self.relay.read().await,
+            }
+        };
+        let (relay, mut overview) = tokio::join!(relay, self.after_the_relay());
+        let problems = relay.as_ref().map_or_else(|why| vec![judge::unread(Part::Relay, "", why)], judge::of_relay);
+        let (count, backlog) = relay.map_or((None, None), |relay| (relay.settled, judge::lag(relay.lag_seconds)));
+        let outbox = Stage { count, backlog, ..Stage::of(Part::Outbox, &self.config.relay.table_names(), &problems) };
+        overview.stages.insert(0, outbox);
+        overview.problems.splice(0..0, problems);
+        overview.problems.sort_by_key(|problem| problem.condition);
+        if let Some(webhooks) = overview.webhooks.as_mut().filter(|_| !search.is_empty()) {
+            webhooks.targets = self.search(search).await;
+        }
+        overview
+    }
+
+    async fn after_the_relay(&self) -> Overview {
+        let (consumers, durable, webhooks) =
+            tokio::join!(self.consumers.read(), self.durable.read(), self.webhooks.read());
+        let mut overview = Overview { read_at: self.durable.read_at().await.unwrap_or_else(now), ..Overview::default() };
+        let name = &self.config.relay.stream.stream;
+        let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
+        let durable = durable.ok();
+        let last = durable.as_ref().map(|stream| stream.last_sequence);
+        overview.add(Part::Stream, name, unread.into_iter().collect(), last, last.map(|last| format!("sequence {last}")));
+
+        let (consumers, unread) = consumers.unwrap_or_else(|why| (Vec::new(), vec![why]));
+        overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
+        for consumer in &consumers {
+            let waiting = consumer.waiting + consumer.lag_messages.unwrap_or_default();
+            overview.add(Part::Consumer, &consumer.name, of_consumer(consumer), Some(consumer.position), judge::waiting(waiting));
+        }
+        overview.consumers = consumers;
+
+        overview.durable_consumers = durable.map(|stream| stream.consumers).unwrap_or_default();
+        for consumer in &overview.durable_consumers.clone() {
+            let problems = of_durable(consumer, last.unwrap_or_default()).into_iter().collect();
+            overview.add(Part::DurableConsumer, &consumer.name, problems, Some(consumer.position), judge::waiting(consumer.waiting));
+        }
+
+        match webhooks {
+            Ok(Some(webhooks)) => {
+                let (count, backlog) = (Some(webhooks.totals.delivered), judge::waiting(webhooks.totals.waiting));
+                overview.add(Part::Webhooks, "", judge::of_webhooks(&webhooks), count, backlog);
+                overview.webhooks = Some(webhooks);
+            }
+            Ok(None) => {}
+            Err(why) => overview.problems.push(judge::unread(Part::Webhooks, "", &why)),
+        }
+        overview.problems.sort_by_key(|problem| problem.condition);
+        overview
+    }
+}
+
+impl Overview {
+    fn add(&mut self, part: Part, name: &str, problems: Vec<Problem>, count: Option<u64>, backlog: Option<String>) {
+        self.stages.push(Stage { count, backlog, ..Stage::of(part, name, &problems) });
+        self.problems.extend(problems);
+    }
+
+    /// Adds that a part of this process does not work.
+    pub(crate) fn add_stopped(&mut self, part: Part, reason: String) {
+        let problem = Problem::new(part, "", Condition::Stuck, "stopped", reason);
+        for stage in self.stages.iter_mut().filter(|stage| stage.part == part && part == Part::Webhooks) {
+            (stage.condition, stage.state) = (problem.condition, problem.state);
+        }
+        self.problems.insert(0, problem);
+    }
+}
+
+impl Stage {
+    /// A stage is as bad as its worst problem.
+    fn of(part: Part, name: &str, problems: &[Problem]) -> Self {
+        let worst = problems.iter().min_by_key(|problem| problem.condition);
+        let (condition, state) = worst.map_or((Condition::Good, "working"), |worst| (worst.condition, worst.state));
+        Self { part, name: name.to_owned(), condition, state, count: None, backlog: None }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let part = serde_json::json!(self.part);
+        let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
+        write!(f, "{}: {}", plain_text(owner.trim_end()), plain_text(&self.what))?;
+        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
+    }
+}
+
+impl Problem {
+    fn new(part: Part, name: &str, condition: Condition, state: &'static str, what: impl Into<String>) -> Self {
+        let (name, what) = (name.to_owned(), what.into());
+        Self { part, name, database: None, condition, what, hint: None, has_events: false, state }
+    }
+
+    fn hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+
+    fn with_events(self, flag: &str) -> Self {
+        Self { has_events: true, ..self.hint(format!("waljet dead-letters list {flag}").trim_end()) }
+    }
+}

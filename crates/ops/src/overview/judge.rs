@@ -1,0 +1,187 @@
+//! When a part needs attention, and what helps. These rules read nothing.
+
+use std::time::Duration;
+
+use waljet_deliver::{PauseCause, TargetStatus};
+use waljet_fault::{shell_operand, shell_option};
+use waljet_jetstream::DurableConsumer;
+use waljet_job::now;
+use waljet_job::units::format_duration;
+
+use super::Condition::{Attention, Stuck, Unknown};
+use super::readings::{RelayReading, Webhooks};
+use super::{Part, Problem};
+use crate::consumers::{ConsumerState, WorkersState};
+
+/// An event that has waited for this many seconds is late, even if nothing has failed.
+const LATE: f64 = 60.0;
+/// Nobody reads a durable consumer if it has had a message for this many seconds, and no client has asked.
+const ABANDONED: f64 = 5.0;
+
+pub(super) fn unread(part: Part, name: &str, why: &str) -> Problem {
+    Problem::new(part, name, Unknown, "not seen", format!("cannot be read from here: {why}"))
+}
+
+pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
+    let problem = |condition, state, what: String| Problem::new(Part::Relay, "", condition, state, what);
+    let mut problems = Vec::new();
+    if let Some(reason) = &relay.not_ready {
+        problems.push(Problem { hint: relay.hint.clone(), ..problem(Stuck, "not publishing", reason.clone()) });
+    } else if let Some(what) = late(relay.lag_seconds) {
+        problems.push(problem(Attention, "late", what).hint("waljet status"));
+    }
+    if relay.dead_letters > 0 {
+        let what = dead_letters(relay.dead_letters, relay.parked);
+        problems.push(problem(Stuck, "dead letters", what).with_events(""));
+    }
+    problems
+}
+
+pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
+    let name = shell_operand(&consumer.name);
+    let problem = |condition, state, what: String| Problem {
+        database: Some(consumer.database.clone()),
+        ..Problem::new(Part::Consumer, &consumer.name, condition, state, what)
+    };
+    let stopped = |state, what: &str, hint: &str| Some(problem(Stuck, state, what.to_owned()).hint(hint));
+    let standstill = match (&consumer.of_workers, consumer.gap) {
+        (workers, Some(code)) => {
+            let accept = format!("waljet consumers accept-gap {name}");
+            let hint = if workers.is_some() { &accept } else { "start the service: its error says how to continue" };
+            stopped("gap", &format!("events may be missing in the stream [{code}]"), hint)
+        }
+        (Some(WorkersState { workers: None, .. }), _) => stopped("no dispatcher", "no dispatcher serves it", "waljet dispatch"),
+        (Some(WorkersState { workers: Some(0), .. }), _) => stopped("no worker", "it has no worker", "start a worker"),
+        (Some(WorkersState { unserved_types: types, .. }), _) if !types.is_empty() => {
+            let hint = format!("start one, or: waljet consumers drop-type {name} TYPE");
+            stopped("no handler", &format!("no worker has a handler for {}", types.join(", ")), &hint)
+        }
+        (None, _) if consumer.owner.is_none() => stopped("not running", "its service is not running", "start the service"),
+        _ => late(consumer.lag_seconds).map(|what| problem(Attention, "late", what).hint("waljet consumers")),
+    };
+    let failures = match (consumer.dead_letters, consumer.failing) {
+        (0, 0) => None,
+        (0, failing) => Some(problem(Attention, "retrying", format!("{} failed; more attempts follow", events(failing)))),
+        (dead, _) => Some(problem(Stuck, "dead letters", dead_letters(dead, consumer.waiting))),
+    };
+    let failures = failures.map(|problem| problem.with_events(&shell_option("--consumer", &consumer.name)));
+    standstill.into_iter().chain(failures).collect()
+}
+
+pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Option<Problem> {
+    let DurableConsumer { name, delivered, waiting, lag_seconds, idle_seconds, .. } = consumer;
+    let problem = |condition, state, what: String| Problem::new(Part::DurableConsumer, name, condition, state, what);
+    let seek = format!("waljet seek --time TIME {} --yes", shell_option("--consumer", name));
+    if *delivered > last_sequence {
+        let what = format!("it is at sequence {delivered}, and the stream ends at {last_sequence}: it skips the next events");
+        return Some(problem(Stuck, "ahead of the stream", what).hint(seek));
+    }
+    if let Some(stuck) = consumer.stuck_on {
+        let times = stuck.deliveries.map_or_else(|| "again and again".to_owned(), |times| format!("{times} times"));
+        let what = format!("the message at sequence {} came {times}; {} in all wait", stuck.sequence, events(*waiting));
+        return Some(problem(Stuck, "stuck", what).hint("read the log of its service"));
+    }
+    if idle_seconds.is_some_and(|idle| idle.min(*lag_seconds) >= ABANDONED) {
+        let what = format!("no client asks for its messages, and it is behind by {}", events(*waiting));
+        return Some(problem(Stuck, "not running", what).hint("start its service"));
+    }
+    late(Some(*lag_seconds)).map(|what| problem(Attention, "late", what))
+}
+
+pub(super) fn of_webhooks(webhooks: &Webhooks) -> Vec<Problem> {
+    let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0)
+        .then(|| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", "no deliverer runs").hint("waljet deliver"));
+    stopped.into_iter().chain(webhooks.targets.iter().filter_map(|target| of_target(&target.status))).collect()
+}
+
+pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
+    let name = shell_operand(&target.name);
+    let problem = |condition, state, what: String| Problem::new(Part::Target, &target.name, condition, state, what);
+    let (resume, behind) = (format!("waljet targets resume {name}"), format!("it is behind by {}", events(target.waiting)));
+    let failure = target.last_reason.map(|reason| reason.explain(target.last_status)).unwrap_or_default();
+    let flag = shell_option("--target", &target.name);
+    Some(match (&*target.state, target.pause_cause) {
+        ("paused", Some(PauseCause::Gone)) => problem(Stuck, "paused", format!("it answered with 410; {behind}")).hint(resume),
+        ("paused", Some(_)) => problem(Stuck, "paused", format!("it failed for too long; {behind}")).hint(resume),
+        _ if target.dead_letters > 0 => {
+            problem(Stuck, "dead letters", dead_letters(target.dead_letters, target.waiting)).with_events(&flag)
+        }
+        ("paused", None) if target.waiting == 0 => return None,
+        ("paused", None) => problem(Attention, "paused", format!("it is paused; {behind}")).hint(resume),
+        ("unhealthy" | "blocked", _) => {
+            let what = format!("it is {}: {failure}; {behind}", target.state);
+            problem(Stuck, "failing", what).hint(format!("waljet targets show {name}"))
+        }
+        _ if target.is_retrying() => problem(Attention, "retrying", format!("{failure}; {behind}")).with_events(&flag),
+        _ => {
+            let what = late(target.waiting_since.map(|since| (now().0 - since.0) as f64 / 1e6))?;
+            problem(Attention, "late", what).hint(format!("waljet targets show {name}"))
+        }
+    })
+}
+
+fn late(lag_seconds: Option<f64>) -> Option<String> {
+    let seconds = lag_seconds.filter(|seconds| *seconds >= LATE)?;
+    Some(format!("its oldest event has waited for {}", format_duration(Duration::from_secs(seconds as u64))))
+}
+
+pub(super) fn lag(seconds: Option<f64>) -> Option<String> {
+    seconds.map(|seconds| format!("lag {seconds:.1} s"))
+}
+
+pub(super) fn waiting(count: u64) -> Option<String> {
+    Some(format!("{count} waiting"))
+}
+
+fn events(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "event" } else { "events" })
+}
+
+fn dead_letters(dead: u64, waiting: u64) -> String {
+    let more = if waiting > 0 { format!(", and {} waiting", events(waiting)) } else { String::new() };
+    format!("{dead} dead {}{more}", if dead == 1 { "letter" } else { "letters" })
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_jetstream::StuckMessage;
+
+    use super::*;
+
+    #[test]
+    fn a_consumer_is_fine_only_if_it_runs_and_no_event_has_failed() {
+        let states = |consumer: &ConsumerState| of_consumer(consumer).iter().map(|problem| problem.state).collect::<Vec<_>>();
+        let running = ConsumerState { owner: Some("a:1".to_owned()), waiting: 9, ..ConsumerState::default() };
+        assert_eq!(states(&running), [""; 0]);
+        assert_eq!(states(&ConsumerState { failing: 1, ..running.clone() }), ["retrying"]);
+        assert_eq!(states(&ConsumerState { lag_seconds: Some(LATE), ..running.clone() }), ["late"]);
+        assert_eq!(states(&ConsumerState { owner: None, dead_letters: 1, ..running.clone() }), ["not running", "dead letters"]);
+        for (workers, unserved, state) in [(None, None, "no dispatcher"), (Some(0), None, "no worker"), (Some(1), Some("a.b"), "no handler")] {
+            let unserved_types = unserved.map(str::to_owned).into_iter().collect();
+            let of_workers = Some(WorkersState { types: Vec::new(), workers, unserved_types });
+            assert_eq!(states(&ConsumerState { of_workers, ..running.clone() }), [state]);
+        }
+    }
+
+    #[test]
+    fn a_durable_consumer_that_nobody_reads_is_a_problem_once_a_message_waits() {
+        let state = |consumer: &DurableConsumer| of_durable(consumer, 7).map(|problem| problem.state);
+        let idle = DurableConsumer {
+            name: "billing".to_owned(),
+            subjects: Vec::new(),
+            position: 7,
+            delivered: 7,
+            waiting: 0,
+            lag_seconds: 0.0,
+            idle_seconds: Some(900.0),
+            stuck_on: None,
+        };
+        assert_eq!(state(&idle), None);
+        let behind = DurableConsumer { waiting: 1, lag_seconds: ABANDONED, ..idle.clone() };
+        assert_eq!(state(&behind), Some("not running"));
+        assert_eq!(state(&DurableConsumer { idle_seconds: Some(0.1), ..behind.clone() }), None);
+        let stuck_on = Some(StuckMessage { sequence: 7, deliveries: Some(3) });
+        assert_eq!(state(&DurableConsumer { stuck_on, ..behind }), Some("stuck"));
+        assert_eq!(state(&DurableConsumer { delivered: 8, ..idle }), Some("ahead of the stream"));
+    }
+}

@@ -1,0 +1,181 @@
+//! The way of an event after the stream: to each consumer and target that wants it.
+
+use serde::Serialize;
+use waljet_config::Config;
+use waljet_deliver::error::TABLES;
+use waljet_deliver::{AttemptLog, Event, Targets};
+use waljet_event::filter::covers;
+use waljet_event::{Timestamp, headers, type_matches};
+use waljet_fault::{Fault, shell_operand, shell_option};
+use waljet_jetstream::{DurableConsumer, DurableConsumers};
+use waljet_postgres::ConnectOptions;
+use waljet_postgres::consumers::{EventProgress, OpenRow};
+
+use crate::consumers::reading::{Reader, connect};
+use crate::dead_letters::redacted;
+use crate::deliverer::source;
+use crate::overview::{Problem, of_consumer, of_durable, of_target};
+
+/// For how many targets the log of attempts is read.
+const MOST_LOGS: usize = 20;
+
+/// An event, and where the stream has it.
+pub(super) struct StoredMessage {
+    pub(super) event: Event,
+    pub(super) sequence: u64,
+    pub(super) stored_at: Timestamp,
+}
+
+/// How far one consumer or target is with an event.
+#[derive(Debug, Serialize)]
+pub struct Step {
+    /// Its name.
+    pub name: String,
+    /// How far it is.
+    pub state: StepState,
+    /// The same for a person, with the reason.
+    pub what: String,
+    /// A command that helps.
+    pub hint: Option<String>,
+    /// How often the event was tried, if that is known.
+    pub attempts: Option<u32>,
+}
+
+/// How far a consumer or target is. Scripts rely on the names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StepState {
+    /// It has had its effect.
+    Done,
+    /// It was not tried yet.
+    Waiting,
+    /// It has failed, and is tried again.
+    Retry,
+    /// It is not tried any more.
+    Dead,
+    /// Nothing says what became of it.
+    Unknown,
+}
+
+impl Step {
+    fn new(name: &str, state: StepState, what: impl Into<String>) -> Self {
+        Self { name: name.to_owned(), state, what: what.into(), hint: None, attempts: None }
+    }
+
+    /// An event that was not tried. If its reader has a problem, that is why.
+    fn waiting(name: &str, problem: Option<Problem>) -> Self {
+        let (what, hint) = problem.map_or(("not reached yet".to_owned(), None), |problem| (problem.what, problem.hint));
+        Self { hint, ..Self::new(name, StepState::Waiting, what) }
+    }
+
+    /// `flag` names the owner of the row in a command.
+    fn open(name: &str, row: OpenRow, flag: &str, problem: Option<Problem>, config: &Config) -> Self {
+        let error = row.error.map(|error| redacted(config, error));
+        let command = |verb| Some(format!("waljet dead-letters {verb} {} {}", row.number, shell_option(flag, name)));
+        let (state, what, hint) = match (row.behind, error) {
+            _ if row.is_discarded => (StepState::Dead, "it was discarded".to_owned(), command("show")),
+            (_, error) if row.is_dead => {
+                (StepState::Dead, format!("dead letter {}: {}", row.number, error.unwrap_or_default()), command("retry"))
+            }
+            (Some(earlier), _) => {
+                let hint = Some(format!("waljet trace {}", shell_operand(&earlier)));
+                (StepState::Waiting, format!("behind event {earlier} of its aggregate"), hint)
+            }
+            (None, Some(error)) if row.attempts > 0 => {
+                let due = row.due.and_then(headers::commit_time).map_or_else(|| "now".to_owned(), |due| format!("at {due}"));
+                (StepState::Retry, format!("attempt {} failed: {error}; again {due}", row.attempts), command("show"))
+            }
+            (None, _) => return Self { attempts: Some(row.attempts), ..Self::waiting(name, problem) },
+        };
+        Self { hint, attempts: Some(row.attempts), ..Self::new(name, state, what) }
+    }
+}
+
+/// Follows an event to the consumers of one database.
+pub(super) async fn at_consumers(config: &Config, database: &ConnectOptions, message: &StoredMessage) -> Result<Vec<Step>, Fault> {
+    let (consumers, fault) = Reader::new(database, &config.relay.nats).read().await;
+    if consumers.is_empty() {
+        return fault.map_or(Ok(Vec::new()), Err);
+    }
+    let (tables, mut steps) = (connect(database).await?, Vec::new());
+    let rows = tables.consumers().await?;
+    for consumer in consumers {
+        let (name, row) = (&consumer.name, rows.iter().find(|row| row.name == consumer.name));
+        let reads = |subject: &String| covers(subject, message.event.subject());
+        if row.is_some_and(|row| row.stream != config.relay.stream.stream || !row.subjects.iter().any(reads)) {
+            continue;
+        }
+        let progress = match row {
+            Some(row) => tables.progress(row, message.sequence).await?,
+            None => EventProgress::Ahead,
+        };
+        if consumer.of_workers.is_some() && !matches!(progress, EventProgress::Open(_)) {
+            let types = tables.types_at(name, message.stored_at).await?;
+            if !types.iter().any(|pattern| type_matches(pattern, &message.event.full_type())) {
+                continue;
+            }
+        }
+        let problem = of_consumer(&consumer).into_iter().find(|problem| !problem.has_events);
+        steps.push(match progress {
+            // Its position may be that of another stream.
+            _ if consumer.gap.is_some() => Step { state: StepState::Unknown, ..Step::waiting(name, problem) },
+            EventProgress::Ahead => Step::waiting(name, problem),
+            EventProgress::Open(row) => Step::open(name, row, "--consumer", problem, config),
+            EventProgress::Done => Step::new(name, StepState::Done, "processed"),
+        });
+    }
+    Ok(steps)
+}
+
+/// Follows an event to the durable consumers of the stream.
+pub(super) fn at_durable_consumers(stream: &DurableConsumers, message: &StoredMessage) -> Vec<Step> {
+    let reads = |consumer: &&DurableConsumer| consumer.subjects.iter().any(|subject| covers(subject, message.event.subject()));
+    let step = |consumer: &DurableConsumer| {
+        let waiting = Step::waiting(&consumer.name, of_durable(consumer, stream.last_sequence));
+        match consumer.stuck_on {
+            _ if consumer.delivered > stream.last_sequence => Step { state: StepState::Unknown, ..waiting },
+            _ if message.sequence <= consumer.position => Step::new(&consumer.name, StepState::Done, "acknowledged"),
+            Some(stuck) if stuck.sequence == message.sequence => {
+                Step { state: StepState::Retry, attempts: stuck.deliveries.and_then(|times| times.try_into().ok()), ..waiting }
+            }
+            // The server shows only up to where all are acknowledged.
+            _ if message.sequence < consumer.delivered => {
+                Step::new(&consumer.name, StepState::Unknown, "delivered, while an earlier one is not acknowledged")
+            }
+            _ => waiting,
+        }
+    };
+    stream.consumers.iter().filter(reads).map(step).collect()
+}
+
+/// Follows an event to the targets.
+pub(super) async fn at_targets(config: &Config, message: &StoredMessage) -> Result<Vec<Step>, Fault> {
+    let targets = Targets::new(&config.relay.source.connect);
+    let is_served = match targets.overview().await {
+        Err(fault) if fault.code == TABLES => return Ok(Vec::new()),
+        overview => overview?.owner.is_some(),
+    };
+    let wanting = targets.progress(&config.deliver.options, &message.event, message.sequence, message.stored_at).await?;
+    let (source, mut steps) = (source(config).await?, Vec::new());
+    for (index, (row, status, progress)) in wanting.into_iter().enumerate() {
+        let (name, problem) = (&row.name, of_target(&status));
+        let mut step = match progress {
+            EventProgress::Ahead => Step { attempts: Some(0), ..Step::waiting(name, problem) },
+            EventProgress::Open(open) => Step::open(name, open, "--target", problem, config),
+            EventProgress::Done => {
+                let log = if index < MOST_LOGS { AttemptLog::of(&targets, &source, &row).await.ok() } else { None };
+                let last = log.iter().flatten().rfind(|attempt| attempt.is_of(message.event.original_id()));
+                match last.filter(|attempt| attempt.reason.is_none()) {
+                    Some(last) => Step { attempts: Some(last.attempt), ..Step::new(name, StepState::Done, format!("accepted at {}", last.at)) },
+                    None if status.expired > 0 => Step::new(name, StepState::Unknown, "accepted, or among those that expired"),
+                    None => Step::new(name, StepState::Done, "accepted"),
+                }
+            }
+        };
+        if !is_served && step.state == StepState::Waiting {
+            (step.what, step.hint) = ("no deliverer runs".to_owned(), Some("waljet deliver".to_owned()));
+        }
+        steps.push(step);
+    }
+    Ok(steps)
+}
