@@ -84,7 +84,8 @@ impl Shop {
     fn worker(&self) -> impl Future<Output = Result<()>> + use<> {
         let (nats, database, is_broken) = (self.rig.nats.url(), self.rig.postgres.url(), Arc::clone(&self.is_broken));
         Box::pin(async move {
-            let worker = connect(nats.as_str(), Database::new(&database, NoTls)?).await?.named(CONSUMER).worker_for("order.*");
+            let worker =
+                connect(nats.as_str(), Database::new(&database, NoTls)?).await?.named(CONSUMER).worker_for("order.*");
             let handle = worker.attempts(2).run(async |_, event| {
                 ensure!(event.id() != AT_WORKER || !is_broken.load(Relaxed), "<i>no such customer");
                 ensure!(event.id() != GOOD || event.header("traceparent").is_some_and(|own| own.contains(TRACE)));
@@ -118,7 +119,8 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
         // Worker and endpoint accept that event only in the producer's trace. Relay and deliverer add their spans.
         wait_for("one trace", LIMIT, async || {
             let spans = shop.collector.spans(2).await?;
-            let names: Vec<_> = spans.iter().filter(|span| hex(&span.trace_id) == TRACE).map(|span| &*span.name).collect();
+            let names: Vec<_> =
+                spans.iter().filter(|span| hex(&span.trace_id) == TRACE).map(|span| &*span.name).collect();
             anyhow::Ok(names.contains(&"POST") && names.contains(&"publish OUTBOX"))
         })
         .await?;
@@ -132,8 +134,14 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
         for command in [&["status"][..], &["dead-letters", "list"]] {
             let printed = run_cli(rig, command).await?;
             let all = printed.out + &printed.err;
-            ensure!(printed.code == 0 && all.contains("consumer <i>billing: 1 dead letter, and 1 event waiting"), "{all}");
-            ensure!(all.contains("target <i>acme: 1 dead letter; waljet dead-letters list --target '<i>acme'"), "{all}");
+            ensure!(
+                printed.code == 0 && all.contains("consumer <i>billing: 1 dead letter, and 1 event waiting"),
+                "{all}"
+            );
+            ensure!(
+                all.contains("target <i>acme: 1 dead letter; waljet dead-letters list --target '<i>acme'"),
+                "{all}"
+            );
         }
         ensure!(rig.get("/readyz").await?.status == 200);
         let open = rig.get("/overview").await?.body;
@@ -171,7 +179,8 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         let browser = &mut Browser::start(config.parent().context("the rig has no folder")?).await?;
         for port in [shop.ports[0].port(), shop.ports[1].port(), shop.rig.admin_port()] {
             browser.open(&format!("http://127.0.0.1:{port}/")).await?;
-            for text in ["relay: 1 dead letter", "consumer <i>billing: 1 dead letter", "target <i>acme: 1 dead letter"] {
+            for text in ["relay: 1 dead letter", "consumer <i>billing: 1 dead letter", "target <i>acme: 1 dead letter"]
+            {
                 shows(browser, "problems", text).await?;
             }
             shows(browser, "state", "Events are stuck").await?;
@@ -187,7 +196,9 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         press(browser, None).await?;
         shows(browser, "target-table", "healthy").await?;
 
-        let look_up = format!("document.getElementById('lookup-id').value = '{BEHIND_IT}'; document.getElementById('lookup').requestSubmit()");
+        let look_up = format!(
+            "document.getElementById('lookup-id').value = '{BEHIND_IT}'; document.getElementById('lookup').requestSubmit()"
+        );
         browser.run(&look_up).await?;
         shows(browser, "lookup-result", &format!("consumer <i>billingwaitingbehind event {AT_WORKER}")).await?;
         click(browser, "Show the events of consumer <i>billing").await?;
@@ -204,7 +215,8 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
             let unreadable = browser.run(UNREADABLE).await?;
             ensure!(unreadable == json!([]), "{scheme}, {width} pixels: {unreadable:#}");
         }
-        let is_on_first_screen = "document.getElementById('problems').getBoundingClientRect().bottom + scrollY < innerHeight";
+        let is_on_first_screen =
+            "document.getElementById('problems').getBoundingClientRect().bottom + scrollY < innerHeight";
         ensure!(browser.run(&format!("{is_on_first_screen} && !document.querySelector('i')")).await? == true);
 
         shop.is_broken.store(false, Relaxed);
@@ -258,7 +270,8 @@ pub(crate) async fn with_durable_consumers(mut rig: Rig) -> Result<Rig> {
     let billing = stream.create_consumer(durable("billing", "outbox.order.*")).await?;
     for answer in [AckKind::Ack, AckKind::Nak(None), AckKind::Nak(None), AckKind::Progress] {
         let mut batch = billing.batch().max_messages(1).expires(LIMIT).messages().await?;
-        let message: jetstream::Message = batch.next().await.context("no message")?.map_err(anyhow::Error::from_boxed)?;
+        let message: jetstream::Message =
+            batch.next().await.context("no message")?.map_err(anyhow::Error::from_boxed)?;
         message.ack_with(answer).await.map_err(anyhow::Error::from_boxed)?;
     }
     wait_for("the metrics", LIMIT, async || {

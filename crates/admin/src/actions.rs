@@ -27,8 +27,8 @@ use waljet_pipeline::dead_letter::Decision;
 
 use crate::error::ADMIN_TOKEN;
 use crate::guard::{self, Refused};
+use crate::http::{JSON, answer, parameter};
 use crate::listener::Remote;
-use crate::routes::{JSON, answer, parameter};
 
 /// The largest body: numbers of a thousand dead letters and a reason.
 const MAX_BODY: usize = 16 * 1024;
@@ -87,7 +87,12 @@ async fn list(State(process): Shared, uri: Uri, headers: HeaderMap) -> Result<Re
     in_time(async { whose.dead_letters(&process.config).await?.list(request).await }).await
 }
 
-async fn show(State(process): Shared, Path(number): Path<u64>, uri: Uri, headers: HeaderMap) -> Result<Response, Refused> {
+async fn show(
+    State(process): Shared,
+    Path(number): Path<u64>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Refused> {
     allow(&process.config, &headers)?;
     let (whose, request) = (ActionRequest::of(&uri), ShowRequest { number, values: true, save: None });
     in_time(async { whose.dead_letters(&process.config).await?.show(request).await }).await
@@ -121,7 +126,15 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
     let ActionRequest { by, reason, letters, consumer, target, .. } = &wanted;
     let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
     let caller = Caller { name: who(by, remote), reason };
-    info!(action, by = caller.name, reason = caller.reason, ?letters, consumer, name = target, "action requested over HTTP");
+    info!(
+        action,
+        by = caller.name,
+        reason = caller.reason,
+        ?letters,
+        consumer,
+        name = target,
+        "action requested over HTTP"
+    );
     let relay = || process.relay().filter(|_| consumer.is_none()).ok_or_else(|| bad_request("expected a target"));
     let decision = match (action, target) {
         ("pause", Some(name)) => return in_time(Targets::new(config).pause(name)).await,
@@ -183,7 +196,9 @@ async fn read(request: Request) -> Result<ActionRequest, Refused> {
             .map_err(|error| bad_request(format!("the body is not valid: {error}")))?;
     for text in [&wanted.by, &wanted.reason] {
         if text.chars().count() > MAX_TEXT || text.chars().any(char::is_control) {
-            return Err(bad_request(format!("expected a name and a reason of one line and {MAX_TEXT} characters at most")));
+            return Err(bad_request(format!(
+                "expected a name and a reason of one line and {MAX_TEXT} characters at most"
+            )));
         }
     }
     Ok(wanted)

@@ -17,7 +17,7 @@ use waljet_fault::Fault;
 use waljet_job::halt;
 
 use crate::error::{ADMIN_REQUEST, ADMIN_TOKEN};
-use crate::routes::{JSON, answer};
+use crate::http::{JSON, answer};
 
 /// Why a request is refused.
 #[derive(Debug)]

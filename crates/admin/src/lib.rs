@@ -8,6 +8,7 @@
 mod actions;
 pub mod error;
 mod guard;
+mod http;
 mod listener;
 mod page;
 mod routes;

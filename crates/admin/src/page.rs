@@ -4,7 +4,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
 
-use crate::routes::answer;
+use crate::http::answer;
 
 /// Names a file by its path, with its content type and its text.
 macro_rules! asset {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Router, middleware};
 use serde_json::json;
@@ -13,13 +13,13 @@ use waljet_ops::json_text;
 use waljet_ops::process::{Health, Process};
 use waljet_ops::status::STANDBY_TOO;
 
+use crate::http::{JSON, answer, parameter};
 use crate::{actions, guard, page, targets};
 
 /// The query with which a dispatcher is ready although a consumer has stopped.
 const STOPPED_TOO: &str = "stopped=ok";
 const TEXT: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
-pub(crate) const JSON: &str = "application/json";
 
 /// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
 pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
@@ -91,12 +91,6 @@ async fn overview(State(process): State<Arc<Process>>, uri: Uri) -> Response {
     answer(StatusCode::OK, JSON, json_text(&process.overview(&search).await))
 }
 
-/// Returns a parameter of the query. A NUL is left out: PostgreSQL has no text with one.
-pub(crate) fn parameter(uri: &Uri, name: &str) -> Option<String> {
-    let mut all = url::form_urlencoded::parse(uri.query()?.as_bytes());
-    all.find(|(found, _)| found == name).map(|(_, value)| value.replace('\0', ""))
-}
-
 async fn metrics(State(process): State<Arc<Process>>) -> Response {
     match process.metrics().await {
         Ok(text) => answer(StatusCode::OK, PROMETHEUS_TEXT, text),
@@ -105,11 +99,6 @@ async fn metrics(State(process): State<Arc<Process>>) -> Response {
             answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n"))
         }
     }
-}
-
-/// Makes a response.
-pub(crate) fn answer(code: StatusCode, content_type: &'static str, body: impl Into<axum::body::Body>) -> Response {
-    (code, [(header::CONTENT_TYPE, HeaderValue::from_static(content_type))], body.into()).into_response()
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@ use waljet_ops::{Caller, Outcome, json_text};
 use self::request::{TargetRequest, Verb};
 use crate::error::ADMIN_TOKEN;
 use crate::guard::{self, Refused};
+use crate::http::{JSON, answer};
 use crate::listener::Remote;
-use crate::routes::{JSON, answer};
 
 const OPENAPI: &str = include_str!("targets/openapi.json");
 

@@ -15,9 +15,9 @@ mod targets;
 
 pub(crate) use database::Database;
 pub(crate) use lease::{LEASE, Lease, Progress};
+pub use progress::Totals;
 pub(crate) use recent::Recent;
 pub use rows::TargetRow;
 pub(crate) use rows::{Change, NewChanges, PAGE};
 pub(crate) use save::{Next, Save};
 pub use targets::{Overview, TargetStatus, Targets};
-pub use progress::Totals;

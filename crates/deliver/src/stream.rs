@@ -53,7 +53,11 @@ impl Source {
     /// # Errors
     ///
     /// Any fault of a request.
-    pub async fn event(&self, sequence: u64, stored_at: waljet_event::Timestamp) -> Result<Option<waljet_consumer::Event>, Fault> {
+    pub async fn event(
+        &self,
+        sequence: u64,
+        stored_at: waljet_event::Timestamp,
+    ) -> Result<Option<waljet_consumer::Event>, Fault> {
         self.open().await?.event(Position { sequence, stored_at: stored_at.0 }).await.map_err(stream_fault)
     }
 

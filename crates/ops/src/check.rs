@@ -9,7 +9,7 @@ use waljet_fault::{Action, Check, Code, Finding};
 use waljet_postgres::SharedControl;
 use waljet_relay::preflight::Preflight;
 
-use crate::consumers::durable;
+use crate::durable;
 use crate::overview::Observer;
 use crate::status::client;
 use crate::{Operation, Outcome, deliverer, dispatcher};

@@ -1,11 +1,8 @@
 //! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
 
-pub(crate) mod durable;
 pub(crate) mod monitor;
 pub(crate) mod reading;
 mod workers;
-
-use std::sync::Arc;
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -19,7 +16,6 @@ pub use self::reading::{ConsumerState, WorkersState};
 use self::reading::{Location, Reader, database_name, find, gap, locate, stream_of};
 pub use self::workers::{GapAcceptance, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
-use crate::overview::Observer;
 use crate::{Effect, Operation, Outcome};
 
 /// The consumers of some databases.
@@ -28,8 +24,6 @@ pub struct Consumers {
     /// Where they are.
     pub databases: Vec<ConnectOptions>,
     nats: NatsOptions,
-    /// For the durable consumers of the stream; `None` if a database was named.
-    config: Option<Arc<Config>>,
 }
 
 /// How a position is moved back.
@@ -67,7 +61,6 @@ pub struct Removal {
 impl Consumers {
     /// Takes those of `database`, or else of `consumers.databases` and `dispatch.databases`, or else of `postgres.url`.
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
-        let whole = database.is_none().then(|| Arc::new(config.clone()));
         let databases = match database {
             Some(named) => vec![named],
             None if config.consumer_databases.is_empty() => config.dispatch.options.databases.clone(),
@@ -79,7 +72,7 @@ impl Consumers {
                 watched.iter().chain(served).cloned().collect()
             }
         };
-        Self { databases, nats: config.relay.nats.clone(), config: whole }
+        Self { databases, nats: config.relay.nats.clone() }
     }
 
     /// Keeps only the database with this name, such as `db:5432/shop`.
@@ -108,18 +101,6 @@ impl Consumers {
                 remarks.push("waljet dead-letters list --consumer NAME shows the dead letters".to_owned());
             }
             remarks.extend(all.iter().filter_map(workers::remark));
-            if let Some(config) = &self.config {
-                match Observer::new(config).durable.read().await {
-                    Ok(stream) => {
-                        for (state, remark) in durable::states(&config.relay.stream.stream, stream) {
-                            all.push(state);
-                            remarks.extend(remark);
-                        }
-                    }
-                    Err(why) if faults.is_empty() => remarks.push(format!("durable consumers cannot be read: {why}")),
-                    Err(_) => {}
-                }
-            }
             Ok(Outcome::of(all).remarks(remarks).missing(faults))
         })
     }

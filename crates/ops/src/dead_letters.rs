@@ -23,8 +23,8 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 pub use self::decide::{DecideRequest, Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
-pub use self::show::{Details, ShowRequest};
 pub(crate) use self::show::redacted;
+pub use self::show::{Details, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, reading};
 use crate::overview::{self, Problem};
@@ -115,7 +115,9 @@ impl<'a> DeadLetters<'a> {
     /// Says which consumers and targets have failed events, and how to list them.
     pub fn elsewhere(&self) -> Operation<'_, Vec<String>> {
         Box::pin(async move {
-            let failed = |problems: Vec<Problem>| problems.iter().filter(|problem| problem.has_events).map(Problem::to_string).collect();
+            let failed = |problems: Vec<Problem>| {
+                problems.iter().filter(|problem| problem.has_events).map(Problem::to_string).collect()
+            };
             Ok(overview::problems(self.config).await?.map(failed))
         })
     }

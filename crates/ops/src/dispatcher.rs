@@ -4,8 +4,8 @@ use waljet_config::Config;
 use waljet_dispatch::{ConsumerState, ConsumerStatus, Monitor, Status};
 use waljet_fault::Check;
 
+use crate::health::Health;
 use crate::metrics::{Families, Metric};
-use crate::process::Health;
 
 const OF_PROCESS: [Metric<Status>; 1] =
     [("waljet_dispatch_ready", "1 if no server is missing and no consumer has stopped.", |of| Some(of.ready.into()))];

@@ -127,25 +127,44 @@ impl Observer {
     async fn after_the_relay(&self) -> Overview {
         let (consumers, durable, webhooks) =
             tokio::join!(self.consumers.read(), self.durable.read(), self.webhooks.read());
-        let mut overview = Overview { read_at: self.durable.read_at().await.unwrap_or_else(now), ..Overview::default() };
+        let mut overview =
+            Overview { read_at: self.durable.read_at().await.unwrap_or_else(now), ..Overview::default() };
         let name = &self.config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();
         let last = durable.as_ref().map(|stream| stream.last_sequence);
-        overview.add(Part::Stream, name, unread.into_iter().collect(), last, last.map(|last| format!("sequence {last}")));
+        overview.add(
+            Part::Stream,
+            name,
+            unread.into_iter().collect(),
+            last,
+            last.map(|last| format!("sequence {last}")),
+        );
 
         let (consumers, unread) = consumers.unwrap_or_else(|why| (Vec::new(), vec![why]));
         overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
         for consumer in &consumers {
             let waiting = consumer.waiting + consumer.lag_messages.unwrap_or_default();
-            overview.add(Part::Consumer, &consumer.name, of_consumer(consumer), Some(consumer.position), judge::waiting(waiting));
+            overview.add(
+                Part::Consumer,
+                &consumer.name,
+                of_consumer(consumer),
+                Some(consumer.position),
+                judge::waiting(waiting),
+            );
         }
         overview.consumers = consumers;
 
         overview.durable_consumers = durable.map(|stream| stream.consumers).unwrap_or_default();
         for consumer in &overview.durable_consumers.clone() {
             let problems = of_durable(consumer, last.unwrap_or_default()).into_iter().collect();
-            overview.add(Part::DurableConsumer, &consumer.name, problems, Some(consumer.position), judge::waiting(consumer.waiting));
+            overview.add(
+                Part::DurableConsumer,
+                &consumer.name,
+                problems,
+                Some(consumer.position),
+                judge::waiting(consumer.waiting),
+            );
         }
 
         match webhooks {

@@ -22,8 +22,9 @@ pub use self::companions::{CompanionHandles, Companions};
 use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
 use crate::deliverer::DelivererHandle;
 use crate::deliverer::monitor::{TargetMonitor, WebhooksStatus};
+use crate::durable;
+pub use crate::health::Health;
 use crate::overview::{Observer, Overview, RelayReading};
-use crate::consumers::durable;
 use crate::{Caller, dispatcher};
 
 /// How long a scrape waits for the durable consumers. The reading goes on, for the next one.
@@ -54,19 +55,6 @@ pub struct Process {
     observer: Arc<Observer>,
     /// For a process without a relay.
     refusals: Changes,
-}
-
-/// The answers to probes.
-#[derive(Debug)]
-pub struct Health {
-    /// Why the process should be restarted, if it should.
-    pub dead: Option<&'static str>,
-    /// Why events do not flow, if they do not.
-    pub not_ready: Option<String>,
-    /// The code of that fault.
-    pub code: Option<String>,
-    /// Whether the reason is that another process does the work.
-    pub standby: bool,
 }
 
 /// The whole state of a process. Scripts rely on the member names.

@@ -97,7 +97,11 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let why = match running_relay(config).await {
             Ok((relay, listen)) => {
                 let answer = Answer::Relay(Box::new(relay));
-                return Ok(Outcome::of(Status { from: format!("the relay at {listen}"), answer, problems: Vec::new() }));
+                return Ok(Outcome::of(Status {
+                    from: format!("the relay at {listen}"),
+                    answer,
+                    problems: Vec::new(),
+                }));
             }
             Err(why) => why,
         };
@@ -117,7 +121,8 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
             Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
         };
-        Ok(Outcome::of(Status { from: format!("the servers, since {why}"), answer, problems: Vec::new() }).missing(faults))
+        Ok(Outcome::of(Status { from: format!("the servers, since {why}"), answer, problems: Vec::new() })
+            .missing(faults))
     })
 }
 

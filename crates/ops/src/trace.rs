@@ -19,8 +19,8 @@ use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-pub use self::effects::{Step, StepState};
 use self::effects::StoredMessage;
+pub use self::effects::{Step, StepState};
 use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
 use crate::deliverer::source;
@@ -72,19 +72,19 @@ pub enum State {
 
 impl State {
     fn meaning(self) -> &'static str {
-    match self {
-        Self::Stored => "the stream holds it",
-        Self::DeadLettered => "a dead letter: it cannot be published, or waits for an earlier event that cannot",
-        Self::Pending => "committed, and not in the stream yet",
-        Self::Missing => {
-            "committed, and not in the stream: it was removed there, or skipped at a gap, or is being published now"
-        }
-        Self::Unknown => {
-            "neither in the table nor in the stream: its transaction is open or was rolled back, or row and message \
+        match self {
+            Self::Stored => "the stream holds it",
+            Self::DeadLettered => "a dead letter: it cannot be published, or waits for an earlier event that cannot",
+            Self::Pending => "committed, and not in the stream yet",
+            Self::Missing => {
+                "committed, and not in the stream: it was removed there, or skipped at a gap, or is being published now"
+            }
+            Self::Unknown => {
+                "neither in the table nor in the stream: its transaction is open or was rolled back, or row and message \
              are deleted"
+            }
         }
     }
-}
 }
 
 /// What the outbox table has of an event.
@@ -186,7 +186,8 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         let (id, meaning, consumers, targets) = (id.to_owned(), state.meaning(), Vec::new(), Vec::new());
         let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter: letter, consumers, targets };
         let unread = Box::pin(trace.follow(config)).await;
-        let unread = unread.into_iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
+        let unread =
+            unread.into_iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
         Ok(Outcome::of(trace).remarks(unread).shows_fault(!matches!(state, State::Stored | State::Pending)))
     })
 }

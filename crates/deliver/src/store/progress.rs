@@ -65,7 +65,8 @@ impl Targets {
                 LIMIT {count})",
             quote_literal(text)
         );
-        let names: Vec<String> = self.0.rows("search the targets", &format!("SELECT to_json({first})")).await?.pop().unwrap_or_default();
+        let names: Vec<String> =
+            self.0.rows("search the targets", &format!("SELECT to_json({first})")).await?.pop().unwrap_or_default();
         let list = names.iter().map(|name| quote_literal(name)).collect::<Vec<_>>().join(", ");
         let mut found = self.read(&format!("name = ANY (ARRAY[{list}]::text[])")).await?;
         found.sort_by_key(|(row, _)| names.iter().position(|name| *name == row.name));

@@ -1,35 +1,15 @@
 //! Asks the deliverer to send events again. It acts within a second, or at its next start.
 
-use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::HistoryEntry;
 use waljet_postgres::sql::quote_literal;
 
 use super::database::json;
 use super::dead_letters::noted;
-use super::rows::TargetRow;
+use super::rows::{ResentEvent, TargetRow};
 use super::targets::Targets;
 use crate::message::short;
-use crate::rules::{Sequence, Summary, Time};
-
-/// The column `event` of `waljet.target_change`.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ResentEvent {
-    stored_at: Time,
-    key: String,
-    event_id: Box<str>,
-    event_type: Box<str>,
-    bytes: u32,
-}
-
-impl ResentEvent {
-    pub(super) fn summary(self, sequence: Sequence) -> Arc<Summary> {
-        let Self { stored_at, key, event_id, event_type, bytes } = self;
-        Arc::new(Summary { sequence, stored_at, event_id, event_type, key: key.into(), bytes })
-    }
-}
+use crate::rules::{Sequence, Summary};
 
 /// Each method fails with any fault of the connection or of its statement.
 impl Targets {

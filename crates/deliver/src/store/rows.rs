@@ -2,15 +2,31 @@
 
 use std::sync::Arc;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 
 use super::database::{Database, json, numbers};
 use super::lease::Lease;
-use super::resends::ResentEvent;
 use crate::error::SETTINGS;
 use crate::options::{Options, TargetOptions};
 use crate::rules::{EventRecord, Instruction, Sequence, Summary, TargetId, TargetRecord, Time};
+
+/// The column `event` of `waljet.target_change`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ResentEvent {
+    pub stored_at: Time,
+    pub key: String,
+    pub event_id: Box<str>,
+    pub event_type: Box<str>,
+    pub bytes: u32,
+}
+
+impl ResentEvent {
+    fn summary(self, sequence: Sequence) -> Arc<Summary> {
+        let Self { stored_at, key, event_id, event_type, bytes } = self;
+        Arc::new(Summary { sequence, stored_at, event_id, event_type, key: key.into(), bytes })
+    }
+}
 
 /// How many rows are read at once.
 pub(crate) const PAGE: usize = 1000;

@@ -100,7 +100,8 @@ impl DurableConsumers {
         for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
             let (subjects, waiting) = (info.config.subjects(), info.num_pending + info.num_ack_pending);
             // With nothing in flight, the floor may be older than where the consumer began.
-            let position = if info.num_ack_pending == 0 { info.delivered.stream_seq } else { info.ack_floor.stream_seq };
+            let position =
+                if info.num_ack_pending == 0 { info.delivered.stream_seq } else { info.ack_floor.stream_seq };
             let mut next = Vec::new();
             lookups += usize::from(waiting > 0);
             if waiting > 0 && lookups <= MOST_LOOKUPS {

@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn an_error_is_hidden_as_far_as_it_may_have_a_redacted_value() {
-        let config = waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"iban\"]\n");
+        let config =
+            waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"iban\"]\n");
         let shown = |text: &str| redacted(&config, text.to_owned());
         assert_eq!(shown("no such order"), "no such order");
         assert_eq!(shown(r#"{"IBAN": "DE7", "why": "late"}"#), r#"{"IBAN":"[hidden]","why":"late"}"#);

@@ -14,7 +14,7 @@ use waljet_fault::{Code, Fault};
 
 use super::observer::ProcessObserver;
 use super::{metrics, source};
-use crate::process::Health;
+use crate::health::Health;
 use crate::targets::Viewer;
 
 /// How long an answer waits for a server. Prometheus waits for 10 s.

@@ -50,18 +50,24 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
             let hint = if workers.is_some() { &accept } else { "start the service: its error says how to continue" };
             stopped("gap", &format!("events may be missing in the stream [{code}]"), hint)
         }
-        (Some(WorkersState { workers: None, .. }), _) => stopped("no dispatcher", "no dispatcher serves it", "waljet dispatch"),
+        (Some(WorkersState { workers: None, .. }), _) => {
+            stopped("no dispatcher", "no dispatcher serves it", "waljet dispatch")
+        }
         (Some(WorkersState { workers: Some(0), .. }), _) => stopped("no worker", "it has no worker", "start a worker"),
         (Some(WorkersState { unserved_types: types, .. }), _) if !types.is_empty() => {
             let hint = format!("start one, or: waljet consumers drop-type {name} TYPE");
             stopped("no handler", &format!("no worker has a handler for {}", types.join(", ")), &hint)
         }
-        (None, _) if consumer.owner.is_none() => stopped("not running", "its service is not running", "start the service"),
+        (None, _) if consumer.owner.is_none() => {
+            stopped("not running", "its service is not running", "start the service")
+        }
         _ => late(consumer.lag_seconds).map(|what| problem(Attention, "late", what).hint("waljet consumers")),
     };
     let failures = match (consumer.dead_letters, consumer.failing) {
         (0, 0) => None,
-        (0, failing) => Some(problem(Attention, "retrying", format!("{} failed; more attempts follow", events(failing)))),
+        (0, failing) => {
+            Some(problem(Attention, "retrying", format!("{} failed; more attempts follow", events(failing))))
+        }
         (dead, _) => Some(problem(Stuck, "dead letters", dead_letters(dead, consumer.waiting))),
     };
     let failures = failures.map(|problem| problem.with_events(&shell_option("--consumer", &consumer.name)));
@@ -73,7 +79,8 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
     let problem = |condition, state, what: String| Problem::new(Part::DurableConsumer, name, condition, state, what);
     let seek = format!("waljet seek --time TIME {} --yes", shell_option("--consumer", name));
     if *delivered > last_sequence {
-        let what = format!("it is at sequence {delivered}, and the stream ends at {last_sequence}: it skips the next events");
+        let what =
+            format!("it is at sequence {delivered}, and the stream ends at {last_sequence}: it skips the next events");
         return Some(problem(Stuck, "ahead of the stream", what).hint(seek));
     }
     if let Some(stuck) = consumer.stuck_on {
@@ -97,11 +104,14 @@ pub(super) fn of_webhooks(webhooks: &Webhooks) -> Vec<Problem> {
 pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
     let name = shell_operand(&target.name);
     let problem = |condition, state, what: String| Problem::new(Part::Target, &target.name, condition, state, what);
-    let (resume, behind) = (format!("waljet targets resume {name}"), format!("it is behind by {}", events(target.waiting)));
+    let (resume, behind) =
+        (format!("waljet targets resume {name}"), format!("it is behind by {}", events(target.waiting)));
     let failure = target.last_reason.map(|reason| reason.explain(target.last_status)).unwrap_or_default();
     let flag = shell_option("--target", &target.name);
     Some(match (&*target.state, target.pause_cause) {
-        ("paused", Some(PauseCause::Gone)) => problem(Stuck, "paused", format!("it answered with 410; {behind}")).hint(resume),
+        ("paused", Some(PauseCause::Gone)) => {
+            problem(Stuck, "paused", format!("it answered with 410; {behind}")).hint(resume)
+        }
         ("paused", Some(_)) => problem(Stuck, "paused", format!("it failed for too long; {behind}")).hint(resume),
         _ if target.dead_letters > 0 => {
             problem(Stuck, "dead letters", dead_letters(target.dead_letters, target.waiting)).with_events(&flag)
@@ -150,13 +160,19 @@ mod tests {
 
     #[test]
     fn a_consumer_is_fine_only_if_it_runs_and_no_event_has_failed() {
-        let states = |consumer: &ConsumerState| of_consumer(consumer).iter().map(|problem| problem.state).collect::<Vec<_>>();
+        let states =
+            |consumer: &ConsumerState| of_consumer(consumer).iter().map(|problem| problem.state).collect::<Vec<_>>();
         let running = ConsumerState { owner: Some("a:1".to_owned()), waiting: 9, ..ConsumerState::default() };
         assert_eq!(states(&running), [""; 0]);
         assert_eq!(states(&ConsumerState { failing: 1, ..running.clone() }), ["retrying"]);
         assert_eq!(states(&ConsumerState { lag_seconds: Some(LATE), ..running.clone() }), ["late"]);
-        assert_eq!(states(&ConsumerState { owner: None, dead_letters: 1, ..running.clone() }), ["not running", "dead letters"]);
-        for (workers, unserved, state) in [(None, None, "no dispatcher"), (Some(0), None, "no worker"), (Some(1), Some("a.b"), "no handler")] {
+        assert_eq!(
+            states(&ConsumerState { owner: None, dead_letters: 1, ..running.clone() }),
+            ["not running", "dead letters"]
+        );
+        for (workers, unserved, state) in
+            [(None, None, "no dispatcher"), (Some(0), None, "no worker"), (Some(1), Some("a.b"), "no handler")]
+        {
             let unserved_types = unserved.map(str::to_owned).into_iter().collect();
             let of_workers = Some(WorkersState { types: Vec::new(), workers, unserved_types });
             assert_eq!(states(&ConsumerState { of_workers, ..running.clone() }), [state]);

@@ -59,7 +59,11 @@ impl Observer {
     pub(crate) async fn tidy(self: Arc<Self>) {
         loop {
             tokio::time::sleep(UNUSED).await;
-            tokio::join!(self.consumers.close_if_unused(), self.durable.close_if_unused(), self.webhooks.close_if_unused());
+            tokio::join!(
+                self.consumers.close_if_unused(),
+                self.durable.close_if_unused(),
+                self.webhooks.close_if_unused()
+            );
         }
     }
 
@@ -170,8 +174,15 @@ impl Connections for OtherRelay {
             && relay.details.nats.stream == config.relay.stream.stream
         {
             let (events, letters) = (relay.details.events, relay.details.dead_letter_store);
-            let (settled, lag_seconds) = (Some(events.stored + events.duplicate + events.skipped), relay.details.lag_seconds);
-            return Ok(RelayReading { settled, lag_seconds, dead_letters: letters.dead, parked: letters.parked, ..RelayReading::default() });
+            let (settled, lag_seconds) =
+                (Some(events.stored + events.duplicate + events.skipped), relay.details.lag_seconds);
+            return Ok(RelayReading {
+                settled,
+                lag_seconds,
+                dead_letters: letters.dead,
+                parked: letters.parked,
+                ..RelayReading::default()
+            });
         }
         let mut reading = RelayReading::default();
         if !is_read(&config.relay).await? {
@@ -191,7 +202,11 @@ impl Connections for Vec<Reader> {
     type Reading = (Vec<ConsumerState>, Vec<String>);
 
     fn new(config: &Config) -> Self {
-        Consumers::new(config, None).databases.iter().map(|database| Reader::new(database, &config.relay.nats)).collect()
+        Consumers::new(config, None)
+            .databases
+            .iter()
+            .map(|database| Reader::new(database, &config.relay.nats))
+            .collect()
     }
 
     async fn read(&mut self, _: &Config) -> Result<Self::Reading, Fault> {

@@ -135,7 +135,8 @@ impl CompanionHandles {
     /// Returns the parts that do not work, and why.
     pub(super) fn stopped(&self) -> impl Iterator<Item = (Part, String)> {
         self.status().parts.into_iter().filter(|part| !part.standby && part.code.is_some()).filter_map(|part| {
-            let (place, name) = if part.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
+            let (place, name) =
+                if part.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
             Some((place, format!("the {name} of this process: {}", part.reason?)))
         })
     }

@@ -5,7 +5,7 @@ use waljet_config::Config;
 use waljet_deliver::error::TABLES;
 use waljet_deliver::{AttemptLog, Event, Targets};
 use waljet_event::filter::covers;
-use waljet_event::{Timestamp, headers, type_matches};
+use waljet_event::{Timestamp, headers, matches_pattern};
 use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_jetstream::{DurableConsumer, DurableConsumers};
 use waljet_postgres::ConnectOptions;
@@ -74,15 +74,18 @@ impl Step {
         let command = |verb| Some(format!("waljet dead-letters {verb} {} {}", row.number, shell_option(flag, name)));
         let (state, what, hint) = match (row.behind, error) {
             _ if row.is_discarded => (StepState::Dead, "it was discarded".to_owned(), command("show")),
-            (_, error) if row.is_dead => {
-                (StepState::Dead, format!("dead letter {}: {}", row.number, error.unwrap_or_default()), command("retry"))
-            }
+            (_, error) if row.is_dead => (
+                StepState::Dead,
+                format!("dead letter {}: {}", row.number, error.unwrap_or_default()),
+                command("retry"),
+            ),
             (Some(earlier), _) => {
                 let hint = Some(format!("waljet trace {}", shell_operand(&earlier)));
                 (StepState::Waiting, format!("behind event {earlier} of its aggregate"), hint)
             }
             (None, Some(error)) if row.attempts > 0 => {
-                let due = row.due.and_then(headers::commit_time).map_or_else(|| "now".to_owned(), |due| format!("at {due}"));
+                let due =
+                    row.due.and_then(headers::commit_time).map_or_else(|| "now".to_owned(), |due| format!("at {due}"));
                 (StepState::Retry, format!("attempt {} failed: {error}; again {due}", row.attempts), command("show"))
             }
             (None, _) => return Self { attempts: Some(row.attempts), ..Self::waiting(name, problem) },
@@ -92,7 +95,11 @@ impl Step {
 }
 
 /// Follows an event to the consumers of one database.
-pub(super) async fn at_consumers(config: &Config, database: &ConnectOptions, message: &StoredMessage) -> Result<Vec<Step>, Fault> {
+pub(super) async fn at_consumers(
+    config: &Config,
+    database: &ConnectOptions,
+    message: &StoredMessage,
+) -> Result<Vec<Step>, Fault> {
     let (consumers, fault) = Reader::new(database, &config.relay.nats).read().await;
     if consumers.is_empty() {
         return fault.map_or(Ok(Vec::new()), Err);
@@ -111,7 +118,7 @@ pub(super) async fn at_consumers(config: &Config, database: &ConnectOptions, mes
         };
         if consumer.of_workers.is_some() && !matches!(progress, EventProgress::Open(_)) {
             let types = tables.types_at(name, message.stored_at).await?;
-            if !types.iter().any(|pattern| type_matches(pattern, &message.event.full_type())) {
+            if !types.iter().any(|pattern| matches_pattern(pattern, &message.event.full_type())) {
                 continue;
             }
         }
@@ -129,15 +136,18 @@ pub(super) async fn at_consumers(config: &Config, database: &ConnectOptions, mes
 
 /// Follows an event to the durable consumers of the stream.
 pub(super) fn at_durable_consumers(stream: &DurableConsumers, message: &StoredMessage) -> Vec<Step> {
-    let reads = |consumer: &&DurableConsumer| consumer.subjects.iter().any(|subject| covers(subject, message.event.subject()));
+    let reads =
+        |consumer: &&DurableConsumer| consumer.subjects.iter().any(|subject| covers(subject, message.event.subject()));
     let step = |consumer: &DurableConsumer| {
         let waiting = Step::waiting(&consumer.name, of_durable(consumer, stream.last_sequence));
         match consumer.stuck_on {
             _ if consumer.delivered > stream.last_sequence => Step { state: StepState::Unknown, ..waiting },
             _ if message.sequence <= consumer.position => Step::new(&consumer.name, StepState::Done, "acknowledged"),
-            Some(stuck) if stuck.sequence == message.sequence => {
-                Step { state: StepState::Retry, attempts: stuck.deliveries.and_then(|times| times.try_into().ok()), ..waiting }
-            }
+            Some(stuck) if stuck.sequence == message.sequence => Step {
+                state: StepState::Retry,
+                attempts: stuck.deliveries.and_then(|times| times.try_into().ok()),
+                ..waiting
+            },
             // The server shows only up to where all are acknowledged.
             _ if message.sequence < consumer.delivered => {
                 Step::new(&consumer.name, StepState::Unknown, "delivered, while an earlier one is not acknowledged")
@@ -155,7 +165,8 @@ pub(super) async fn at_targets(config: &Config, message: &StoredMessage) -> Resu
         Err(fault) if fault.code == TABLES => return Ok(Vec::new()),
         overview => overview?.owner.is_some(),
     };
-    let wanting = targets.progress(&config.deliver.options, &message.event, message.sequence, message.stored_at).await?;
+    let wanting =
+        targets.progress(&config.deliver.options, &message.event, message.sequence, message.stored_at).await?;
     let (source, mut steps) = (source(config).await?, Vec::new());
     for (index, (row, status, progress)) in wanting.into_iter().enumerate() {
         let (name, problem) = (&row.name, of_target(&status));
@@ -166,8 +177,13 @@ pub(super) async fn at_targets(config: &Config, message: &StoredMessage) -> Resu
                 let log = if index < MOST_LOGS { AttemptLog::of(&targets, &source, &row).await.ok() } else { None };
                 let last = log.iter().flatten().rfind(|attempt| attempt.is_of(message.event.original_id()));
                 match last.filter(|attempt| attempt.reason.is_none()) {
-                    Some(last) => Step { attempts: Some(last.attempt), ..Step::new(name, StepState::Done, format!("accepted at {}", last.at)) },
-                    None if status.expired > 0 => Step::new(name, StepState::Unknown, "accepted, or among those that expired"),
+                    Some(last) => Step {
+                        attempts: Some(last.attempt),
+                        ..Step::new(name, StepState::Done, format!("accepted at {}", last.at))
+                    },
+                    None if status.expired > 0 => {
+                        Step::new(name, StepState::Unknown, "accepted, or among those that expired")
+                    }
                     None => Step::new(name, StepState::Done, "accepted"),
                 }
             }

@@ -55,7 +55,8 @@ impl ConsumerTables {
     ///
     /// Any fault of the connection or the query.
     pub async fn progress(&self, consumer: &ConsumerRow, sequence: u64) -> Result<EventProgress, Fault> {
-        let found = self.query("look for the event", PROGRESS, &[&consumer.id, &sequence.cast_signed()], progress).await;
+        let found =
+            self.query("look for the event", PROGRESS, &[&consumer.id, &sequence.cast_signed()], progress).await;
         Ok(found?.pop().unwrap_or(EventProgress::Ahead))
     }
 

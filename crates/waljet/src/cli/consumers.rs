@@ -74,8 +74,11 @@ struct Named {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
-    let (_, consumers) = load(global, args.database.as_deref())?;
+    let (config, consumers) = load(global, args.database.as_deref())?;
     match &args.command {
+        None if args.database.is_none() => {
+            print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
+        }
         None => print(wait(consumers.list())?, args.json, |all| list(all)),
         Some(Command::Rewind(Rewind { since, consumer: Named { name, yes } })) => {
             print(wait(consumers.rewind(name, *since, effect(*yes)))?, args.json, rewind)

@@ -28,7 +28,9 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
     print(wait(trace::trace(&config, &args.id, args.since))?, args.json, text)
 }
 
-fn text(trace::Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets }: &trace::Trace) -> String {
+fn text(
+    trace::Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets }: &trace::Trace,
+) -> String {
     let row = match (table.committed, table.written_at) {
         (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
         (Some(true), None) => format!("{}, there", table.name),

@@ -222,7 +222,8 @@ slot          does not exist, or cannot be read
             server_version: "2.12.0".into(),
         };
         let answer = Answer::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
-        let status = Status { from: "the servers, since admin.listen is \"off\"".to_owned(), answer, problems: Vec::new() };
+        let status =
+            Status { from: "the servers, since admin.listen is \"off\"".to_owned(), answer, problems: Vec::new() };
         let expected = "\
 from        the servers, since admin.listen is \"off\"
 slot        waljet, nobody reads it, confirmed 0/10, WAL kept 4.0 KiB (no limit), wal_status reserved

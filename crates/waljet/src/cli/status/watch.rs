@@ -117,7 +117,10 @@ fn line(status: &Status, rate: Option<f64>) -> String {
     let rate = rate.map(|rate| format!(", {rate:.0} a second")).unwrap_or_default();
     let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
     let why = details.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    format!("{ready}, lag {lag} and {behind}, in flight {}, settled {settled}{rate}{why}{problems}", details.window.events)
+    format!(
+        "{ready}, lag {lag} and {behind}, in flight {}, settled {settled}{rate}{why}{problems}",
+        details.window.events
+    )
 }
 
 #[cfg(test)]

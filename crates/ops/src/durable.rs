@@ -1,0 +1,95 @@
+//! The durable consumers of the stream, for `waljet consumers`, `waljet check` and the metrics.
+
+use std::sync::Arc;
+
+use waljet_config::Config;
+use waljet_event::filter::{covers, overlap};
+use waljet_fault::{Check, shell_word};
+use waljet_jetstream::{DurableConsumer, DurableConsumers};
+
+use crate::consumers::ConsumerState;
+use crate::metrics::{Families, Metric};
+use crate::overview::{Condition, Observer, of_durable};
+use crate::{Operation, Outcome};
+
+const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
+    ("waljet_durable_consumer_waiting_events", "Messages that a durable consumer has not acknowledged.", |(of, _)| {
+        Some(of.waiting as f64)
+    }),
+    ("waljet_durable_consumer_lag_seconds", "The age of the oldest of them.", |(of, _)| Some(of.lag_seconds)),
+    ("waljet_durable_consumer_deliveries", "How often the message came on which it is stuck.", |(of, _)| {
+        Some(of.stuck_on?.deliveries? as f64)
+    }),
+    (
+        "waljet_durable_consumer_stuck",
+        "1 if a message comes again, nobody reads, or it is ahead of the stream.",
+        |(_, is)| Some((*is).into()),
+    ),
+];
+
+/// Adds them to a list of the other consumers, and says what is wrong with each.
+pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
+    Box::pin(async move {
+        let stream = Observer::new(&Arc::new(config.clone())).durable.read().await.unwrap_or_else(|why| {
+            listed.remarks.extend(listed.faults.is_empty().then(|| format!("durable consumers cannot be read: {why}")));
+            DurableConsumers::default()
+        });
+        for consumer in stream.consumers {
+            listed.remarks.extend(of_durable(&consumer, stream.last_sequence).map(|problem| problem.to_string()));
+            listed.report.push(ConsumerState {
+                name: consumer.name.clone(),
+                stream: config.relay.stream.stream.clone(),
+                subjects: consumer.subjects.clone(),
+                position: consumer.position,
+                lag_messages: Some(consumer.waiting),
+                lag_seconds: Some(consumer.lag_seconds),
+                durable: Some(consumer),
+                ..ConsumerState::default()
+            });
+        }
+        Ok(listed)
+    })
+}
+
+pub(crate) fn write_metrics(stream: DurableConsumers, text: &mut String) {
+    if stream.consumers.is_empty() {
+        return;
+    }
+    let mut gauges = Families::new(&GAUGES);
+    for consumer in stream.consumers {
+        let is_stuck =
+            of_durable(&consumer, stream.last_sequence).is_some_and(|problem| problem.condition == Condition::Stuck);
+        gauges.add(&[("consumer", &consumer.name.clone())], &(consumer, is_stuck));
+    }
+    gauges.write(text);
+}
+
+/// Warns of consumers that will miss events, or are stuck.
+pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
+    let (own, name) = (&config.relay.stream.subject_space, &config.relay.stream.stream);
+    let written: Vec<String> = config.relay.route.filters().collect();
+    // Other publishers may use the stream, too.
+    let foreign = stream.subjects.iter().filter(|subject| !covers(own, subject));
+    let mut checks = Vec::new();
+    for consumer in &stream.consumers {
+        let warning =
+            |what: String, hint: String| Check::warning("consumer", format!("{:?}: {what}", consumer.name), hint);
+        let matches = |filter: &String| {
+            written.iter().any(|subject| overlap(filter, subject))
+                || !covers(own, filter) && foreign.clone().any(|subject| overlap(filter, subject))
+        };
+        if let Some(filter) = consumer.subjects.iter().find(|filter| !matches(filter)) {
+            let what =
+                format!("its filter {filter} matches no subject of the relay, which writes {}", written.join(", "));
+            let command =
+                format!("nats consumer edit {} {} --filter FILTER", shell_word(name), shell_word(&consumer.name));
+            checks.push(warning(what, format!("change route.subject, or the filter: {command}")));
+        }
+        if let Some(problem) =
+            of_durable(consumer, stream.last_sequence).filter(|problem| problem.condition == Condition::Stuck)
+        {
+            checks.push(warning(problem.what, problem.hint.unwrap_or_default()));
+        }
+    }
+    checks
+}
