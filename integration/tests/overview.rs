@@ -113,7 +113,6 @@ async fn traced(rig: &Rig, id: &str, expected: &[&str]) -> Result<Value> {
 async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_part() -> Result<()> {
     let shop = Shop::open().await?;
     let rig = &shop.rig;
-    let guarded = [format!("/event?id={GOOD}"), "/dead-letters/1?consumer=%3Ci%3Ebilling".to_owned()];
     let look = async {
         ensure!(traced(rig, GOOD, &["done", "done"]).await?["targets"][0]["name"] == TARGET);
         // Worker and endpoint accept that event only in the producer's trace. Relay and deliverer add their spans.
@@ -146,7 +145,7 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
         ensure!(rig.get("/readyz").await?.status == 200);
         let open = rig.get("/overview").await?.body;
         ensure!(["customer", "unknown order", "rush", AT_WORKER].iter().all(|text| !open.contains(text)), "{open}");
-        for path in &guarded {
+        for path in ["/event?id=1", "/dead-letters/1?consumer=%3Ci%3Ebilling"] {
             ensure!(rig.get(path).await?.status == 401, "{path}");
         }
         Ok(())

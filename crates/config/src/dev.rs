@@ -8,11 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use waljet_fault::Fault;
 
 use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
-use super::{Config, Inputs, libpq};
 
 /// The file, relative to the folder in which `waljet dev` runs.
 pub const DEV_SETTINGS: &str = ".waljet/settings.json";
@@ -24,20 +22,6 @@ pub struct DevSettings {
     pub file: Option<PathBuf>,
     /// The values by their keys, written as in environment variables.
     pub values: BTreeMap<String, String>,
-}
-
-/// Loads the configuration of `waljet dev`, once its settings are written.
-///
-/// # Errors
-///
-/// All faults that were found.
-pub fn load_for_dev(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
-    let mut config = super::load(inputs)?;
-    if !config.dispatch.names_databases {
-        // A relay that polls expects a pooler, which the dispatcher refuses. A developer connects directly.
-        config.dispatch.options.databases = vec![libpq::connect(&super::read(inputs).0).map_err(|fault| vec![fault])?];
-    }
-    Ok(config)
 }
 
 /// Returns the values for a command with this `--config` and these other values.

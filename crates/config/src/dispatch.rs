@@ -24,7 +24,7 @@ pub(crate) fn build(effective: &Effective, values: &Values<'_>, relay: &RelayOpt
     let databases: Vec<_> = values.urls("dispatch.databases").iter().flat_map(|url| libpq::typed(url)).collect();
     let names_databases = !databases.is_empty();
     let options = Options {
-        databases: or_one(databases, &relay.source.connect),
+        databases: or_one(databases, &relay.source.connect.direct()),
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),
         subjects: or_one(values.list("dispatch.subjects"), &relay.stream.subject_space),

@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 
 pub use self::dispatch::Dispatch;
 pub use deliver::Deliver;
-pub use dev::{DEV_SETTINGS, DevSettings, load_for_dev};
+pub use dev::{DEV_SETTINGS, DevSettings};
 pub use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};
 pub use reference::reference;

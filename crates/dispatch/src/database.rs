@@ -49,7 +49,7 @@ impl<'a> Declarations<'a> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
-                let session = SqlSession::connect(self.options).await?;
+                let session = SqlSession::connect(self.options).await.map_err(|fault| self.explain(fault))?;
                 session.check_consumer_tables().await?;
                 session
             }
@@ -68,7 +68,10 @@ impl<'a> Declarations<'a> {
     }
 
     fn explain(&self, fault: Fault) -> Fault {
-        if ServerError::is_behind(&fault, UNDEFINED_TABLE) {
+        if fault.code == waljet_postgres::error::POOLER {
+            let what = format!("database {} is behind a pooler, expected a direct connection", name(self.options));
+            Fault::new(POOLER, what).hint("set dispatch.databases to the URL of the server itself")
+        } else if ServerError::is_behind(&fault, UNDEFINED_TABLE) {
             let what = format!("database {} has no functions for workers", name(self.options));
             Fault::new(TABLES, what).hint("create them with: waljet init --consumer --database URL")
         } else if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
@@ -78,15 +81,6 @@ impl<'a> Declarations<'a> {
             fault
         }
     }
-}
-
-/// Refuses a connection through a pooler.
-pub(crate) fn check_direct(options: &ConnectOptions) -> Result<(), Fault> {
-    if !options.is_pooled() {
-        return Ok(());
-    }
-    let what = format!("database {} is reached through a pooler, expected a direct connection", name(options));
-    Err(Fault::new(POOLER, what).hint("set dispatch.databases to the URL of the server itself"))
 }
 
 /// Names a database without its login.

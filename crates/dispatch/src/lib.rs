@@ -51,7 +51,6 @@ pub struct Options {
 /// A setting cannot be used. Faults of a database or a consumer are shown by the monitor, and tried again.
 pub fn run<'a>(options: &'a Options, monitor: &'a Monitor, mut shutdown: Shutdown) -> Job<'a, (), Fault> {
     Box::pin(async move {
-        options.databases.iter().try_for_each(database::check_direct)?;
         let mut tasks = JoinSet::new();
         tasks.spawn(monitor.clone().show_life());
         let requests = tokio::select! {

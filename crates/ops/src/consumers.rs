@@ -63,7 +63,9 @@ impl Consumers {
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
         let databases = match database {
             Some(named) => vec![named],
-            None if config.consumer_databases.is_empty() => config.dispatch.options.databases.clone(),
+            None if config.consumer_databases.is_empty() && !config.dispatch.names_databases => {
+                vec![config.relay.source.connect.clone()]
+            }
             None => {
                 let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
                 let is_new =

@@ -63,7 +63,7 @@ impl Dev {
     pub fn open(inputs: Inputs) -> Result<Self, Failure> {
         let (settings, nats_port) = settings::complete(&inputs)?;
         let folder = Folder::take(&settings)?;
-        let config = waljet_config::load_for_dev(&inputs).map_err(Failure::usage)?;
+        let config = waljet_config::load(&inputs).map_err(Failure::usage)?;
         settings::check(&config)?;
         Ok(Self { config: Arc::new(config), inputs, folder, nats_port })
     }

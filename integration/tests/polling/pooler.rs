@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, fails, progress, sql_on, stored};
-use waljet_testbed::{Pooler, Workload, WorkloadOptions, connect};
+use waljet_testbed::{Pooler, Program, ProgramOptions, Workload, WorkloadOptions, connect, wait_for};
 
 use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
 
@@ -41,6 +41,10 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     done(&rig, &["trace", id]).await?;
     done(&rig, &["replay", "--aggregate", "order/old", "--yes"]).await?;
     stored(&rig, 9).await?;
+    let log = rig.log_path().with_file_name("dispatch.log");
+    let mut dispatcher = Program::start(ProgramOptions { log, ..rig.program_options(&["dispatch"]) })?;
+    wait_for("the dispatcher to refuse", LIMIT, async || anyhow::Ok(dispatcher.log().contains("dispatch-pooler"))).await?;
+    dispatcher.terminate(LIMIT)?;
     fails(&rig, &["replay", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
     ensure!(done(&rig, &["status"]).await?.contains("polling"));
     rig.relay()?.terminate(LIMIT)?;

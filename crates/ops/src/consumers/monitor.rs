@@ -96,7 +96,9 @@ impl ConsumerMonitor {
                 gauges.add(&[("consumer", &consumer.name), ("database", database)], consumer);
             }
         }
-        gauges.write(text);
+        if readings.values().any(|(consumers, _)| !consumers.is_empty()) {
+            gauges.write(text);
+        }
         readable.write(text);
     }
 }

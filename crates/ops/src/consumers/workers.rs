@@ -59,7 +59,7 @@ impl Consumers {
                     tables.declarations().await?.into_iter().find(|row| row.name == name).unwrap_or(declaration);
             }
             let Some(gap) = declaration.gap else {
-                let hint = "if waljet consumers shows a gap, start waljet dispatch, and repeat the command";
+                let hint = "if the list of consumers shows a gap, start the dispatcher, and repeat the command";
                 return Err(halt(NO_GAP, format!("no dispatcher has stopped at a gap of consumer {name:?}"))
                     .hint(hint)
                     .into());

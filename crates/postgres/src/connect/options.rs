@@ -274,10 +274,10 @@ impl ConnectOptions {
         &self.user
     }
 
-    /// Returns whether sessions may be shared by a pooler.
+    /// Returns the options for a session of its own. A pooler refuses such a login.
     #[must_use]
-    pub fn is_pooled(&self) -> bool {
-        self.pooled
+    pub fn direct(&self) -> Self {
+        Self { pooled: false, ..self.clone() }
     }
 
     /// Returns the database. The default is the name of the role.

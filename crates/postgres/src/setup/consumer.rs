@@ -64,8 +64,6 @@ pub async fn check_dispatcher(connect: &ConnectOptions) -> Result<(Check, bool),
     let warning = |what: String, hint: &str| Check::warning(CHECK, what, hint);
     let check = if !flag(&row, "is_there") {
         warning(format!("database {database:?} has no functions for workers"), &init)
-    } else if connect.pooled {
-        warning(format!("database {database:?} is behind a pooler"), "set dispatch.databases to a direct connection")
     } else if let Some(grant) = missing.first() {
         let hint = format!("if the dispatcher has this role, as the owner of schema waljet: {init}");
         warning(format!("role {role:?} cannot dispatch in database {database:?}: it lacks {grant}"), &hint)
