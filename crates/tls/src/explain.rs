@@ -15,10 +15,11 @@ use crate::Witness;
 type Reason = (String, String);
 
 impl Witness {
-    /// Creates the fault of a failed session with `host`, if the reason is related to TLS. The caller adds the error as its cause.
+    /// Creates the fault of a failed session with `host`, if the reason is related to TLS. The caller adds the error as
+    /// its cause.
     ///
-    /// A server that refuses the client's certificate may report that only after the session has begun. So errors soon after the
-    /// beginning must be checked here, too.
+    /// A server that refuses the client's certificate may report that only after the session has begun. So errors soon
+    /// after the beginning must be checked here, too.
     #[must_use]
     pub fn explain(&self, host: &str, error: &(dyn Error + 'static)) -> Option<Fault> {
         let all = chain(error);
@@ -71,19 +72,28 @@ impl Witness {
                 let other = self.names.any_name.map_or_else(String::new, |other| format!(", or set {other}"));
                 (
                     format!("the certificate of {host} is for another name: expected {expected}, found {found}"),
-                    format!("connect with a name in the certificate, or issue one with subjectAltName = {expected}{other}"),
+                    format!(
+                        "connect with a name in the certificate, or issue one with subjectAltName = {expected}{other}"
+                    ),
                 )
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 let trusted = self.authorities.as_deref().unwrap_or("the authorities that this machine trusts");
                 (
-                    format!("the certificate of {host} is not signed by a trusted authority: expected one of {trusted}"),
+                    format!(
+                        "the certificate of {host} is not signed by a trusted authority: expected one of {trusted}"
+                    ),
                     format!("set {setting} to a file with the certificate of the authority that signed it"),
                 )
             }
             CertificateError::Other(other) if other.0.to_string() == "UnsupportedCertVersion" => (
-                format!("a certificate of {host} has X.509 version 1, which contains neither host names nor authorities: expected version 3"),
-                "issue it again with extensions: openssl x509 -req … -extfile FILE, with subjectAltName = DNS:HOST in it".to_owned(),
+                format!(
+                    "a certificate of {host} has X.509 version 1, which contains neither host names nor \
+                         authorities: expected version 3"
+                ),
+                "issue it again with extensions: openssl x509 -req … -extfile FILE, with subjectAltName = DNS:HOST in \
+                 it"
+                .to_owned(),
             ),
             _ => (
                 format!("the certificate of {host} could not be verified"),
@@ -113,15 +123,16 @@ impl Witness {
         (format!("{host} refused the TLS versions and algorithms of this client"), VERSIONS.to_owned())
     }
 
-    /// Returns the probable reason if the server had asked for a certificate: its own message may have been lost with the connection.
+    /// Returns the probable reason if the server had asked for a certificate: its own message may have been lost with
+    /// the connection.
     fn refusal(&self, host: &str) -> Reason {
         let (certificate, key) = self.names.identity;
         match &self.certificate {
             Some(path) => (
                 format!("{host} closed the connection after it received the client certificate {path}"),
                 format!(
-                    "set {certificate} and {key} to a certificate that the server accepts, and its key: it must be valid, not revoked, and signed \
-                     by an authority that the server trusts"
+                    "set {certificate} and {key} to a certificate that the server accepts, and its key: it must be \
+                     valid, not revoked, and signed by an authority that the server trusts"
                 ),
             ),
             None => (

@@ -22,8 +22,8 @@ use crate::options::{NatsOptions, Secret, shown};
 ///
 /// # Errors
 ///
-/// Names the server that could not be reached, or the reason for its refusal. Most of these faults are retried, because credentials and
-/// certificates may be corrected while the relay waits. Options that cannot be used at all are not.
+/// Names the server that could not be reached, or the reason for its refusal. Most of these faults are retried, because
+/// credentials and certificates may be corrected while the relay waits. Options that cannot be used at all are not.
 pub fn connect(options: &NatsOptions) -> BoxFuture<'_, Result<Client, Fault>> {
     Box::pin(async move { Ok(Connection::open(options, &[], Reconnect::Unlimited).await?.client) })
 }
@@ -33,8 +33,8 @@ pub fn connect(options: &NatsOptions) -> BoxFuture<'_, Result<Client, Fault>> {
 pub(crate) enum Reconnect {
     /// Without limit, the default of async-nats.
     Unlimited,
-    /// As little as async-nats allows: one immediate attempt for each server. So messages that the client still holds are either sent
-    /// soon or never.
+    /// As little as async-nats allows: one immediate attempt for each server. So messages that the client still holds
+    /// are either sent soon or never.
     Once,
 }
 
@@ -148,7 +148,8 @@ pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<S
         None => options.servers.iter().map(String::as_str).collect(),
     };
     let mut servers: Vec<ServerAddr> = listed.into_iter().map(address).collect::<Result<_, _>>()?;
-    // A cluster announces addresses without a scheme. They must not turn off the encryption that the configured ones ask for.
+    // A cluster announces addresses without a scheme. They must not turn off the encryption that the configured ones
+    // ask for.
     let needs_tls = servers.iter().any(ServerAddr::tls_required);
     for server in known {
         let host = server.split_once("://").map_or(server.as_str(), |(_, host)| host);
@@ -228,7 +229,8 @@ fn fault(options: &NatsOptions, witness: &Witness, error: ConnectError) -> Fault
         ConnectErrorKind::ServerParse => {
             Fault::new(error::OPTIONS, format!("parse the server addresses {}", options.describe())).cause(error)
         }
-        // The server may refuse for another reason, and its message names it: the maximum of connections, or an expired JWT.
+        // The server may refuse for another reason, and its message names it: the maximum of connections, or an expired
+        // JWT.
         _ if source_contains(&error, "authentication") => unauthorized(options, error),
         _ => unreachable(options, error),
     }

@@ -51,7 +51,8 @@ pub(crate) async fn now(nats: &NatsOptions, known_servers: &[String], stream: &s
     tokio::time::timeout(TIMEOUT, Box::pin(read)).await.ok().flatten()
 }
 
-/// Returns how many bytes of headers and payload server and stream accept in one message; `None` if they do not say it soon.
+/// Returns how many bytes of headers and payload server and stream accept in one message; `None` if they do not say it
+/// soon.
 pub fn largest_message<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Option<usize>> {
     Box::pin(async move {
         let limits = Box::pin(now(nats, &[], stream)).await?;
@@ -59,8 +60,8 @@ pub fn largest_message<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<
     })
 }
 
-/// Returns the largest message that a server accepts from this user. An account or a user may have its own limit, which the server
-/// reports only after the login.
+/// Returns the largest message that a server accepts from this user. An account or a user may have its own limit, which
+/// the server reports only after the login.
 ///
 /// # Errors
 ///

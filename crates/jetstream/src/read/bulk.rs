@@ -1,8 +1,8 @@
 //! Reads many whole messages of a stream, fast and without omitting one.
 //!
-//! A consumer without acknowledgements sends them over a [`Link`]. Such a consumer does not repeat a lost message, and may run on a replica
-//! that is behind. So each delivery must have the next number, and only the stream's leader decides that nothing is left. After any doubt,
-//! a new consumer continues behind the last message.
+//! A consumer without acknowledgements sends them over a [`Link`]. Such a consumer does not repeat a lost message, and
+//! may run on a replica that is behind. So each delivery must have the next number, and only the stream's leader
+//! decides that nothing is left. After any doubt, a new consumer continues behind the last message.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Following a stream: its messages as they arrive, whole.
 //!
-//! An ephemeral consumer without acknowledgements reads them, so that nothing on the server changes: the server removes it. A stream that removes what
-//! was consumed refuses such a consumer, or counts it as a real one. There, each message is requested separately.
+//! An ephemeral consumer without acknowledgements reads them, so that nothing on the server changes: the server removes
+//! it. A stream that removes what was consumed refuses such a consumer, or counts it as a real one. There, each message
+//! is requested separately.
 
 use std::time::Duration;
 
@@ -138,7 +139,8 @@ impl Follower {
         }
     }
 
-    /// Goes back if the stream was recreated or has lost its last messages: new ones then get sequences that were already read.
+    /// Goes back if the stream was recreated or has lost its last messages: new ones then get sequences that were
+    /// already read.
     async fn follow_reset(&mut self) -> Result<(), Fault> {
         let mut info = self.api.stream_info(&self.stream).await;
         if info.as_ref().is_ok_and(|info| info.state.last_seq + 1 < self.next) {
@@ -153,7 +155,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Returns whether the stream has a message from before this creation time. Then the server has only changed that time.
+    /// Returns whether the stream has a message from before this creation time. Then the server has only changed that
+    /// time.
     async fn has_older_message(&self, created: &str) -> Result<bool, Fault> {
         let first = self.api.next_head(&self.stream, ">", 1).await;
         let first = first.map_err(|error| error.fault("follow the stream", &self.stream))?;

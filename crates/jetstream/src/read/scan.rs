@@ -1,8 +1,8 @@
 //! Reads the headers of a range of the stream, in order.
 //!
-//! Usually, an ordered consumer without acknowledgements reads them, headers only. This is not possible if the stream removes consumed
-//! messages, because it refuses such a consumer or would wait for it; nor if the maximum of consumers is reached, or this kind is not
-//! allowed. Then each message is requested from the leader.
+//! Usually, an ordered consumer without acknowledgements reads them, headers only. This is not possible if the stream
+//! removes consumed messages, because it refuses such a consumer or would wait for it; nor if the maximum of consumers
+//! is reached, or this kind is not allowed. Then each message is requested from the leader.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -24,8 +24,8 @@ const FIRST_STEP: u64 = 1024;
 /// The factor by which each further step is longer.
 const STEP_FACTOR: u64 = 8;
 
-/// The maximum number of single requests at the same time, and the maximum of their bytes, estimated from the average size of the
-/// stream's messages.
+/// The maximum number of single requests at the same time, and the maximum of their bytes, estimated from the average
+/// size of the stream's messages.
 const AT_ONCE: u64 = 64;
 const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
 
@@ -82,8 +82,8 @@ impl<'a> Scan<'a> {
         Ok(first)
     }
 
-    /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in order; the result may
-    /// be too early by one step of 1,024, and by the number of messages that are out of order.
+    /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in
+    /// order; the result may be too early by one step of 1,024, and by the number of messages that are out of order.
     ///
     /// # Errors
     ///
@@ -93,7 +93,8 @@ impl<'a> Scan<'a> {
         range: RangeInclusive<u64>,
         before: impl Fn(&StoredHeaders) -> bool,
     ) -> Result<u64, Fault> {
-        // The first message of a relay there shows the direction. One without a position counts as past the searched position.
+        // The first message of a relay there shows the direction. One without a position counts as past the searched
+        // position.
         let mut is_before =
             async |sequence| Ok::<_, Fault>(self.next(sequence).await?.is_some_and(|next| before(&next)));
         let (mut low, last) = range.into_inner();
@@ -129,7 +130,8 @@ impl<'a> Scan<'a> {
         }
         let (mut from, end) = range.into_inner();
         let (mut singly, mut requests) = (1, None);
-        // A replica that lacks the latest messages may serve the consumer. So only the leader shows that everything was read.
+        // A replica that lacks the latest messages may serve the consumer. So only the leader shows that everything was
+        // read.
         while from <= end {
             let Some(first) = self.next(from).await?.filter(|first| first.sequence <= end) else { break };
             if take(&first).is_break() || first.sequence == end {

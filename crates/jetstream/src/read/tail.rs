@@ -107,7 +107,8 @@ pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result
     Ok(found.map(|found| found.position.or(found.late)))
 }
 
-/// Returns whether a stream still contains all messages that it ever stored; this is also true for one that does not exist.
+/// Returns whether a stream still contains all messages that it ever stored; this is also true for one that does not
+/// exist.
 ///
 /// # Errors
 ///
@@ -155,7 +156,8 @@ pub fn stream_of<'a>(
 
 /// Reads the stream's state and its tail so that no event of a relay was stored in between.
 ///
-/// If the last sequence were older than the tail, the broker would refuse the first message, and the second one would take its sequence.
+/// If the last sequence were older than the tail, the broker would refuse the first message, and the second one would
+/// take its sequence.
 pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &str) -> Result<(StreamInfo, Tail), Fault> {
     let mut attempt = 0;
     loop {
@@ -191,8 +193,8 @@ async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Resu
     if let Some(tail) = below.as_ref().and_then(ours) {
         return Ok(Tail { other_publisher, copies, ..tail });
     }
-    // 2.9 finds nothing by subject after the last message was deleted, and another publisher may write below our subjects. So search back
-    // through the headers.
+    // 2.9 finds nothing by subject after the last message was deleted, and another publisher may write below our
+    // subjects. So search back through the headers.
     let mut tail = Tail { other_publisher, copies, ..Tail::default() };
     let mut scan = Scan::new(api, stream, space, info);
     let (mut high, mut step) = (below.as_ref().map_or(state.last_seq + 1, |below| below.sequence + 1), FIRST_STEP);

@@ -69,7 +69,8 @@ pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture
     })
 }
 
-/// Finds an account without JetStream. A user who is not allowed to read the account's information may still be able to publish.
+/// Finds an account without JetStream. A user who is not allowed to read the account's information may still be able to
+/// publish.
 async fn jetstream(api: &Api, prefix: &str) -> Result<Option<Check>, Check> {
     let fault = match api.account().await {
         Ok(()) => return Ok(Some(Check::good("jetstream", format!("answers on {prefix}")))),
@@ -80,8 +81,8 @@ async fn jetstream(api: &Api, prefix: &str) -> Result<Option<Check>, Check> {
         Err(ApiError::Other(fault)) => fault,
     };
     let hint = format!(
-        "enable JetStream: jetstream {{}} in the server's configuration, or start it with nats-server -js; with accounts, \
-         jetstream: enabled for this one; requests went to {prefix} (nats.domain)"
+        "enable JetStream: jetstream {{}} in the server's configuration, or start it with nats-server -js; with \
+         accounts, jetstream: enabled for this one; requests went to {prefix} (nats.domain)"
     );
     Err(Check::fault("jetstream", fault.hint(hint)))
 }
@@ -108,7 +109,8 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         let kept = filters.iter().filter(|filter| !subject::covers(space, filter));
         let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
         let hint = format!(
-            "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: nats stream edit {} --subjects={}",
+            "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: nats \
+             stream edit {} --subjects={}",
             shell_word(stream),
             shell_word(&all)
         );
@@ -135,7 +137,8 @@ async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
     ))
 }
 
-/// Reports the mode that `publisher.mode = "auto"` uses, and whether the stream supports atomic mode if that is configured.
+/// Reports the mode that `publisher.mode = "auto"` uses, and whether the stream supports atomic mode if that is
+/// configured.
 fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
     let (stream, space, name) = (&options.stream, &options.subject_space, "publisher mode");
     let others = info.config.subjects.iter().map(String::as_str).filter(|filter| !subject::covers(space, filter));
@@ -293,7 +296,9 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
     if config.allow_rollup_hdrs && options.row_headers {
         warn(
             "stream rollup",
-            "the stream allows rollup headers, which remove messages; waljet refuses them in rows, but other publishers may send them".into(),
+            "the stream allows rollup headers, which remove messages; waljet refuses them in rows, but other \
+             publishers may send them"
+                .into(),
             format!("nats stream edit {} --no-allow-rollup", shell_word(stream)),
         );
     }

@@ -22,8 +22,8 @@ pub struct StreamSettings {
     pub retention: &'static str,
     /// `file`: a memory stream loses messages and ids at a restart.
     pub storage: &'static str,
-    /// `new` if there is a size limit: a full stream refuses new events, which then wait in the database. It does not remove old ones
-    /// that nobody may have read.
+    /// `new` if there is a size limit: a full stream refuses new events, which then wait in the database. It does not
+    /// remove old ones that nobody may have read.
     pub discard: &'static str,
     /// How many servers store it.
     pub num_replicas: usize,
@@ -47,7 +47,8 @@ pub struct StreamSettings {
     pub allow_atomic: bool,
 }
 
-/// Returns the settings that [`init`] would use on a server of `version`; without a version, settings that all servers accept.
+/// Returns the settings that [`init`] would use on a server of `version`; without a version, settings that all servers
+/// accept.
 #[must_use]
 pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings {
     let nanos = |duration: std::time::Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);

@@ -1,7 +1,7 @@
 //! A JetStream bucket: a stream with one subject for each key.
 //!
-//! It is accessed with plain API requests, because the client's own functions for buckets cannot parse the answers of servers before
-//! 2.10.
+//! It is accessed with plain API requests, because the client's own functions for buckets cannot parse the answers of
+//! servers before 2.10.
 
 use std::time::Duration;
 
@@ -113,8 +113,8 @@ impl Bucket {
         result
     }
 
-    /// Reads a key with its sequence, from the leader; `None` if it never existed, or was purged. `missing` creates the fault for a
-    /// bucket that does not exist.
+    /// Reads a key with its sequence, from the leader; `None` if it never existed, or was purged. `missing` creates the
+    /// fault for a bucket that does not exist.
     pub(crate) async fn get(&self, key: &str, missing: impl FnOnce() -> Fault) -> Result<Option<Value>, Fault> {
         let stream = self.stream();
         match self.api().await?.1.last_value(&stream, &self.subject(key)).await {
@@ -126,7 +126,8 @@ impl Bucket {
         }
     }
 
-    /// Writes a key if its last sequence is the `expected` one, 0 for a key that does not exist. Returns `false` if it is another one.
+    /// Writes a key if its last sequence is the `expected` one, 0 for a key that does not exist. Returns `false` if it
+    /// is another one.
     pub(crate) async fn put(&self, key: &str, expected: Option<u64>, value: Bytes) -> Result<bool, Fault> {
         Ok(self.replace(key, expected, value).await?.is_some())
     }
@@ -179,7 +180,8 @@ impl Bucket {
         purged.map_err(|error| error.fault("remove old keys of the bucket", &stream))
     }
 
-    /// Reads all keys of a filter in the order of their last changes. `missing` creates the fault for a bucket that does not exist.
+    /// Reads all keys of a filter in the order of their last changes. `missing` creates the fault for a bucket that
+    /// does not exist.
     pub(crate) async fn all(&self, filter: &str, missing: impl FnOnce() -> Fault) -> Result<Vec<Value>, Fault> {
         let mut values = Vec::new();
         self.each(filter, missing, |value| values.push(value)).await.map(|()| values)

@@ -40,7 +40,8 @@ impl Control {
         })
     }
 
-    /// Returns an owner of the tables, as SQL, that is no superuser and whose privileges the caller has besides its own.
+    /// Returns an owner of the tables, as SQL, that is no superuser and whose privileges the caller has besides its
+    /// own.
     async fn lesser_owner(&self, context: &str, tables: &[&str]) -> Result<Option<String>, Fault> {
         let sql = format!(
             "SELECT quote_ident(rolname) AS owner FROM pg_class JOIN pg_roles r ON r.oid = relowner \

@@ -51,7 +51,8 @@ pub(crate) struct Control {
     pub(crate) version_text: String,
     /// Whether the server is a standby.
     pub(crate) standby: bool,
-    /// When the server was started. Two connections with the same text lead to one server that was not restored in between.
+    /// When the server was started. Two connections with the same text lead to one server that was not restored in
+    /// between.
     pub(crate) started: String,
     /// The encoding for converting texts to bytes. With `SQL_ASCII`, a text may contain any bytes.
     pub(crate) encoding: &'static str,
@@ -75,7 +76,8 @@ struct Shared {
 }
 
 impl SharedControl {
-    /// Keeps the connection of the checks. Its server process has already read the catalogue, which takes most of the time of a start.
+    /// Keeps the connection of the checks. Its server process has already read the catalogue, which takes most of the
+    /// time of a start.
     pub(crate) fn put_checked(&self, control: Control) {
         self.lock().checked = Some(control);
     }
@@ -299,7 +301,8 @@ impl Control {
 
     /// Begins a transaction for statements with parameters.
     ///
-    /// Drop its prepared statements and their rows before it ends: afterwards, a pooler would close them in another session.
+    /// Drop its prepared statements and their rows before it ends: afterwards, a pooler would close them in another
+    /// session.
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, tokio_postgres::Error> {
         let settings = self.with_settings(READ_COMMITTED, "");
         let transaction = self.client.transaction().await?;
@@ -374,7 +377,8 @@ impl Control {
         })
     }
 
-    /// Runs a query and returns its rows one by one. The server waits while nobody reads them, so the result can be large.
+    /// Runs a query and returns its rows one by one. The server waits while nobody reads them, so the result can be
+    /// large.
     pub(crate) async fn stream(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
         let sql = self.with_settings(READ_COMMITTED, sql);
         self.client.simple_query_raw(&sql).await.map_err(|error| self.failed(context, error))

@@ -114,8 +114,8 @@ pub(crate) fn from_login(context: &str, login: &Login, error: tokio_postgres::Er
     }
 }
 
-/// Returns the password of a line `host:port:database:user:password`, if its first four fields match `wanted`. A `*` matches everything. A colon
-/// or backslash in a field follows a backslash.
+/// Returns the password of a line `host:port:database:user:password`, if its first four fields match `wanted`. A `*`
+/// matches everything. A colon or backslash in a field follows a backslash.
 fn password(line: &str, wanted: [&str; 4]) -> Option<Vec<u8>> {
     if line.starts_with('#') {
         return None;

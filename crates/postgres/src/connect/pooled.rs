@@ -1,7 +1,7 @@
 //! The settings of a connection that may lead through a pooler in transaction mode.
 //!
-//! Such a pooler refuses settings at the login, and gives each transaction another session, which other clients use, too. So the settings
-//! are sent at the start of each transaction, and end with it.
+//! Such a pooler refuses settings at the login, and gives each transaction another session, which other clients use,
+//! too. So the settings are sent at the start of each transaction, and end with it.
 
 use std::fmt::Write as _;
 
@@ -9,13 +9,13 @@ use crate::connect::settings::{ALLOW_POLICIES, PINNED, STATEMENT_TIMEOUT};
 use crate::sql::quote_literal;
 
 /// The first query. It changes nothing. `path` is the search path without `pg_catalog`, which is then searched first.
-pub(crate) const FIRST_QUERY: &str = "\
-    SELECT pg_catalog.current_setting('server_version_num') AS num, pg_catalog.current_setting('server_version') AS version, \
+pub(crate) const FIRST_QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num') AS num, \
+    pg_catalog.current_setting('server_version') AS version, \
     extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, pg_catalog.pg_is_in_recovery() AS standby, \
     pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
     EXISTS (SELECT FROM pg_catalog.pg_policy WHERE pg_catalog.row_security_active(polrelid)) AS policies, \
     (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(s), ', ') \
-     FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog') AS path";
+      FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog') AS path";
 
 /// The first version with `transaction_timeout`.
 const TRANSACTION_TIMEOUT: u32 = 170_000;
@@ -55,8 +55,8 @@ impl LocalSettings {
         self.values.extend(settings.iter().map(|(name, value)| (*name, quote_literal(value))));
     }
 
-    /// Returns the first statements of a transaction with this isolation level. They return no rows. `locks` runs before any of them
-    /// takes a snapshot.
+    /// Returns the first statements of a transaction with this isolation level. They return no rows. `locks` runs
+    /// before any of them takes a snapshot.
     pub(crate) fn statements(&self, isolation: &str, locks: &str) -> String {
         let access = if self.writes { "READ WRITE" } else { "READ ONLY" };
         let mut sql = format!("SET LOCAL TRANSACTION ISOLATION LEVEL {isolation}, {access};");

@@ -1,4 +1,5 @@
-//! The settings of each session. They override defaults of the role, the database and the server, which could change what waljet reads and writes.
+//! The settings of each session. They override defaults of the role, the database and the server, which could change
+//! what waljet reads and writes.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use crate::sql::quote_ident;
 /// The server's limit for one statement. Queries of the catalogue take milliseconds.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Settings of every session. Versions that are too old for waljet have them as well: so the login works, and the check of the version reports the
-/// problem.
+/// Settings of every session. Versions that are too old for waljet have them as well: so the login works, and the check
+/// of the version reports the problem.
 pub(crate) const PINNED: &[(&str, &str)] = &[
     // The text form of values.
     ("DateStyle", "ISO"),
@@ -19,7 +20,8 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
     ("quote_all_identifiers", "off"),
     // How the server parses statements.
     ("standard_conforming_strings", "on"),
-    // Hosting services set this when the disk is nearly full. But if the checkpoint cannot be stored, the server keeps even more WAL.
+    // Hosting services set this when the disk is nearly full. But if the checkpoint cannot be stored, the server keeps
+    // even more WAL.
     ("default_transaction_read_only", "off"),
     // Stricter levels fail on a standby, and if another session writes the same row.
     ("default_transaction_isolation", "read committed"),
@@ -53,28 +55,30 @@ pub(crate) fn session_options(own: Option<&str>) -> String {
 
 /// Returns the first query of a session for SQL. It reads the server's version and changes settings that depend on it.
 ///
-/// It also removes `pg_catalog` from the search path. Then PostgreSQL searches `pg_catalog` first, so that functions and operators of other
-/// schemas cannot replace its own. Triggers still find their tables.
+/// It also removes `pg_catalog` from the search path. Then PostgreSQL searches `pg_catalog` first, so that functions
+/// and operators of other schemas cannot replace its own. Triggers still find their tables.
 pub(crate) fn first_query() -> String {
     let unset = |(_, name): &(u32, &str)| {
         format!(
-            "CASE WHEN pg_catalog.current_setting('{name}', true) IS NOT NULL THEN pg_catalog.set_config('{name}', '0', false) END"
+            "CASE WHEN pg_catalog.current_setting('{name}', true) IS NOT NULL THEN pg_catalog.set_config('{name}', \
+             '0', false) END"
         )
     };
     format!(
-        "SELECT pg_catalog.current_setting('server_version_num') AS num, pg_catalog.current_setting('server_version') AS version, \
+        "SELECT pg_catalog.current_setting('server_version_num') AS num, \
+         pg_catalog.current_setting('server_version') AS version, \
          extract(epoch FROM pg_catalog.pg_postmaster_start_time()) AS started, \
          pg_catalog.getdatabaseencoding() = 'SQL_ASCII' AS is_ascii, \
          pg_catalog.pg_is_in_recovery() AS standby, EXISTS (SELECT FROM pg_catalog.pg_policy) AS policies, {}, \
          CASE WHEN 'pg_catalog' = ANY (pg_catalog.current_schemas(false)) THEN pg_catalog.set_config('search_path', \
            (SELECT coalesce(pg_catalog.string_agg(pg_catalog.quote_ident(s), ', '), '') \
-            FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog'), false) END",
+             FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog'), false) END",
         SINCE.iter().map(unset).collect::<Vec<_>>().join(", ")
     )
 }
 
-/// Returns the statements that a replication session needs for this server. A database with the encoding `SQL_ASCII` may contain any bytes, and
-/// the server cannot convert all of them to UTF-8.
+/// Returns the statements that a replication session needs for this server. A database with the encoding `SQL_ASCII`
+/// may contain any bytes, and the server cannot convert all of them to UTF-8.
 pub(crate) fn of_server(version: &str, encoding: &str) -> String {
     let digits = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
     let major: u32 = digits.parse().unwrap_or_default();
@@ -89,22 +93,23 @@ pub(crate) fn of_server(version: &str, encoding: &str) -> String {
 /// Allows policies again if they hide no rows from the role, in all tables that it may read.
 ///
 /// A policy shows all rows if its condition is `true`. This must also be so for restrictive policies.
-pub(crate) const ALLOW_POLICIES: &str = "\
-    WITH policy AS (SELECT polrelid, polcmd, polpermissive, pg_get_expr(polqual, polrelid) = 'true' AS shows_all FROM pg_policy \
-      WHERE 0 = ANY (polroles) OR EXISTS (SELECT FROM unnest(polroles) role WHERE role <> 0 AND pg_has_role(role, 'USAGE'))) \
-    SELECT set_config('row_security', 'on', false) WHERE NOT EXISTS ( \
-      SELECT FROM pg_class c, LATERAL (VALUES ('r', has_any_column_privilege(c.oid, 'SELECT')), \
-        ('w', has_any_column_privilege(c.oid, 'UPDATE')), ('d', has_table_privilege(c.oid, 'DELETE'))) AS used(command, may) \
-      WHERE c.relrowsecurity AND row_security_active(c.oid) AND may AND ( \
-        NOT EXISTS (SELECT FROM policy WHERE polrelid = c.oid AND polpermissive AND shows_all AND polcmd IN ('*', command::\"char\")) \
+pub(crate) const ALLOW_POLICIES: &str = "WITH policy AS (SELECT polrelid, polcmd, polpermissive, \
+      pg_get_expr(polqual, polrelid) = 'true' AS shows_all FROM pg_policy WHERE 0 = ANY (polroles) \
+      OR EXISTS (SELECT FROM unnest(polroles) role WHERE role <> 0 AND pg_has_role(role, 'USAGE'))) \
+    SELECT set_config('row_security', 'on', false) \
+    WHERE NOT EXISTS ( SELECT FROM pg_class c, LATERAL (VALUES ('r', has_any_column_privilege(c.oid, 'SELECT')), \
+        ('w', has_any_column_privilege(c.oid, 'UPDATE')), ('d', has_table_privilege(c.oid, 'DELETE'))) \
+      AS used(command, may) \
+      WHERE c.relrowsecurity AND row_security_active(c.oid) AND may AND ( NOT EXISTS (SELECT FROM policy \
+          WHERE polrelid = c.oid AND polpermissive AND shows_all AND polcmd IN ('*', command::\"char\")) \
         OR EXISTS (SELECT FROM policy WHERE polrelid = c.oid AND NOT polpermissive AND shows_all IS NOT TRUE)))";
 
 /// Returns the statements that let a role see all rows.
 pub(crate) fn see_all_rows(role: &str) -> String {
     let role = quote_ident(role);
     format!(
-        "ALTER ROLE {role} BYPASSRLS; or, for each table with row-level security that it may read: CREATE POLICY waljet ON … TO {role} \
-         USING (true);"
+        "ALTER ROLE {role} BYPASSRLS; \
+         or, for each table with row-level security that it may read: CREATE POLICY waljet ON … TO {role} USING (true);"
     )
 }
 

@@ -1,9 +1,11 @@
 //! Cleans up outbox tables: deletes rows whose events are stored in the stream, or drops or detaches whole partitions.
 //!
-//! The snapshot of the checkpoint decides which rows may be deleted. If a row is visible in this snapshot, it was committed before a position up to
-//! which everything is stored. So neither a long transaction nor a wrong clock can delete a row too early.
+//! The snapshot of the checkpoint decides which rows may be deleted. If a row is visible in this snapshot, it was
+//! committed before a position up to which everything is stored. So neither a long transaction nor a wrong clock can
+//! delete a row too early.
 //!
-//! Rows are deleted page by page. This needs no index, does not read dead rows many times, and holds locks only for a short time.
+//! Rows are deleted page by page. This needs no index, does not read dead rows many times, and holds locks only for a
+//! short time.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -41,7 +43,8 @@ const LOCK_TIMEOUT: &str = "200ms";
 /// For how many future periods partitions are created.
 const FUTURE_PERIODS: u32 = 2;
 
-/// The options for the last VACUUM. If only a few pages have deleted rows, VACUUM otherwise skips the indexes, and the file cannot become shorter.
+/// The options for the last VACUUM. If only a few pages have deleted rows, VACUUM otherwise skips the indexes, and the
+/// file cannot become shorter.
 const LAST_VACUUM: &str = "(INDEX_CLEANUP ON)";
 
 /// A table to clean up, and which of its rows may be deleted.
@@ -53,7 +56,8 @@ pub struct CleanUp<'a> {
     pub id: &'a str,
     /// The column of type `xid8` with the transaction, if there is one.
     pub xid: Option<&'a str>,
-    /// The column with the time of the insert, if there is one. Without it, use a `stored` snapshot that is as old as `keep`.
+    /// The column with the time of the insert, if there is one. Without it, use a `stored` snapshot that is as old as
+    /// `keep`.
     pub created_at: Option<&'a str>,
     /// How long rows are kept.
     pub keep: Duration,
@@ -203,14 +207,14 @@ impl Cleaner {
         self.history
     }
 
-    /// Returns the condition for rows that may be deleted on this server. The checkpoint must cover a polled table, and each statement
-    /// checks the history: a connection to a pooler can survive a failover.
+    /// Returns the condition for rows that may be deleted on this server. The checkpoint must cover a polled table, and
+    /// each statement checks the history: a connection to a pooler can survive a failover.
     fn condition(&self, clean_up: &CleanUp<'_>) -> String {
         let Some(name) = clean_up.polled else { return clean_up.condition() };
         let History { system_id, timeline } = self.history;
         format!(
-            "{} AND EXISTS (SELECT FROM waljet.checkpoint WHERE slot = {} AND publication = '{POLLED}' AND {} = ANY (tables::oid[]) \
-             AND {SYSTEM_ID} = {system_id} AND {TIMELINE} = {timeline})",
+            "{} AND EXISTS (SELECT FROM waljet.checkpoint WHERE slot = {} AND publication = '{POLLED}' \
+               AND {} = ANY (tables::oid[]) AND {SYSTEM_ID} = {system_id} AND {TIMELINE} = {timeline})",
             clean_up.condition(),
             quote_literal(name),
             clean_up.table.oid()
@@ -259,7 +263,8 @@ impl Cleaner {
         let sql = format!("SELECT {LEAF}, {} AS may FROM {}", granted("c.oid"), leaves(clean_up.table));
         let leaves = self.control.rows(&clean_up.context(), &sql).await?;
         let each: Vec<DeleteRange> = leaves.iter().map(DeleteRange::leaf).collect();
-        // A privilege on a partitioned table does not include its partitions. But it is sufficient for statements that name the partitioned table.
+        // A privilege on a partitioned table does not include its partitions. But it is sufficient for statements that
+        // name the partitioned table.
         if leaves.iter().all(|leaf| flag(leaf, "may")) {
             return self.delete_from(clean_up, &each).await;
         }
@@ -279,7 +284,8 @@ impl Cleaner {
             for page in (0..*pages).step_by(usize::try_from(*batch).unwrap_or(1)) {
                 let began = Instant::now();
                 let sql = format!(
-                    "WITH gone AS (DELETE FROM {table} WHERE ctid >= '({page},0)' AND ctid < '({},0)' AND {condition} RETURNING 1) \
+                    "WITH gone AS (DELETE FROM {table} \
+                       WHERE ctid >= '({page},0)' AND ctid < '({},0)' AND {condition} RETURNING 1) \
                      SELECT count(*) AS gone FROM gone",
                     page + batch
                 );
@@ -314,7 +320,8 @@ impl Cleaner {
         Ok(rows.first().is_some_and(|row| flag(row, "few")))
     }
 
-    /// Makes the space of deleted rows available; autovacuum would do so later. If the role may not vacuum the table, the server only sends a notice.
+    /// Makes the space of deleted rows available; autovacuum would do so later. If the role may not vacuum the table,
+    /// the server only sends a notice.
     async fn vacuum(&self, table: &TableName, options: &str) -> Result<(), Fault> {
         self.control.set(&[("statement_timeout", "0")]).await?;
         self.control
@@ -425,7 +432,8 @@ impl Cleaner {
         Ok(needed.first().is_some_and(|row| !flag(row, "needed")))
     }
 
-    /// Drops or detaches a partition. Locks it and checks it again first, because somebody may have written to it since the last check.
+    /// Drops or detaches a partition. Locks it and checks it again first, because somebody may have written to it since
+    /// the last check.
     async fn remove_partition(
         &self,
         clean_up: &CleanUp<'_>,
@@ -489,7 +497,8 @@ fn granted(table: &str) -> String {
 pub(super) fn leaves(table: &TableName) -> String {
     let name = quote_literal(&table.quoted());
     format!(
-        "pg_class c WHERE c.relkind = 'r' AND (c.oid = {name}::regclass OR c.oid IN (SELECT relid FROM pg_partition_tree({name}::regclass)))"
+        "pg_class c WHERE c.relkind = 'r' AND (c.oid = {name}::regclass OR c.oid IN (SELECT relid \
+         FROM pg_partition_tree({name}::regclass)))"
     )
 }
 
@@ -497,12 +506,14 @@ pub(super) fn leaves(table: &TableName) -> String {
 fn parts(table: &TableName) -> String {
     let name = quote_literal(&table.quoted());
     format!(
-        "WITH bounds AS (SELECT c.oid::regclass::text AS quoted, c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bound \
-         FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = {name}::regclass), \
-         parts AS (SELECT name, quoted, \
-         CASE WHEN bound LIKE '%FROM (MINVALUE)%' THEN '-infinity' ELSE substring(bound FROM 'FROM [(]''([^'']+)''[)]') END::timestamptz AS start, \
-         CASE WHEN bound LIKE '%TO (MAXVALUE)' THEN 'infinity' ELSE substring(bound FROM 'TO [(]''([^'']+)''[)]') END::timestamptz AS stop \
-         FROM bounds WHERE bound LIKE 'FOR VALUES FROM (%')"
+        "WITH bounds AS (SELECT c.oid::regclass::text AS quoted, \
+           c.relname::text AS name, pg_get_expr(c.relpartbound, c.oid) AS bound \
+           FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = {name}::regclass), \
+         parts AS (SELECT name, quoted, CASE WHEN bound LIKE '%FROM (MINVALUE)%' THEN '-infinity' \
+           ELSE substring(bound FROM 'FROM [(]''([^'']+)''[)]') END::timestamptz AS start, \
+           CASE WHEN bound LIKE '%TO (MAXVALUE)' THEN 'infinity' \
+           ELSE substring(bound FROM 'TO [(]''([^'']+)''[)]') END::timestamptz AS stop \
+           FROM bounds WHERE bound LIKE 'FOR VALUES FROM (%')"
     )
 }
 
@@ -510,10 +521,11 @@ fn parts(table: &TableName) -> String {
 fn missing(table: &TableName, period: Duration) -> String {
     let seconds = period.as_secs().max(1);
     format!(
-        "{} SELECT to_char(start AT TIME ZONE 'UTC', 'YYYYMMDDHH24') AS name, start, start + interval '1 second' * {seconds} AS stop \
+        "{} SELECT to_char(start AT TIME ZONE 'UTC', 'YYYYMMDDHH24') AS name, \
+         start, start + interval '1 second' * {seconds} AS stop \
          FROM (SELECT to_timestamp((floor(extract(epoch FROM now()) / {seconds}) + n) * {seconds}) AS start \
-         FROM generate_series(0, {FUTURE_PERIODS}) n) wanted \
-         WHERE NOT EXISTS (SELECT FROM parts WHERE parts.start < wanted.start + interval '1 second' * {seconds} AND parts.stop > wanted.start) \
+           FROM generate_series(0, {FUTURE_PERIODS}) n) wanted WHERE NOT EXISTS (SELECT FROM parts \
+           WHERE parts.start < wanted.start + interval '1 second' * {seconds} AND parts.stop > wanted.start) \
          ORDER BY start",
         parts(table)
     )

@@ -91,8 +91,8 @@ pub fn has_reusable_ids(options: &RowOptions) -> BoxFuture<'_, Result<bool, Faul
     })
 }
 
-/// Reads id and time of the rows that are not certainly stored and whose ids are no uuids, oldest first. If a database lost transactions
-/// and its ids are numbers, new rows get the ids of lost rows.
+/// Reads id and time of the rows that are not certainly stored and whose ids are no uuids, oldest first. If a database
+/// lost transactions and its ids are numbers, new rows get the ids of lost rows.
 ///
 /// # Errors
 ///
@@ -117,8 +117,8 @@ pub fn repeated_id<'a>(
         let (published, rows) = (filter.unwrap_or("true"), options.rows_not_stored(Some(&options.is_no_uuid())));
         // Every byte of an id counts, whatever its type regards as equal.
         let sql = format!(
-            "SELECT {id}::text COLLATE \"C\" AS id FROM {table} WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) \
-             GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
+            "SELECT {id}::text COLLATE \"C\" AS id FROM {table} \
+             WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
         );
         let mut found = None;
         options.read(&sql, |row| found = Some(text(row, "id").to_owned())).await?;
@@ -126,8 +126,9 @@ pub fn repeated_id<'a>(
     })
 }
 
-/// Returns whether a transaction id that the snapshot shows as ended may have been used after `at`, or can still be used. This happens if
-/// the database went back to a time before the snapshot. Without a column for the time of the insert, it cannot be ruled out.
+/// Returns whether a transaction id that the snapshot shows as ended may have been used after `at`, or can still be
+/// used. This happens if the database went back to a time before the snapshot. Without a column for the time of the
+/// insert, it cannot be ruled out.
 ///
 /// # Errors
 ///
@@ -164,10 +165,11 @@ pub fn wait_for_writers<'a>(
         let name = quote_literal(&table.quoted());
         // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
         let writers = format!(
-            "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who FROM pg_locks \
-             WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
+            "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who \
+             FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
-             AND relation IN (SELECT {name}::regclass::oid UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
+             AND relation IN (SELECT {name}::regclass::oid \
+               UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
         );
         let deadline = Instant::now() + limit;
         let mut left: Option<HashMap<String, String>> = None;
@@ -190,10 +192,11 @@ pub fn wait_for_writers<'a>(
     })
 }
 
-/// Returns whether a table has rows that are stored according to their `xid8` column, but were written later by another transaction.
+/// Returns whether a table has rows that are stored according to their `xid8` column, but were written later by another
+/// transaction.
 ///
-/// If such a row was updated, its event is stored. If it was copied from another cluster, its event may be missing, because the number in the column
-/// has no meaning here. Only a comparison with the ids in the stream shows this.
+/// If such a row was updated, its event is stored. If it was copied from another cluster, its event may be missing,
+/// because the number in the column has no meaning here. Only a comparison with the ids in the stream shows this.
 ///
 /// # Errors
 ///
@@ -238,16 +241,19 @@ impl RowOptions {
     fn is_no_uuid(&self) -> String {
         let id = quote_ident(&self.id);
         format!(
-            "pg_typeof({id}) <> 'uuid'::regtype AND {id}::text COLLATE \"C\" NOT LIKE '________-____-____-____-____________'"
+            "pg_typeof({id}) <> 'uuid'::regtype AND {id}::text COLLATE \"C\" NOT LIKE \
+             '________-____-____-____-____________'"
         )
     }
 
-    /// Returns the time of the insert in microseconds since 1970, as SQL. A time that is infinite, or too late for that, counts as none.
+    /// Returns the time of the insert in microseconds since 1970, as SQL. A time that is infinite, or too late for
+    /// that, counts as none.
     fn created_micros(&self) -> String {
         match self.created_at.as_deref().map(quote_ident) {
             Some(column) => {
                 format!(
-                    "CASE WHEN isfinite({column}) AND {column} < '200000-01-01' THEN (extract(epoch FROM {column}) * 1000000)::bigint END"
+                    "CASE WHEN isfinite({column}) \
+                     AND {column} < '200000-01-01' THEN (extract(epoch FROM {column}) * 1000000)::bigint END"
                 )
             }
             None => "NULL::bigint".to_owned(),

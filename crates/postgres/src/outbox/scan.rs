@@ -1,7 +1,8 @@
 //! Reads all rows of an outbox table, some pages at a time.
 //!
-//! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the clean-up or producers, and
-//! no index is needed. The rows come in no particular order. A row that is updated meanwhile may come twice, or not at all.
+//! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the
+//! clean-up or producers, and no index is needed. The rows come in no particular order. A row that is updated meanwhile
+//! may come twice, or not at all.
 
 use std::time::{Duration, Instant};
 
@@ -20,9 +21,11 @@ use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::setup::publication;
 use crate::sql::quote_ident;
 
-/// The number of pages of a statement changes so that it takes at most about this long, whatever the size of the payloads.
+/// The number of pages of a statement changes so that it takes at most about this long, whatever the size of the
+/// payloads.
 const STATEMENT_TIME: Duration = Duration::from_millis(50);
-/// The most pages of a statement, in each partition. They take the server less than a millisecond, so no producer waits long for its core.
+/// The most pages of a statement, in each partition. They take the server less than a millisecond, so no producer waits
+/// long for its core.
 const MAX_PAGES: u64 = 16;
 /// How long to wait for the next row.
 const SILENCE: Duration = Duration::from_secs(60);
@@ -128,7 +131,8 @@ impl TableScan {
             let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
 
             let size = format!(
-                "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
+                "WITH RECURSIVE tree \
+                 AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) \
                  SELECT max(pg_relation_size(oid)) / current_setting('block_size')::bigint AS pages FROM tree",
                 table.oid()
             );
@@ -220,7 +224,8 @@ impl TableScan {
 /// Reads all columns of a table, which must have the required ones.
 async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> Result<Vec<ColumnLayout>, Fault> {
     let sql = format!(
-        "SELECT attname, atttypid FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+        "SELECT attname, atttypid FROM pg_attribute \
+         WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
         table.oid()
     );
     let column = |row| ColumnLayout {

@@ -179,8 +179,8 @@ pub fn ownership_warning<'a>(
         let owns = !Control::connect(connect).await?.rows("read the owner of schema waljet", &sql).await?.is_empty();
         Ok(owns.then(|| {
             format!(
-                "warning: role {} is the owner of schema waljet, or a member of it: it can change every object there, and \
-                 run code as any role that uses them",
+                "warning: role {} is the owner of schema waljet, or a member of it: it can change every object there, \
+                 and run code as any role that uses them",
                 quote_ident(role)
             )
         }))

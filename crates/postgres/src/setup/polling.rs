@@ -46,7 +46,8 @@ fn own_grants(role: &str) -> String {
 pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let (name, role) = (&options.slot, options.connect.user());
     let sql = format!(
-        "SELECT EXISTS (SELECT owner FROM waljet.checkpoint WHERE slot = {0}) AS started, (SELECT 1 FROM waljet.round LIMIT 0), \
+        "SELECT EXISTS (SELECT owner FROM waljet.checkpoint WHERE slot = {0}) AS started, \
+         (SELECT 1 FROM waljet.round LIMIT 0), \
          has_table_privilege('waljet.checkpoint', 'UPDATE') AND has_table_privilege('waljet.round', 'INSERT') \
          AND has_table_privilege('waljet.round', 'DELETE') AS granted, \
          EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {0} AND database = current_database()) AS has_slot",
@@ -106,8 +107,8 @@ pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault
     })
 }
 
-/// Returns the statement that takes from a new partition the rights to delete that its table does not give. They come from default
-/// privileges, or from owning it.
+/// Returns the statement that takes from a new partition the rights to delete that its table does not give. They come
+/// from default privileges, or from owning it.
 pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -> String {
     let deleters = |name: &TableName| {
         format!(
@@ -117,8 +118,11 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
         )
     };
     let body = format!(
-        "DECLARE who oid; BEGIN FOR who IN {} EXCEPT {} LOOP \
-         EXECUTE format('REVOKE DELETE, TRUNCATE ON %s FROM %s', {}, coalesce(nullif(who, 0)::regrole::text, 'PUBLIC')); END LOOP; END",
+        "DECLARE who oid; \
+         BEGIN FOR who IN {} EXCEPT {} LOOP EXECUTE format('REVOKE DELETE, TRUNCATE ON %s FROM %s', \
+           {}, coalesce(nullif(who, 0)::regrole::text, 'PUBLIC')); \
+         END LOOP; \
+         END",
         deleters(partition),
         deleters(table),
         quote_literal(&partition.quoted())
@@ -126,8 +130,8 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
     format!("DO {}", quote_literal(&body))
 }
 
-/// Lets the connected role give up deleting from a table that it has just created for the relay of another role. Returns `false` for a
-/// superuser, who cannot.
+/// Lets the connected role give up deleting from a table that it has just created for the relay of another role.
+/// Returns `false` for a superuser, who cannot.
 ///
 /// # Errors
 ///
@@ -137,7 +141,8 @@ pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) ->
         let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;
         let (control, context) = (Control::connect(&options.connect).await?, format!("revoke DELETE on {table}"));
         let sql = format!(
-            "SELECT oid::regclass AS part FROM pg_class WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
+            "SELECT oid::regclass AS part FROM pg_class \
+             WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
              AND current_setting('is_superuser') = 'off'",
             table.oid()
         );

@@ -37,7 +37,8 @@ pub(crate) struct Membership {
     pub(crate) filters: Option<String>,
     /// The column list, if there is one.
     pub(crate) columns: Option<Vec<String>>,
-    /// The columns that are not sent: those that the column list omits. Without a column list, these are generated columns.
+    /// The columns that are not sent: those that the column list omits. Without a column list, these are generated
+    /// columns.
     pub(crate) omitted: Vec<String>,
     /// A text that changes if anything above changes. It starts with the table's OID.
     pub(crate) fingerprint: String,
@@ -62,52 +63,50 @@ pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> Stri
     } else {
         ("", "true", "NULL", "NULL::int2[]")
     };
-    // Since PostgreSQL 18, generated columns are sent if the column list names them, or if their values are stored and the publication includes them.
+    // Since PostgreSQL 18, generated columns are sent if the column list names them, or if their values are stored and
+    // the publication includes them.
     let generated = if version >= 180_000 { "(p.pubgencols <> 's' OR f.attgenerated <> 's')" } else { "true" };
     let (publication, schema, name) =
         (quote_literal(publication), quote_literal(&table.schema), quote_literal(&table.name));
     format!(
         "WITH p AS (SELECT * , xmin AS pxmin, xmax AS pxmax FROM pg_publication WHERE pubname = {publication}), \
          t AS (SELECT c.oid, c.relkind, c.relpersistence, c.relnamespace, c.xmax AS cxmax \
-               FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-               WHERE n.nspname = {schema} AND c.relname = {name}), \
-         u AS (SELECT t.oid AS relid, 1::bigint AS level FROM t \
-               UNION SELECT x.relid::oid, x.level FROM t, \
-               pg_partition_ancestors(t.oid::regclass) WITH ORDINALITY AS x(relid, level)), \
+           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+           WHERE n.nspname = {schema} AND c.relname = {name}), \
+         u AS (SELECT t.oid AS relid, 1::bigint AS level FROM t UNION SELECT x.relid::oid, x.level FROM t, \
+           pg_partition_ancestors(t.oid::regclass) WITH ORDINALITY AS x(relid, level)), \
          a AS (SELECT u.relid, u.level, c.relnamespace FROM u JOIN pg_class c ON c.oid = u.relid), \
          m(relid, level, oid, rxmin, rxmax, filter, attrs) AS ( \
-               SELECT a.relid, a.level, pr.oid, pr.xmin, pr.xmax, {filter}, {columns} \
-               FROM p JOIN pg_publication_rel pr ON pr.prpubid = p.oid JOIN a ON a.relid = pr.prrelid {schemas} \
-               UNION ALL SELECT a.relid, a.level, p.oid, p.pxmin, p.pxmax, NULL, NULL::int2[] \
-               FROM p, a WHERE p.puballtables), \
+           SELECT a.relid, a.level, pr.oid, pr.xmin, pr.xmax, {filter}, {columns} \
+           FROM p JOIN pg_publication_rel pr ON pr.prpubid = p.oid JOIN a ON a.relid = pr.prrelid {schemas} \
+           UNION ALL SELECT a.relid, a.level, p.oid, p.pxmin, p.pxmax, NULL, NULL::int2[] \
+           FROM p, a WHERE p.puballtables), \
          top AS (SELECT relid FROM m ORDER BY level DESC LIMIT 1), \
          s AS (SELECT (pg_snapshot_xmin(pg_current_snapshot())::text::numeric % 4294967296)::bigint AS oldest) \
          SELECT p.oid IS NOT NULL AS pub_exists, p.pubinsert, p.pubviaroot, \
          concat_ws(', ', CASE WHEN p.pubupdate THEN 'update' END, CASE WHEN p.pubdelete THEN 'delete' END, \
-                   CASE WHEN p.pubtruncate THEN 'truncate' END) AS also, \
-         t.relkind, t.relpersistence, \
-         CASE WHEN EXISTS (SELECT FROM m) THEN \
-           CASE WHEN p.pubviaroot THEN (SELECT relid::regclass::text FROM top) \
-                WHEN t.relkind = 'p' THEN 'its partitions' ELSE t.oid::regclass::text END END AS published_name, \
+           CASE WHEN p.pubtruncate THEN 'truncate' END) AS also, t.relkind, t.relpersistence, \
+         CASE WHEN EXISTS (SELECT FROM m) THEN CASE WHEN p.pubviaroot THEN (SELECT relid::regclass::text FROM top) \
+         WHEN t.relkind = 'p' THEN 'its partitions' ELSE t.oid::regclass::text END END AS published_name, \
          CASE WHEN p.pubviaroot THEN (SELECT relid FROM top) = t.oid ELSE t.relkind <> 'p' END AS own_name, \
          {no_schema} AND (SELECT count(*) = 1 FROM p JOIN pg_publication_rel pr ON pr.prpubid = p.oid) AS alone, \
          (SELECT CASE WHEN bool_and(filter IS NOT NULL) THEN string_agg(filter, ' AND ') END FROM m \
-          WHERE relid = CASE WHEN p.pubviaroot THEN (SELECT relid FROM top) ELSE t.oid END) AS filters, \
-         (SELECT string_agg(f.attname, E'\\x1f') FROM m JOIN pg_attribute f ON f.attrelid = m.relid AND f.attnum = ANY (m.attrs) \
-          WHERE m.attrs IS NOT NULL) AS columns, \
-         CASE WHEN EXISTS (SELECT FROM m WHERE attrs IS NOT NULL) THEN \
-         (SELECT string_agg(f.attname, E'\\x1f') FROM m JOIN pg_attribute f ON f.attrelid = m.relid AND f.attnum > 0 \
-          AND NOT f.attisdropped AND f.attnum <> ALL (m.attrs) WHERE m.attrs IS NOT NULL) ELSE \
-         (SELECT string_agg(f.attname, E'\\x1f') FROM pg_attribute f WHERE f.attrelid = t.oid AND f.attnum > 0 \
-          AND NOT f.attisdropped AND f.attgenerated <> '' AND {generated}) END AS left_out, \
-         concat_ws(':', t.oid, hashtextextended(concat_ws(';', p.oid, p.pxmin, p.pubinsert, p.pubviaroot, p.puballtables, t.relkind, t.relpersistence, \
-           t.relnamespace, \
-           (SELECT string_agg(concat_ws(':', m.relid, m.oid, m.rxmin), ',' ORDER BY m.level, m.oid) FROM m), \
-           (SELECT string_agg(u.relid::text, ',' ORDER BY u.level) FROM u)), 0)) AS fingerprint, \
-         EXISTS (SELECT FROM s, (SELECT pxmax AS x FROM p UNION ALL SELECT cxmax FROM t UNION ALL SELECT rxmax FROM m) d \
-                 WHERE d.x::text <> '0' \
-                 AND ((d.x::text::bigint - s.oldest + 4294967296) % 4294967296) < 2147483648) AS in_doubt \
-         FROM (SELECT) one LEFT JOIN p ON true LEFT JOIN t ON true"
+           WHERE relid = CASE WHEN p.pubviaroot THEN (SELECT relid FROM top) ELSE t.oid END) AS filters, \
+         (SELECT string_agg(f.attname, E'\\x1f') FROM m JOIN pg_attribute f ON f.attrelid = m.relid \
+           AND f.attnum = ANY (m.attrs) WHERE m.attrs IS NOT NULL) AS columns, \
+         CASE WHEN EXISTS (SELECT FROM m WHERE attrs IS NOT NULL) THEN (SELECT string_agg(f.attname, E'\\x1f') \
+           FROM m JOIN pg_attribute f ON f.attrelid = m.relid AND f.attnum > 0 \
+           AND NOT f.attisdropped AND f.attnum <> ALL (m.attrs) WHERE m.attrs IS NOT NULL) \
+         ELSE (SELECT string_agg(f.attname, E'\\x1f') FROM pg_attribute f WHERE f.attrelid = t.oid AND f.attnum > 0 \
+           AND NOT f.attisdropped AND f.attgenerated <> '' AND {generated}) END AS left_out, \
+         concat_ws(':', t.oid, hashtextextended(concat_ws(';', p.oid, p.pxmin, p.pubinsert, \
+               p.pubviaroot, p.puballtables, t.relkind, t.relpersistence, t.relnamespace, \
+               (SELECT string_agg(concat_ws(':', m.relid, m.oid, m.rxmin), ',' ORDER BY m.level, m.oid) FROM m), \
+               (SELECT string_agg(u.relid::text, ',' ORDER BY u.level) FROM u)), 0)) AS fingerprint, \
+         EXISTS (SELECT FROM s, \
+           (SELECT pxmax AS x FROM p UNION ALL SELECT cxmax FROM t UNION ALL SELECT rxmax FROM m) d \
+           WHERE d.x::text <> '0' AND ((d.x::text::bigint - s.oldest + 4294967296) % 4294967296) < 2147483648) \
+         AS in_doubt FROM (SELECT) one LEFT JOIN p ON true LEFT JOIN t ON true"
     )
 }
 
@@ -337,25 +336,29 @@ impl Membership {
         let hint = match self.columns {
             Some(_) => self.without_limits(publication, table),
             None => format!(
-                "they are generated: map ordinary columns; or, with PostgreSQL 18, ALTER PUBLICATION {quoted} SET (publish_generated_columns = stored);"
+                "they are generated: map ordinary columns; or, with PostgreSQL 18, ALTER PUBLICATION {quoted} SET \
+                 (publish_generated_columns = stored);"
             ),
         };
         Some(Fault::new(COLUMN_UNPUBLISHED, message).hint(hint))
     }
 
-    /// Makes the statements that let the publication send all rows and columns of the table, and leave its other tables as they are.
+    /// Makes the statements that let the publication send all rows and columns of the table, and leave its other tables
+    /// as they are.
     pub(crate) fn without_limits(&self, publication: &str, table: &TableName) -> String {
         let (publication, table) = (quote_ident(publication), table.quoted());
         if self.alone {
             return format!("ALTER PUBLICATION {publication} SET TABLE {table};");
         }
         format!(
-            "BEGIN; ALTER PUBLICATION {publication} DROP TABLE {table}; ALTER PUBLICATION {publication} ADD TABLE {table}; COMMIT;"
+            "BEGIN; ALTER PUBLICATION {publication} DROP TABLE {table}; ALTER PUBLICATION {publication} ADD TABLE \
+             {table}; COMMIT;"
         )
     }
 }
 
-/// Returns the statement that creates a publication for the tables. A publication without tables sends no rows, but it still sends logical messages.
+/// Returns the statement that creates a publication for the tables. A publication without tables sends no rows, but it
+/// still sends logical messages.
 pub(crate) fn create_statement(publication: &str, tables: &[&TableName]) -> String {
     let names: Vec<String> = tables.iter().map(|table| table.quoted()).collect();
     let tables = if names.is_empty() { String::new() } else { format!(" FOR TABLE {}", names.join(", ")) };

@@ -50,7 +50,8 @@ pub struct SlotState {
     pub wal_status: Option<String>,
     /// The size of the WAL that the server keeps for the slot.
     pub retained_bytes: Option<u64>,
-    /// The age, in transactions, of the catalogue that the slot needs. Dead rows of the catalogue cannot be removed if they are younger.
+    /// The age, in transactions, of the catalogue that the slot needs. Dead rows of the catalogue cannot be removed if
+    /// they are younger.
     pub catalog_age: Option<u32>,
     /// How much more WAL can be written before the slot may be lost. Only with `max_slot_wal_keep_size`.
     pub safe_wal_size: Option<i64>,
@@ -87,8 +88,8 @@ impl SlotState {
         match self.failover {
             Some(true) => None,
             Some(false) => Some(format!(
-                "stop the relay and run: psql 'replication=database dbname={}' -c 'ALTER_REPLICATION_SLOT {} (FAILOVER true)'; \
-                 then set sync_replication_slots = on on the standby",
+                "stop the relay and run: psql 'replication=database dbname={}' -c 'ALTER_REPLICATION_SLOT {} (FAILOVER \
+                 true)'; then set sync_replication_slots = on on the standby",
                 self.database.as_deref().unwrap_or_default(),
                 self.name
             )),
@@ -143,7 +144,8 @@ impl SlotState {
         }
         if self.synced == Some(true) {
             let message = format!(
-                "slot {name:?} is a standby's copy of the primary's slot; it can be read only after the standby is promoted"
+                "slot {name:?} is a standby's copy of the primary's slot; it can be read only after the standby is \
+                 promoted"
             );
             return Some(Fault::acting(STANDBY, Action::Retry, message).hint("connect to the primary"));
         }
@@ -163,15 +165,18 @@ impl SlotState {
     pub fn held_up(&self) -> Option<Fault> {
         let standbys = self.waits_for.as_ref()?;
         let what = format!(
-            "the server sends events of slot {:?} only after a standby has received them, but nobody reads the standby's slot {standbys}",
+            "the server sends events of slot {:?} only after a standby has received them, but nobody reads the \
+             standby's slot {standbys}",
             self.name
         );
         Some(Fault::new(SLOT_WAITS, what).hint(
-            "start the standby, or remove it from synchronized_standby_slots: ALTER SYSTEM SET synchronized_standby_slots = ''; SELECT pg_reload_conf();",
+            "start the standby, or remove it from synchronized_standby_slots: ALTER SYSTEM \
+             SET synchronized_standby_slots = ''; SELECT pg_reload_conf();",
         ))
     }
 
-    /// Returns the fault of a slot whose WAL was removed. A standby's copy has no such fault, because the standby creates it again.
+    /// Returns the fault of a slot whose WAL was removed. A standby's copy has no such fault, because the standby
+    /// creates it again.
     #[must_use]
     pub fn invalidated(&self) -> Option<Fault> {
         let reason = match (&self.invalidation_reason, self.wal_status.as_deref()) {
@@ -184,23 +189,25 @@ impl SlotState {
         let at = self.confirmed_flush.map_or_else(|| "an unrecorded position".to_owned(), |lsn| lsn.to_string());
         let message = format!("slot {name:?} was invalidated ({reason}); events committed since {at} are not in it");
         let hint = format!(
-            "SELECT pg_drop_replication_slot({}); then waljet slot create, and publish the missing events from the table",
+            "SELECT pg_drop_replication_slot({}); then waljet slot create, and publish the missing events from the \
+             table",
             quote_literal(name)
         );
         Some(Fault::new(SLOT_INVALIDATED, message).hint(hint))
     }
 }
 
-/// Returns the query for slots. Columns that a version does not have are NULL. After a promotion, copied slots are still marked as `synced`, which
-/// has no meaning on a primary.
+/// Returns the query for slots. Columns that a version does not have are NULL. After a promotion, copied slots are
+/// still marked as `synced`, which has no meaning on a primary.
 pub(crate) fn select(condition: &str) -> String {
     format!(
         "SELECT s.slot_name, s.plugin, s.database, s.temporary, s.two_phase, s.active_pid, s.confirmed_flush_lsn, \
          s.restart_lsn, s.wal_status, s.safe_wal_size, age(s.catalog_xmin) AS catalog_age, \
          pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, \
-         s.restart_lsn)::bigint AS retained_bytes, \
+           s.restart_lsn)::bigint AS retained_bytes, \
          to_jsonb(s)->>'invalidation_reason' AS invalidation_reason, to_jsonb(s)->>'failover' AS failover, \
-         CASE WHEN pg_is_in_recovery() THEN to_jsonb(s)->>'synced' ELSE replace(to_jsonb(s)->>'synced', 'true', 'false') END AS synced, \
+         CASE WHEN pg_is_in_recovery() THEN to_jsonb(s)->>'synced' \
+         ELSE replace(to_jsonb(s)->>'synced', 'true', 'false') END AS synced, \
          to_jsonb(s)->>'inactive_since' AS inactive_since, \
          CASE WHEN to_jsonb(s)->>'failover' = 'true' AND NOT pg_is_in_recovery() THEN ( \
            SELECT string_agg(w.name, ', ') \
@@ -283,7 +290,8 @@ pub(crate) async fn read(control: &Control, name: &str) -> Result<Option<SlotSta
 ///
 /// # Errors
 ///
-/// The slot already exists, or an older transaction did not end. The fault names this transaction, and no slot is created.
+/// The slot already exists, or an older transaction did not end. The fault names this transaction, and no slot is
+/// created.
 pub fn create<'a>(
     options: &'a ConnectOptions,
     name: &'a str,
@@ -361,7 +369,8 @@ pub(crate) async fn create_with(
     read(control, name).await?.ok_or_else(|| missing(name))
 }
 
-/// Returns the fault for a slot that could not be created. After a time-out, it names the transaction that must end first.
+/// Returns the fault for a slot that could not be created. After a time-out, it names the transaction that must end
+/// first.
 pub(crate) async fn blocked(control: &Control, context: &str, limit: Duration, fault: Fault) -> Fault {
     const TOO_LATE: [&str; 2] = ["55P03", "57014"];
     if fault.code != SILENT && !TOO_LATE.iter().any(|state| ServerError::is_behind(&fault, state)) {
@@ -518,8 +527,10 @@ pub(crate) async fn active(control: &Control, name: &str, pid: i32, action: Acti
 
 /// Returns the fault for a slot that does not exist.
 pub(crate) fn missing(name: &str) -> Fault {
-    Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist"))
-        .hint("if the relay has run before, waljet run --catch-up publishes the missing events from the table; if the slot never existed, waljet init creates it")
+    Fault::new(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(
+        "if the relay has run before, waljet run --catch-up publishes the missing events from the table; if the \
+               slot never existed, waljet init creates it",
+    )
 }
 
 /// Waits until nobody reads the slot, at most until `deadline`.

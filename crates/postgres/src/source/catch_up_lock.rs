@@ -16,7 +16,8 @@ use crate::setup::slot::catch_up_key;
 use crate::source::polling::check_not_polled;
 use crate::source::replication::watch::LOOK_AGAIN;
 
-/// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session, so it ends with the process.
+/// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session, so it ends
+/// with the process.
 #[derive(Debug)]
 pub struct CatchUpLock {
     control: Control,
@@ -29,7 +30,8 @@ impl CatchUpLock {
     ///
     /// # Errors
     ///
-    /// [`SLOT_ACTIVE`]: another relay has the lock. Or the publication does not send the table's rows, or the connection has a fault.
+    /// [`SLOT_ACTIVE`]: another relay has the lock. Or the publication does not send the table's rows, or the
+    /// connection has a fault.
     ///
     /// # Cancel safety
     ///

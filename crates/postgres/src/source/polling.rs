@@ -1,6 +1,7 @@
 //! The database of a polling relay: the statements for the rules in [`waljet_pipeline::poll`].
 //!
-//! Each request is one transaction and leaves nothing in the session, so all of it works through a pooler in transaction mode.
+//! Each request is one transaction and leaves nothing in the session, so all of it works through a pooler in
+//! transaction mode.
 
 mod coverage;
 mod database;

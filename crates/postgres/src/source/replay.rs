@@ -5,8 +5,8 @@
 //!      └ is not affected                                               └ is dropped with its connection
 //! ```
 //!
-//! The copy starts at the slot's position, so earlier events cannot be replayed. With `replay.window`, the slot's position is older. See
-//! `docs/decisions/0008`.
+//! The copy starts at the slot's position, so earlier events cannot be replayed. With `replay.window`, the slot's
+//! position is older. See `docs/decisions/0008`.
 
 use std::sync::Arc;
 
@@ -47,8 +47,8 @@ pub struct ReplaySource {
 }
 
 impl ReplaySource {
-    /// Makes an unconnected source of the transactions from `from`, or from the slot's position. It is done when `to` is reported. `options` are
-    /// those of the relay.
+    /// Makes an unconnected source of the transactions from `from`, or from the slot's position. It is done when `to`
+    /// is reported. `options` are those of the relay.
     #[must_use]
     pub fn new(options: SourceOptions, from: Option<Lsn>, to: Lsn) -> Self {
         let done = watch::Sender::new(false);
@@ -67,8 +67,8 @@ impl ReplaySource {
         self.done.subscribe()
     }
 
-    /// Returns the slot that keeps the WAL for this source, while it is connected. Another replay can start from it, even if the relay's slot has
-    /// moved.
+    /// Returns the slot that keeps the WAL for this source, while it is connected. Another replay can start from it,
+    /// even if the relay's slot has moved.
     #[must_use]
     pub fn slot(&self) -> Option<&str> {
         self.copy.as_deref()
@@ -194,7 +194,10 @@ async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Ls
         if fault.code != SLOTS_EXHAUSTED {
             return fault;
         }
-        fault.hint("a replay needs two more slots and two more WAL senders than the relay: ALTER SYSTEM SET max_replication_slots = 20; then restart the server")
+        fault.hint(
+            "a replay needs two more slots and two more WAL senders than the relay: ALTER SYSTEM SET \
+                    max_replication_slots = 20; then restart the server",
+        )
     })?;
     let lsn = rows.first().and_then(|row| row.get(1)).and_then(|lsn| lsn.as_deref()?.parse().ok());
     lsn.ok_or_else(|| error::protocol("its answer to the copy of a slot is not valid"))
@@ -204,7 +207,7 @@ fn too_early(slot: &str, from: Lsn, start: Lsn) -> Fault {
     let what =
         format!("{from} is before {start}, the position of slot {slot:?}: the slot no longer has the earlier WAL");
     Fault::new(REPLAY_WINDOW, what).hint(
-        "replay by time instead, which reads the table: waljet replay --since TIME; waljet seek --lsn shows the time of a position; \
-         set replay.window to keep WAL for longer",
+        "replay by time instead, which reads the table: waljet replay --since TIME; waljet seek --lsn shows the time \
+         of a position; set replay.window to keep WAL for longer",
     )
 }

@@ -5,8 +5,9 @@
 //!       └─► SET TRANSACTION SNAPSHOT ─► SELECT … ORDER BY sequence ─► one transaction, just before the slot's start
 //! ```
 //!
-//! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the commits is not known any more.
-//! But for one ordering key, the sequence has the same order if its transactions wait for each other. See `docs/decisions/0009`.
+//! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the
+//! commits is not known any more. But for one ordering key, the sequence has the same order if its transactions wait
+//! for each other. See `docs/decisions/0009`.
 
 mod rewrite;
 mod times;
@@ -63,7 +64,8 @@ pub struct TableRows {
     pub table: TableName,
     /// The column whose value increases with each insert.
     pub sequence: String,
-    /// The column with the transaction, and the transactions that are already stored. If it is `None`, all rows are read.
+    /// The column with the transaction, and the transactions that are already stored. If it is `None`, all rows are
+    /// read.
     pub stored: Option<(String, Visible)>,
     /// The publication's row filter, if it has one.
     pub filter: Option<String>,
@@ -135,7 +137,8 @@ impl ReplayRows {
             all.push(if of_table.is_empty() {
                 "false".to_owned()
             } else {
-                // The ids may belong to another table and have another type. They can be compared as texts, but without an index.
+                // The ids may belong to another table and have another type. They can be compared as texts, but without
+                // an index.
                 let text = if self.tables.len() > 1 { "::text" } else { "" };
                 format!("{}{text} IN ({})", value_sql(id), of_table.join(", "))
             });
@@ -238,7 +241,8 @@ impl TableSource {
     ///
     /// # Errors
     ///
-    /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end in time.
+    /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end
+    /// in time.
     pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, CatchUp), Fault>> {
         Box::pin(async move {
             if let SlotLifetime::Kept(name, _) = &options.slot {
@@ -293,7 +297,8 @@ impl TableSource {
         })
     }
 
-    /// Starts to read rows for a replay, and returns their number. The source returns the rows that are committed now, as one transaction.
+    /// Starts to read rows for a replay, and returns their number. The source returns the rows that are committed now,
+    /// as one transaction.
     ///
     /// # Errors
     ///
@@ -481,8 +486,9 @@ impl Part {
             if !columns.iter().any(|found| found.name == *column) {
                 let what = format!("table {table} has no column {column:?}, which this command needs");
                 return Err(Fault::new(error::COLUMN_MISSING, what).hint(
-                    "set outbox.columns.sequence to a column that increases with each insert, outbox.columns.xid to a column of type xid8 \
-                     with the transaction, and outbox.columns.created_at to a column with the time; use \"\" if there is none",
+                    "set outbox.columns.sequence to a column that increases with each insert, outbox.columns.xid to a \
+                     column of type xid8 with the transaction, and outbox.columns.created_at to a column with the \
+                     time; use \"\" if there is none",
                 ));
             }
         }
@@ -572,7 +578,8 @@ async fn start_reading(
     Ok((visible, count(control, parts, role, CATCH_UP).await?))
 }
 
-/// Counts the rows in the open transaction, so that progress can be shown. Fails with `code` if its snapshot hides a table's rows.
+/// Counts the rows in the open transaction, so that progress can be shown. Fails with `code` if its snapshot hides a
+/// table's rows.
 async fn count(control: &Control, parts: &VecDeque<Part>, role: &str, code: Code) -> Result<u64, Fault> {
     let mut rows = 0;
     for part in parts {

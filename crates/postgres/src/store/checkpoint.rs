@@ -21,13 +21,14 @@ use crate::sql::{quote_ident, quote_literal};
 /// The table, which `migrations/0003` creates.
 pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
 
-/// The condition that the table has the column `stream_event`. A table of format 1 lacks it. A cast to regclass would need a privilege
-/// on the schema.
+/// The condition that the table has the column `stream_event`. A table of format 1 lacks it. A cast to regclass would
+/// need a privilege on the schema.
 pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
-                                    JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
-                                    AND attname = 'stream_event' AND NOT attisdropped)";
+      JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
+      AND attname = 'stream_event' AND NOT attisdropped)";
 
-/// The WAL that storing a checkpoint writes. Measured were 280 bytes. The limit is higher, but too low to hide an event with its commit.
+/// The WAL that storing a checkpoint writes. Measured were 280 bytes. The limit is higher, but too low to hide an event
+/// with its commit.
 const OWN_WAL: u64 = 384;
 
 /// Stores checkpoints in the source database.
@@ -38,7 +39,8 @@ pub struct CheckpointTable {
     control: SharedControl,
     /// Whether the table has the column `stream_event`. A table of format 1 lacks it until `waljet init` runs again.
     has_event: Arc<AtomicBool>,
-    /// The row that this process read or wrote last. If it is missing later, the database was reset to an earlier state.
+    /// The row that this process read or wrote last. If it is missing later, the database was reset to an earlier
+    /// state.
     seen: Arc<Mutex<Option<KnownRow>>>,
 }
 
@@ -51,20 +53,22 @@ struct KnownRow {
 }
 
 impl KnownRow {
-    /// Returns the condition that a row is this one or a later one. On another timeline the condition is always true, because the history is checked
-    /// elsewhere.
+    /// Returns the condition that a row is this one or a later one. On another timeline the condition is always true,
+    /// because the history is checked elsewhere.
     fn is_current_or_later(self) -> String {
         let Self { confirmed: Confirmed { history: History { timeline, .. }, lsn }, at } = self;
         let at = at.unix_micros();
         format!(
-            "((extract(epoch FROM old.updated_at) * 1000000)::bigint >= {at} OR (old.timeline, old.confirmed_lsn) >= ({timeline}, '{lsn}') \
-             OR left(pg_walfile_name(pg_current_wal_lsn()), 8) <> '{timeline:08X}')"
+            "((extract(epoch FROM old.updated_at) * 1000000)::bigint >= {at} \
+               OR (old.timeline, old.confirmed_lsn) >= ({timeline}, '{lsn}') \
+               OR left(pg_walfile_name(pg_current_wal_lsn()), 8) <> '{timeline:08X}')"
         )
     }
 }
 
 impl CheckpointTable {
-    /// Makes a store for the checkpoint of a slot. `control` is the connection of the source, so that a relay has only one.
+    /// Makes a store for the checkpoint of a slot. `control` is the connection of the source, so that a relay has only
+    /// one.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: impl Into<String>, control: SharedControl) -> Self {
         Self { connect, slot: slot.into(), control, has_event: Arc::default(), seen: Arc::default() }
@@ -78,8 +82,9 @@ impl CheckpointTable {
         let is_current = self.seen().map_or_else(|| "true".to_owned(), KnownRow::is_current_or_later);
         let sql = format!(
             "SELECT {HAS_EVENT} AS has_event; \
-             SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, to_jsonb(old) ->> 'stream_event' AS stream_event, \
-             snapshot, snapshot_after, publication, gap, (extract(epoch FROM updated_at) * 1000000)::bigint AS at, {is_current} AS kept \
+             SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, \
+             to_jsonb(old) ->> 'stream_event' AS stream_event, snapshot, snapshot_after, publication, \
+             gap, (extract(epoch FROM updated_at) * 1000000)::bigint AS at, {is_current} AS kept \
              FROM {CHECKPOINT_TABLE} old WHERE slot = {}",
             quote_literal(&self.slot)
         );
@@ -131,8 +136,8 @@ impl CheckpointTable {
         let control = Control::connect(&self.connect).await?;
         let found = self.read(&control).await?;
         let sql = format!(
-            "SELECT has_table_privilege('{CHECKPOINT_TABLE}', 'INSERT') AND has_table_privilege('{CHECKPOINT_TABLE}', 'UPDATE') \
-             AS granted"
+            "SELECT has_table_privilege('{CHECKPOINT_TABLE}', 'INSERT') \
+             AND has_table_privilege('{CHECKPOINT_TABLE}', 'UPDATE') AS granted"
         );
         let row = control.row("check the privileges for the checkpoint table", &sql).await?;
         if flag(&row, "granted") { Ok(found) } else { Err(self.not_granted()) }
@@ -192,11 +197,15 @@ impl CheckpointTable {
         }
         format!(
             "INSERT INTO {CHECKPOINT_TABLE} AS old (slot, system_id, timeline, confirmed_lsn, stream, stream_created, \
-             stream_sequence, snapshot, snapshot_after, publication, gap, updated_at{column}) VALUES ({slot}, {system_id}, {timeline}, '{lsn}', {name}, \
-             {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(){event}) ON CONFLICT (slot) DO UPDATE SET system_id = EXCLUDED.system_id, timeline = EXCLUDED.timeline, \
-             confirmed_lsn = EXCLUDED.confirmed_lsn, stream = EXCLUDED.stream, stream_created = EXCLUDED.stream_created, \
+               stream_sequence, snapshot, snapshot_after, publication, gap, updated_at{column}) \
+             VALUES ({slot}, {system_id}, {timeline}, '{lsn}', {name}, \
+               {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(){event}) \
+             ON CONFLICT (slot) DO UPDATE SET system_id = EXCLUDED.system_id, timeline = EXCLUDED.timeline, \
+             confirmed_lsn = EXCLUDED.confirmed_lsn, stream = EXCLUDED.stream, \
+             stream_created = EXCLUDED.stream_created, \
              stream_sequence = EXCLUDED.stream_sequence, snapshot = EXCLUDED.snapshot, \
-             snapshot_after = EXCLUDED.snapshot_after, publication = EXCLUDED.publication, gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at{set}{only} \
+             snapshot_after = EXCLUDED.snapshot_after, publication = EXCLUDED.publication, \
+             gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at{set}{only} \
              RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at",
             slot = quote_literal(&self.slot),
             name = literal(stream.map(|stream| stream.stream.as_str())),
@@ -319,7 +328,10 @@ mod tests {
             "{sql}"
         );
         assert!(
-            sql.ends_with("EXCLUDED.confirmed_lsn) AND (old.gap IS NULL OR EXCLUDED.gap IS NOT NULL) RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at"),
+            sql.ends_with(
+                "EXCLUDED.confirmed_lsn) AND (old.gap IS NULL OR EXCLUDED.gap IS NOT NULL) \
+                           RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at"
+            ),
             "{sql}"
         );
         let sql = table().statement(&Checkpoint { stream: None, ..example() }, Replace::Anything);

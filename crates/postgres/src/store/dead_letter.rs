@@ -1,4 +1,5 @@
-//! Stores dead letters as rows of `waljet.dead_letter`. They have their own connection, because writing a large payload takes long.
+//! Stores dead letters as rows of `waljet.dead_letter`. They have their own connection, because writing a large payload
+//! takes long.
 
 mod operator;
 mod row;
@@ -142,7 +143,8 @@ impl DeadLetterTable {
         }
     }
 
-    /// This is not [`DEAD_LETTERS_MISSING`]: there may be open dead letters, and later events of their ordering keys must not be published.
+    /// This is not [`DEAD_LETTERS_MISSING`]: there may be open dead letters, and later events of their ordering keys
+    /// must not be published.
     fn not_granted(&self) -> Fault {
         let role = self.connect.user();
         let what = format!("the role {role:?} may not read and write {DEAD_LETTER_TABLE}");
@@ -156,8 +158,8 @@ impl DeadLetterTable {
         if control.standby {
             return Err(read_only());
         }
-        // The dead letter may be the only copy of its event. So its commit must be as durable as all others, and must not be cancelled by a time
-        // limit. If a relay hangs in a transaction, it must not block the next relay.
+        // The dead letter may be the only copy of its event. So its commit must be as durable as all others, and must
+        // not be cancelled by a time limit. If a relay hangs in a transaction, it must not block the next relay.
         control
             .set(&[
                 ("synchronous_commit", "on"),
@@ -215,13 +217,14 @@ impl DeadLetterTable {
         self.connection.close().await;
     }
 
-    /// If the role may not use the table but the table is empty, returns the fault for a missing table. Then no events can wait for a dead letter.
+    /// If the role may not use the table but the table is empty, returns the fault for a missing table. Then no events
+    /// can wait for a dead letter.
     async fn explain_unused(&self, fault: Fault) -> Fault {
         if fault.code != DEAD_LETTERS_UNAVAILABLE {
             return fault;
         }
-        let sql = "SELECT pg_relation_size(c.oid) = 0 AS empty FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-                   WHERE nspname = 'waljet' AND relname = 'dead_letter'";
+        let sql = "SELECT pg_relation_size(c.oid) = 0 AS empty FROM pg_class c \
+                   JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'dead_letter'";
         let empty = async {
             let control = Control::connect(&self.connect).await?;
             control.row("read the dead letters", sql).await
@@ -232,8 +235,8 @@ impl DeadLetterTable {
         }
     }
 
-    /// Waits until the standbys in `synchronized_standby_slots` have received everything that was written so far. Their copy of the slot may already
-    /// be after the event.
+    /// Waits until the standbys in `synchronized_standby_slots` have received everything that was written so far. Their
+    /// copy of the slot may already be after the event.
     async fn wait_for_standbys(&self) -> Result<(), Fault> {
         let session = self.session().await?;
         let late = || {
@@ -251,7 +254,8 @@ impl DeadLetterTable {
     async fn poll_standbys(&self, control: &Control) -> Result<(), Fault> {
         let name = quote_literal(&self.slot);
         let sql = format!(
-            "SELECT pg_current_wal_insert_lsn() AS end, EXISTS (SELECT FROM pg_replication_slots WHERE failover AND slot_name = {name}) \
+            "SELECT pg_current_wal_insert_lsn() AS end, \
+             EXISTS (SELECT FROM pg_replication_slots WHERE failover AND slot_name = {name}) \
              AND current_setting('synchronized_standby_slots') <> '' AS waits"
         );
         let row = control.row("check the standbys", &sql).await?;
@@ -259,8 +263,9 @@ impl DeadLetterTable {
             return Ok(());
         }
         let sql = format!(
-            "SELECT NOT EXISTS (SELECT FROM pg_replication_slots WHERE coalesce(restart_lsn, '0/0') < '{}' AND slot_name = ANY \
-             (string_to_array(replace(current_setting('synchronized_standby_slots'), ' ', ''), ','))) AS reached",
+            "SELECT NOT EXISTS (SELECT FROM pg_replication_slots WHERE coalesce(restart_lsn, '0/0') < '{}' \
+               AND slot_name = ANY (string_to_array(replace(current_setting('synchronized_standby_slots'), ' ', ''), \
+                   ','))) AS reached",
             crate::connect::control::text(&row, "end")
         );
         while !flag(&control.row("check the standbys", &sql).await?, "reached") {
@@ -308,7 +313,8 @@ impl DeadLetters for DeadLetterTable {
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
         let mut session = self.session().await?;
         let sql = format!(
-            "SELECT {} FROM waljet.dead_letter WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
+            "SELECT {} FROM waljet.dead_letter \
+             WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
             row::open(session.encoding)
         );
         let result = step(async {
@@ -365,7 +371,8 @@ async fn load(
     let encoding = session.encoding;
     // This waits while another relay stores dead letters. It is one request, so that a frozen relay holds no lock.
     let sql = format!(
-        "INSERT INTO waljet.dead_letter_relay (slot, token) VALUES ({}, {}) ON CONFLICT (slot) DO UPDATE SET token = EXCLUDED.token",
+        "INSERT INTO waljet.dead_letter_relay (slot, token) VALUES ({}, {}) \
+         ON CONFLICT (slot) DO UPDATE SET token = EXCLUDED.token",
         quote_literal(slot),
         quote_literal(token)
     );
@@ -501,7 +508,8 @@ async fn put_payload(
 /// Reads the current payloads of dead letters. Payloads that are NULL or were deleted are omitted.
 async fn payloads(transaction: &Transaction<'_>, numbers: &[i64]) -> Result<HashMap<i64, Bytes>, Failed> {
     // An empty payload has no parts.
-    let sql = "SELECT letter.number, payload_bytes, data FROM waljet.dead_letter AS letter LEFT JOIN waljet.dead_letter_payload AS part \
+    let sql = "SELECT letter.number, payload_bytes, data FROM waljet.dead_letter AS letter \
+               LEFT JOIN waljet.dead_letter_payload AS part \
                ON part.number = letter.number AND version = payload_version \
                WHERE letter.number = ANY ($1) AND payload_bytes IS NOT NULL ORDER BY letter.number, part.part";
     let rows = step(transaction.query_raw(sql, [numbers])).await?;

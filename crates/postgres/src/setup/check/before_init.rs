@@ -41,8 +41,9 @@ pub struct ExistingRows {
     pub count: Result<u64, Fault>,
 }
 
-/// Checks whether [`init`](crate::init) and the grants can succeed, and changes nothing. If the slot does not exist yet, returns the tables
-/// that have rows or may have some. `flags` are those with which a superuser should repeat the command, quoted for a shell.
+/// Checks whether [`init`](crate::init) and the grants can succeed, and changes nothing. If the slot does not exist
+/// yet, returns the tables that have rows or may have some. `flags` are those with which a superuser should repeat the
+/// command, quoted for a shell.
 ///
 /// # Errors
 ///

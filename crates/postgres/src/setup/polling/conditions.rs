@@ -120,7 +120,8 @@ impl<'a> Conditions<'a> {
     /// Warns if rows can move between partitions. Nobody changes a time.
     fn moves(&self) -> Option<Check> {
         let what = format!(
-            "partitioned by {}: a row that an UPDATE moves to another partition comes as a new one, and its event is published once more",
+            "partitioned by {}: a row that an UPDATE moves to another partition comes as a new one, and its event is \
+             published once more",
             optional(&self.row, "partition_key")?
         );
         Some(Check::warning(format!("table {}", self.table.name), what, "never update these columns"))
@@ -148,9 +149,11 @@ impl<'a> Conditions<'a> {
     fn xid_column(&self) -> Option<Fault> {
         let PolledTable { name, xid, .. } = self.table;
         (!flag(&self.row, "has_xid")).then(|| {
-            let what = format!("table {name} has no column {xid:?} of type xid8 for the transaction that inserted a row");
+            let what =
+                format!("table {name} has no column {xid:?} of type xid8 for the transaction that inserted a row");
             Fault::new(POLL_XID, what).hint(format!(
-                "ALTER TABLE {} ADD COLUMN {} xid8 NOT NULL DEFAULT pg_current_xact_id(); or correct outbox.columns.xid",
+                "ALTER TABLE {} ADD COLUMN {} xid8 NOT NULL DEFAULT pg_current_xact_id(); or correct \
+                 outbox.columns.xid",
                 name.quoted(),
                 quote_ident(xid)
             ))
@@ -159,7 +162,8 @@ impl<'a> Conditions<'a> {
 
     fn trigger(&self) -> Option<Fault> {
         let what = format!(
-            "trigger {TRIGGER} of table {} is missing or not always enabled: a row that brings its own value for column {:?} is never published",
+            "trigger {TRIGGER} of table {} is missing or not always enabled: a row that brings its own value for \
+             column {:?} is never published",
             self.without_trigger()?,
             self.table.xid
         );
@@ -170,10 +174,12 @@ impl<'a> Conditions<'a> {
         let PolledTable { name, sequence, .. } = self.table;
         (!flag(&self.row, "ascends")).then(|| {
             let what = format!(
-                "table {name} has no integer column {sequence:?} that is NOT NULL and gets its values from an ascending sequence without CYCLE"
+                "table {name} has no integer column {sequence:?} that is NOT NULL and gets its values from an \
+                 ascending sequence without CYCLE"
             );
             Fault::new(POLL_SEQUENCE, what).hint(format!(
-                "set outbox.columns.sequence to such a column; to add one: ALTER TABLE {} ADD COLUMN seq bigint GENERATED ALWAYS AS IDENTITY;",
+                "set outbox.columns.sequence to such a column; to add one: ALTER TABLE {} ADD COLUMN seq bigint \
+                 GENERATED ALWAYS AS IDENTITY;",
                 name.quoted()
             ))
         })
@@ -182,7 +188,8 @@ impl<'a> Conditions<'a> {
     fn cache(&self) -> Option<Fault> {
         let (sequence, cache) = (text(&self.row, "sequence"), text(&self.row, "cache"));
         let what = format!(
-            "sequence {sequence}: expected CACHE 1, found CACHE {cache}, with which a later event can get a lower number"
+            "sequence {sequence}: expected CACHE 1, found CACHE {cache}, with which a later event can get a lower \
+             number"
         );
         Some(Fault::new(POLL_SEQUENCE, what).hint(self.uncache()?))
     }
@@ -202,31 +209,36 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
     let (xid, sequence) = (quote_literal(&table.xid), quote_literal(&table.sequence));
     let role = role.map_or_else(|| "current_user".to_owned(), |role| format!("{}::name", quote_literal(role)));
     format!(
-        "WITH RECURSIVE tree AS (SELECT {oid} AS oid, 0 AS level UNION SELECT inhrelid, level + 1 FROM pg_inherits JOIN tree ON inhparent = oid), \
+        "WITH RECURSIVE tree AS (SELECT {oid} AS oid, 0 AS level \
+           UNION SELECT inhrelid, level + 1 FROM pg_inherits JOIN tree ON inhparent = oid), \
          part AS (SELECT oid, level, relkind, relpersistence, coalesce(relacl, acldefault('r', relowner)) AS acl, \
            format('%s.%I', relnamespace::regnamespace, relname) AS name FROM tree JOIN pg_class USING (oid)), \
          deleter AS ({deleters}) \
-         SELECT {role} AS role, pg_has_role(c.relowner, 'USAGE') AS owns, \
-           has_table_privilege({role}, c.oid, 'SELECT') AND has_schema_privilege({role}, c.relnamespace, 'USAGE') AS readable, \
-           row_security_active(c.oid) AND current_setting('row_security') = 'off' AS hidden, \
-           (SELECT min(name) FROM part WHERE level > 0 AND (relkind = 'f' OR relpersistence <> 'p')) AS unlogged, \
-           (SELECT pg_get_partkeydef(partrelid) FROM part JOIN pg_partitioned_table ON partrelid = part.oid \
-             WHERE (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) FROM pg_attribute \
-               WHERE attrelid = partrelid AND attnum = ANY (partattrs::int2[])) IS NOT TRUE ORDER BY level LIMIT 1) AS partition_key, \
-           x.atttypid = 'xid8'::regtype AS has_xid, \
-           EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indkey[0] = x.attnum AND indisvalid AND indpred IS NULL \
-             AND pg_index_column_has_property(indexrelid, 1, 'orderable')) AS indexed, \
-           (SELECT name FROM part WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = part.oid AND tgname = '{TRIGGER}' \
-             AND tgenabled = 'A' AND tgargs = convert_to({xid}, getdatabaseencoding()) || decode('00', 'hex')) ORDER BY level LIMIT 1) AS unguarded, \
-           s.attnotnull AND s.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) AND seqincrement > 0 AND NOT seqcycle AS ascends, \
-           (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = seqrelid) AS sequence, seqcache AS cache, \
-           (SELECT string_agg(DISTINCT who, ', ') FROM deleter) AS deleters, (SELECT string_agg(fix, ' ') FROM deleter) AS revoke \
+         SELECT {role} AS role, pg_has_role(c.relowner, 'USAGE') AS owns, has_table_privilege({role}, c.oid, 'SELECT') \
+         AND has_schema_privilege({role}, c.relnamespace, 'USAGE') AS readable, \
+         row_security_active(c.oid) AND current_setting('row_security') = 'off' AS hidden, \
+         (SELECT min(name) FROM part WHERE level > 0 AND (relkind = 'f' OR relpersistence <> 'p')) AS unlogged, \
+         (SELECT pg_get_partkeydef(partrelid) FROM part JOIN pg_partitioned_table ON partrelid = part.oid \
+           WHERE (SELECT bool_and(atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)) \
+             FROM pg_attribute WHERE attrelid = partrelid AND attnum = ANY (partattrs::int2[])) IS NOT TRUE \
+           ORDER BY level LIMIT 1) AS partition_key, x.atttypid = 'xid8'::regtype AS has_xid, \
+         EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indkey[0] = x.attnum AND indisvalid \
+           AND indpred IS NULL AND pg_index_column_has_property(indexrelid, 1, 'orderable')) AS indexed, \
+         (SELECT name FROM part \
+           WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = part.oid AND tgname = '{TRIGGER}' \
+             AND tgenabled = 'A' AND tgargs = convert_to({xid}, getdatabaseencoding()) || decode('00', 'hex')) \
+           ORDER BY level LIMIT 1) AS unguarded, \
+         s.attnotnull AND s.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) \
+         AND seqincrement > 0 AND NOT seqcycle AS ascends, \
+         (SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = seqrelid) AS sequence, \
+         seqcache AS cache, (SELECT string_agg(DISTINCT who, ', ') FROM deleter) AS deleters, \
+         (SELECT string_agg(fix, ' ') FROM deleter) AS revoke \
          FROM pg_class c LEFT JOIN pg_attribute x ON x.attrelid = c.oid AND x.attname = {xid} \
          LEFT JOIN pg_attribute s ON s.attrelid = c.oid AND s.attname = {sequence} \
-         LEFT JOIN pg_sequence ON seqrelid = ANY (ARRAY( \
-           SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid AND refobjsubid = s.attnum AND deptype = 'i' \
-           UNION ALL SELECT refobjid FROM pg_attrdef d JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = d.oid \
-           WHERE adrelid = c.oid AND adnum = s.attnum)) \
+         LEFT JOIN pg_sequence ON seqrelid = ANY (ARRAY( SELECT objid FROM pg_depend \
+             WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid AND refobjsubid = s.attnum AND deptype = 'i' \
+             UNION ALL SELECT refobjid FROM pg_attrdef d JOIN pg_depend ON classid = 'pg_attrdef'::regclass \
+             AND objid = d.oid WHERE adrelid = c.oid AND adnum = s.attnum)) \
          WHERE c.oid = (SELECT oid FROM tree WHERE level = 0) AND c.relkind IN ('r', 'p')",
         oid = table.name.oid(),
         deleters = deleters(&role),
@@ -235,20 +247,22 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
 
 /// Returns the query for the other roles that may delete, each with the statement that prevents it.
 ///
-/// Nothing can be revoked from superusers, nor from the administrators of managed services, who have `pg_write_all_data` through a group.
-/// A group whose only member is the relay's role counts as that role. If the owner of `waljet.round` runs the check, so do the roles that
-/// it has allowed to record rounds.
+/// Nothing can be revoked from superusers, nor from the administrators of managed services, who have
+/// `pg_write_all_data` through a group. A group whose only member is the relay's role counts as that role. If the owner
+/// of `waljet.round` runs the check, so do the roles that it has allowed to record rounds.
 fn deleters(role: &str) -> String {
     let rounds = TableName::new("waljet", "round").oid();
     format!(
         "WITH other AS (SELECT oid, rolcanlogin FROM pg_roles r WHERE NOT rolsuper AND rolname <> {role} \
-           AND NOT (SELECT coalesce(bool_and(pg_get_userbyid(member) = {role}), false) AND NOT rolcanlogin FROM pg_auth_members WHERE roleid = r.oid) \
-           AND NOT EXISTS (SELECT FROM pg_class, aclexplode(relacl) WHERE pg_class.oid = {rounds} AND privilege_type = 'INSERT' \
+           AND NOT (SELECT coalesce(bool_and(pg_get_userbyid(member) = {role}), false) AND NOT rolcanlogin \
+             FROM pg_auth_members WHERE roleid = r.oid) AND NOT EXISTS (SELECT FROM pg_class, aclexplode(relacl) \
+             WHERE pg_class.oid = {rounds} AND privilege_type = 'INSERT' \
              AND grantee = r.oid AND grantee <> relowner AND pg_has_role({role}, relowner, 'USAGE'))) \
          SELECT who, format('REVOKE DELETE, TRUNCATE ON %s FROM %s;', string_agg(DISTINCT name, ', '), who) AS fix \
          FROM part, aclexplode(acl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') who \
-         WHERE privilege_type IN ('DELETE', 'TRUNCATE') AND (grantee = 0 OR grantee IN (SELECT oid FROM other)) GROUP BY who \
-         UNION ALL SELECT member::regrole::text, format('REVOKE pg_write_all_data FROM %s;', member::regrole) FROM pg_auth_members \
+         WHERE privilege_type IN ('DELETE', 'TRUNCATE') AND (grantee = 0 OR grantee IN (SELECT oid FROM other)) \
+         GROUP BY who UNION ALL SELECT member::regrole::text, \
+         format('REVOKE pg_write_all_data FROM %s;', member::regrole) FROM pg_auth_members \
          WHERE roleid = 'pg_write_all_data'::regrole AND member IN (SELECT oid FROM other WHERE rolcanlogin)"
     )
 }

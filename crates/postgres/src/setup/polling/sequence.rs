@@ -1,7 +1,7 @@
 //! Makes sure that the values of the sequence column are in the order of the inserts.
 //!
-//! Producers cannot set a column that is `GENERATED ALWAYS`. For any other column, a trigger replaces values that were not just drawn.
-//! A key cannot be replaced, because the producer relies on it.
+//! Producers cannot set a column that is `GENERATED ALWAYS`. For any other column, a trigger replaces values that were
+//! not just drawn. A key cannot be replaced, because the producer relies on it.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
@@ -136,14 +136,15 @@ impl<'a> SequenceColumn<'a> {
     pub(super) async fn objection(&self, control: &Control, may_read: bool) -> Result<Option<Check>, Fault> {
         let (PolledTable { name, sequence: column, .. }, sequence) = (self.table, self.sequence);
         let add_column = format!(
-            "ALTER TABLE {} ADD COLUMN waljet_seq bigint GENERATED ALWAYS AS IDENTITY; then set outbox.columns.sequence = \"waljet_seq\"",
+            "ALTER TABLE {} ADD COLUMN waljet_seq bigint GENERATED ALWAYS AS IDENTITY; then set \
+             outbox.columns.sequence = \"waljet_seq\"",
             name.quoted()
         );
         let (is_open_key, step) = (flag(&self.row, "is_key") && !flag(&self.row, "always"), text(&self.row, "step"));
         if is_open_key && step != "1" {
             let what = format!(
-                "sequence {sequence}: expected INCREMENT BY 1, found {step}: producers that draw the values of {name}.{column} in blocks \
-                 give later events lower numbers"
+                "sequence {sequence}: expected INCREMENT BY 1, found {step}: producers that draw the values of \
+                 {name}.{column} in blocks give later events lower numbers"
             );
             return Ok(Some(Check::fault(NAME, Fault::new(POLL_SEQUENCE, what).hint(add_column))));
         }
@@ -154,7 +155,8 @@ impl<'a> SequenceColumn<'a> {
             return Ok(Some(Check::fault(NAME, fault)));
         }
         let what = format!(
-            "producers can set {name}.{column}: events are reordered unless each value is drawn by its insert [{POLL_SEQUENCE}]"
+            "producers can set {name}.{column}: events are reordered unless each value is drawn by its insert \
+             [{POLL_SEQUENCE}]"
         );
         Ok(if is_open_key {
             Some(Check::warning(NAME, what, add_column))
@@ -176,15 +178,16 @@ impl<'a> SequenceColumn<'a> {
         let end = |way: &str| format!("(SELECT {column} AS drawn FROM {table} ORDER BY {xid} {way} LIMIT {SAMPLE})");
         // The sequence is read after the snapshot of the rows was taken.
         let sql = format!(
-            "SELECT highest, last_value FROM (SELECT max(drawn) AS highest FROM ({} UNION ALL {}) ends) sample, {sequence} \
-             WHERE highest > last_value::numeric - (NOT is_called)::int",
+            "SELECT highest, last_value FROM (SELECT max(drawn) AS highest FROM ({} UNION ALL {}) ends) sample, \
+             {sequence} WHERE highest > last_value::numeric - (NOT is_called)::int",
             end("ASC"),
             end("DESC")
         );
         let rows = control.rows(&format!("compare {sequence} with the rows of {name}"), &sql).await?;
         Ok(rows.first().map(|row| {
             let what = format!(
-                "sequence {sequence} is at {}, but {name} has a row with {}: later events get lower numbers than earlier ones",
+                "sequence {sequence} is at {}, but {name} has a row with {}: later events get lower numbers than \
+                 earlier ones",
                 text(row, "last_value"),
                 text(row, "highest")
             );

@@ -1,4 +1,5 @@
-//! Which tables the snapshot of the checkpoint covers. A round moves it past the rows of all tables, also of those that it did not read.
+//! Which tables the snapshot of the checkpoint covers. A round moves it past the rows of all tables, also of those that
+//! it did not read.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -55,8 +56,10 @@ impl PolledDatabase {
         let (tables, mine) = (table_array(self.options.polled_tables()), self.is_mine());
         // A missing table may only have another name for a moment. No round is recorded meanwhile.
         let sql = format!(
-            "SELECT array_to_string(wanted::oid[], ' ') AS wanted, array_to_string(tables::oid[], ' ') AS stored, snapshot, \
-             coalesce((SELECT snapshot FROM waljet.round WHERE slot = c.slot AND lsn > confirmed_lsn ORDER BY lsn DESC LIMIT 1), \
+            "SELECT array_to_string(wanted::oid[], ' ') AS wanted, \
+             array_to_string(tables::oid[], ' ') AS stored, snapshot, \
+             coalesce((SELECT snapshot FROM waljet.round \
+                 WHERE slot = c.slot AND lsn > confirmed_lsn ORDER BY lsn DESC LIMIT 1), \
                snapshot) AS last FROM waljet.checkpoint c, (SELECT {tables} AS wanted) configured \
              WHERE {mine} AND tables IS DISTINCT FROM wanted AND array_position(wanted, NULL) IS NULL"
         );
@@ -85,11 +88,13 @@ impl PolledDatabase {
         self.read_layouts().await
     }
 
-    /// Returns a table that has rows and is not in `covered`, an SQL array. An empty one gets all its rows after the recorded rounds.
+    /// Returns a table that has rows and is not in `covered`, an SQL array. An empty one gets all its rows after the
+    /// recorded rounds.
     async fn uncovered_with_rows(&self, covered: &str) -> Result<Option<&TableName>, Fault> {
         for PolledTable { name, .. } in self.options.polled_tables() {
             let sql = format!(
-                "SELECT FROM waljet.checkpoint WHERE slot = {} AND ({} = ANY ({covered}::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",
+                "SELECT FROM waljet.checkpoint \
+                 WHERE slot = {} AND ({} = ANY ({covered}::oid[])) IS NOT TRUE AND EXISTS (SELECT FROM {})",
                 self.name,
                 name.oid(),
                 name.quoted()

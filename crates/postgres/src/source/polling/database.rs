@@ -24,7 +24,8 @@ const TOKEN_LENGTH: usize = 16;
 /// How often the conditions of the tables are checked while the relay runs.
 const CHECK_AGAIN: Duration = Duration::from_secs(14);
 
-/// How long a statement on an outbox table may take at first. After a long outage, counting the rows takes longer: then the limit grows.
+/// How long a statement on an outbox table may take at first. After a long outage, counting the rows takes longer: then
+/// the limit grows.
 const FIRST_LIMIT: Duration = Duration::from_secs(20);
 const LAST_LIMIT: Duration = Duration::from_secs(3600);
 
@@ -179,7 +180,8 @@ impl PolledDatabase {
 
     /// Checks the conditions of the tables, if it is time for that.
     ///
-    /// A relay does not start unless they are met. Later it is only not ready: rows that wait are in more danger than published ones.
+    /// A relay does not start unless they are met. Later it is only not ready: rows that wait are in more danger than
+    /// published ones.
     pub(super) async fn check_conditions(&self) -> Result<(), Fault> {
         let checked_at = self.state().checked_at;
         if checked_at.is_some_and(|at| at.elapsed() < CHECK_AGAIN) {

@@ -1,7 +1,7 @@
 //! Partitions that leave a polled table before a round has counted all their rows.
 //!
-//! The checkpoint lists the partitions, so that a relay also notices one that was detached while no relay ran. Rows of a
-//! round that is recorded need no check here: the reader misses them by itself.
+//! The checkpoint lists the partitions, so that a relay also notices one that was detached while no relay ran. Rows of
+//! a round that is recorded need no check here: the reader misses them by itself.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -43,8 +43,9 @@ impl PolledDatabase {
             // A partition whose link is old has not moved: its table is not configured any more.
             let sql = format!(
                 "SELECT format('%s.%I', relnamespace::regnamespace, relname) AS name, attname AS xid, \
-                   has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') AS readable \
-                 FROM waljet.checkpoint JOIN pg_class c ON c.oid = ANY (partitions::oid[]) AND c.oid <> ALL ({present}) \
+                 has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') AS readable \
+                 FROM waljet.checkpoint \
+                 JOIN pg_class c ON c.oid = ANY (partitions::oid[]) AND c.oid <> ALL ({present}) \
                  JOIN pg_attribute ON attrelid = c.oid AND atttypid = 'xid8'::regtype WHERE {mine} \
                  AND NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid AND NOT {is_new}) ORDER BY 1",
                 mine = self.is_mine(),

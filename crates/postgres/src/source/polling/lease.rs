@@ -32,7 +32,8 @@ const CHECKPOINT: &str = "c.*, (extract(epoch FROM updated_at) * 1000000)::bigin
 /// The columns for [`round`].
 pub(super) const ROUND: &str = "lsn, (extract(epoch FROM found_at) * 1000000)::bigint AS at, snapshot, counts";
 
-/// Returns the condition that a relay has the lease. It ends early with its server process, and if the server's clock is set back.
+/// Returns the condition that a relay has the lease. It ends early with its server process, and if the server's clock
+/// is set back.
 fn is_owned() -> String {
     format!(
         "coalesce(owner IS NOT NULL AND abs(extract(epoch FROM clock_timestamp() - renewed_at)) < {} \
@@ -41,16 +42,17 @@ fn is_owned() -> String {
     )
 }
 
-/// Returns the statement that stores a gap if the checkpoint comes from a dump of a cluster with the same system identifier, as clusters
-/// from one disk image have. Its snapshot would hide new rows. It is known by being written (`xmin`) before its own snapshot or position,
-/// which the next update would conceal.
+/// Returns the statement that stores a gap if the checkpoint comes from a dump of a cluster with the same system
+/// identifier, as clusters from one disk image have. Its snapshot would hide new rows. It is known by being written
+/// (`xmin`) before its own snapshot or position, which the next update would conceal.
 fn note_if_copied(name: &str, position: &str) -> String {
     format!(
         "UPDATE waljet.checkpoint SET snapshot = NULL, confirmed_lsn = '0/0', \
-           gap = 'the checkpoint was restored from a cluster with later transaction ids [{DATABASE_CHANGED}]' \
-         WHERE slot = {name} AND publication = '{POLLED}' AND system_id = {SYSTEM_ID} AND (confirmed_lsn > {position} \
-           OR (SELECT since < 0 OR age(xmin)::bigint - age(next::xid) > since FROM pg_snapshot_xmax(pg_current_snapshot()) next, \
-             LATERAL (SELECT next::text::bigint - pg_snapshot_xmin(snapshot::pg_snapshot)::text::bigint AS since) used))"
+         gap = 'the checkpoint was restored from a cluster with later transaction ids [{DATABASE_CHANGED}]' \
+         WHERE slot = {name} AND publication = '{POLLED}' AND system_id = {SYSTEM_ID} \
+         AND (confirmed_lsn > {position} OR (SELECT since < 0 OR age(xmin)::bigint - age(next::xid) > since \
+             FROM pg_snapshot_xmax(pg_current_snapshot()) next, LATERAL \
+             (SELECT next::text::bigint - pg_snapshot_xmin(snapshot::pg_snapshot)::text::bigint AS since) used))"
     )
 }
 
@@ -83,7 +85,8 @@ impl PolledDatabase {
         })
     }
 
-    /// Stores a checkpoint that says that nothing is published yet, unless there is one. A backfill needs it for its lease.
+    /// Stores a checkpoint that says that nothing is published yet, unless there is one. A backfill needs it for its
+    /// lease.
     ///
     /// # Errors
     ///
@@ -92,7 +95,8 @@ impl PolledDatabase {
         Box::pin(async move {
             let sql = format!(
                 "INSERT INTO waljet.checkpoint (slot, system_id, timeline, confirmed_lsn, publication, gap) \
-                 VALUES ({}, {SYSTEM_ID}, {TIMELINE}, '0/0', '{POLLED}', 'a backfill was not finished [{CATCH_UP}]') ON CONFLICT DO NOTHING",
+                 VALUES ({}, {SYSTEM_ID}, {TIMELINE}, '0/0', '{POLLED}', 'a backfill was not finished [{CATCH_UP}]') \
+                 ON CONFLICT DO NOTHING",
                 self.name
             );
             self.own_rows("store the checkpoint", &sql).await.map(drop)
@@ -104,7 +108,8 @@ impl PolledDatabase {
         format!("slot = {} AND owner = {}", self.name, self.token)
     }
 
-    /// Returns the call that lets a new owner wait for a round that is being recorded. A row lock would write WAL for each round.
+    /// Returns the call that lets a new owner wait for a round that is being recorded. A row lock would write WAL for
+    /// each round.
     pub(super) fn lock_rounds(&self) -> String {
         format!("pg_advisory_xact_lock(hashtextextended('waljet.round of ' || {}, 0))", self.name)
     }
@@ -135,17 +140,20 @@ impl Lease for PolledDatabase {
         let (position, timeline) = (wal.position(), wal.timeline());
         // A relay that reads a slot of this name, or catches up for it, uses the same row, and takes no lease.
         let sql = format!(
-            "{copied}; UPDATE waljet.checkpoint SET owner = {token}, owner_pid = pg_backend_pid(), renewed_at = clock_timestamp(), \
-               owner_epoch = coalesce(owner_epoch, 0) + (owner IS DISTINCT FROM {token})::int \
+            "{copied}; \
+             UPDATE waljet.checkpoint \
+             SET owner = {token}, owner_pid = pg_backend_pid(), renewed_at = clock_timestamp(), \
+             owner_epoch = coalesce(owner_epoch, 0) + (owner IS DISTINCT FROM {token})::int \
              WHERE slot = {name} AND (owner = {token} OR NOT {owned}) AND NOT EXISTS (SELECT FROM pg_replication_slots \
                WHERE slot_name = {name} AND active AND database = current_database()) \
-               AND pg_try_advisory_xact_lock_shared({catch_up}) RETURNING slot; \
+             AND pg_try_advisory_xact_lock_shared({catch_up}) RETURNING slot; \
              SELECT {lock} FROM waljet.checkpoint WHERE {mine}; \
-             SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {timeline} AS timeline_now, pg_current_snapshot() AS snapshot_now, \
-               {position} AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
-               WHERE other.slot <> c.slot AND (other.stream = c.stream) IS NOT FALSE) AS shares FROM waljet.checkpoint c WHERE slot = {name}; \
+             SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {timeline} AS timeline_now, \
+             pg_current_snapshot() AS snapshot_now, {position} AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
+               WHERE other.slot <> c.slot AND (other.stream = c.stream) IS NOT FALSE) \
+             AS shares FROM waljet.checkpoint c WHERE slot = {name}; \
              SELECT {ROUND} FROM waljet.round WHERE slot = {name} \
-               AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
+             AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
             copied = note_if_copied(name, position),
             owned = is_owned(),
             catch_up = catch_up_key(&self.options.slot),
@@ -157,7 +165,8 @@ impl Lease for PolledDatabase {
             [updated, _locked, row, rounds @ ..] if !text(updated, "slot").is_empty() => (row, rounds),
             _ => return Err(self.taken()),
         };
-        // Behind a pooler, this may already run in another server process. Then the end of the first one must not end the lease.
+        // Behind a pooler, this may already run in another server process. Then the end of the first one must not end
+        // the lease.
         self.renew().await?;
         let mut checkpoint = checkpoint(row)?;
         Box::pin(self.cover_tables(&mut checkpoint)).await?;
@@ -189,14 +198,16 @@ impl Lease for PolledDatabase {
     async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
         let (name, mine) = (&self.name, self.is_mine());
         let stream = stream.map(|stream| format!(", {}", set_stream(Some(stream)))).unwrap_or_default();
-        // The lower limit skips rounds that were deleted before. While any transaction is open, PostgreSQL cannot remove them.
+        // The lower limit skips rounds that were deleted before. While any transaction is open, PostgreSQL cannot
+        // remove them.
         let sql = format!(
             "WITH reached AS (SELECT snapshot FROM waljet.round WHERE slot = {name} AND lsn = '{end}'), \
-             moved AS (UPDATE waljet.checkpoint SET confirmed_lsn = '{end}', snapshot_after = '{end}', updated_at = now(), \
-               snapshot = coalesce((TABLE reached), snapshot){stream} WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL \
+             moved AS (UPDATE waljet.checkpoint SET confirmed_lsn = '{end}', snapshot_after = '{end}', \
+               updated_at = now(), snapshot = coalesce((TABLE reached), snapshot){stream} \
+               WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL \
                AND (confirmed_lsn = '{end}' OR confirmed_lsn < '{end}' AND EXISTS (TABLE reached)) RETURNING slot) \
              DELETE FROM waljet.round WHERE slot = {name} AND lsn <= '{end}' AND EXISTS (TABLE moved) \
-               AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE slot = {name})"
+             AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE slot = {name})"
         );
         self.own_rows("store the checkpoint", &sql).await.map(drop)
     }
@@ -219,8 +230,9 @@ impl Lease for PolledDatabase {
             self.state().replaced.iter().for_each(|old| warn_of_left(&old.table.name.to_string()));
         }
         let mut sql = format!(
-            "UPDATE waljet.checkpoint SET system_id = {system_id}, timeline = {timeline}, confirmed_lsn = '{lsn}', snapshot = {}, \
-             snapshot_after = {}, publication = {}, gap = {}, tables = {tables}, updated_at = now(), {} WHERE {mine} RETURNING slot; \
+            "UPDATE waljet.checkpoint SET system_id = {system_id}, timeline = {timeline}, \
+             confirmed_lsn = '{lsn}', snapshot = {}, snapshot_after = {}, publication = {}, \
+             gap = {}, tables = {tables}, updated_at = now(), {} WHERE {mine} RETURNING slot; \
              DELETE FROM waljet.round WHERE slot = (SELECT slot FROM waljet.checkpoint WHERE {mine})",
             literal(visible.map(|visible| &visible.snapshot)),
             literal(visible.map(|visible| visible.after)),
@@ -231,8 +243,10 @@ impl Lease for PolledDatabase {
         for Round { end, at, snapshot, counts } in rounds {
             let counts: Vec<String> = counts.iter().map(|(table, rows)| format!("{table}:{rows}")).collect();
             sql.push_str(&format!(
-                "; INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
-                 SELECT slot, '{end}', timestamptz 'epoch' + {} * interval '1 microsecond', {}, '{}' FROM waljet.checkpoint WHERE {mine}",
+                "; \
+                 INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
+                 SELECT slot, '{end}', timestamptz 'epoch' + {} * interval '1 microsecond', {}, '{}' \
+                 FROM waljet.checkpoint WHERE {mine}",
                 at.unix_micros(),
                 quote_literal(snapshot),
                 counts.join(" ")

@@ -71,8 +71,9 @@ impl PolledDatabase {
         self.cover_tables(&mut checkpoint).await
     }
 
-    /// Returns the statements of a round. The second one sees exactly what its snapshot shows. It takes its own transaction id and the
-    /// end of the WAL after that snapshot, so its commit is after everything that the snapshot knows.
+    /// Returns the statements of a round. The second one sees exactly what its snapshot shows. It takes its own
+    /// transaction id and the end of the WAL after that snapshot, so its commit is after everything that the snapshot
+    /// knows.
     fn record_sql(&self, history: History, after: &Round, when: Record, wal: WalFunctions) -> String {
         let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
         for table in &self.state().tables {
@@ -88,7 +89,8 @@ impl PolledDatabase {
             "SELECT {lock}; \
              WITH found AS MATERIALIZED (SELECT concat_ws(' '{counts}) AS counts FROM waljet.checkpoint \
                WHERE {mine} AND publication = '{POLLED}' AND gap IS NULL AND {timeline_now} = {timeline}{same_tables} \
-               AND '{last}' = greatest(confirmed_lsn, (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \
+               AND '{last}' = greatest(confirmed_lsn, \
+                 (SELECT max(lsn) FROM waljet.round WHERE slot = {name} AND lsn >= '{last}'))), \
              recorded AS (INSERT INTO waljet.round (slot, lsn, found_at, snapshot, counts) \
                SELECT {name}, {position} - 1, clock_timestamp(), pg_current_snapshot(), counts FROM found \
                WHERE counts <> '' OR {always} RETURNING {ROUND}) \

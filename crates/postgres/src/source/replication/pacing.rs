@@ -1,14 +1,16 @@
 //! Reads fast data in large blocks, which saves CPU time on both sides.
 //!
-//! The server writes each message to the socket at once. For small messages, a packet costs it more than making the message. But while the
-//! receive buffer is full, its kernel collects messages and then sends them together. So the receive buffer is hardly larger than the round
-//! trip requires, and while data arrives fast, the reader pauses whenever no message waits at the server any more.
+//! The server writes each message to the socket at once. For small messages, a packet costs it more than making the
+//! message. But while the receive buffer is full, its kernel collects messages and then sends them together. So the
+//! receive buffer is hardly larger than the round trip requires, and while data arrives fast, the reader pauses
+//! whenever no message waits at the server any more.
 //!
-//! With large messages, or without a small buffer, the kernel wakes the reader only when a whole block is in the buffer (`SO_RCVLOWAT`,
-//! `socket(7)`). If no block arrives in a few milliseconds, the reader takes what is there.
+//! With large messages, or without a small buffer, the kernel wakes the reader only when a whole block is in the buffer
+//! (`SO_RCVLOWAT`, `socket(7)`). If no block arrives in a few milliseconds, the reader takes what is there.
 //!
-//! If the reader cannot read for a longer time, the buffer must become large again. Linux drops packets that do not fit into a full buffer. These
-//! packets also acknowledge our statuses. Without them no status arrives, and the server ends the session after `wal_sender_timeout`.
+//! If the reader cannot read for a longer time, the buffer must become large again. Linux drops packets that do not fit
+//! into a full buffer. These packets also acknowledge our statuses. Without them no status arrives, and the server ends
+//! the session after `wal_sender_timeout`.
 
 mod length;
 mod queue;
@@ -28,8 +30,8 @@ const FAST: f64 = 8.0 * 1024.0 * 1024.0;
 const FAST_BACKLOG: f64 = FAST / 4.0;
 /// Data must be fast for this time before the reader waits.
 const FAST_AFTER: Duration = Duration::from_millis(5);
-/// Data must be slow for this time before the reader stops waiting. It is longer, since on a busy machine either side may pause for some
-/// milliseconds.
+/// Data must be slow for this time before the reader stops waiting. It is longer, since on a busy machine either side
+/// may pause for some milliseconds.
 const SLOW_AFTER: Duration = Duration::from_millis(25);
 /// The size of a block.
 const BLOCK: usize = 32 * 1024;
@@ -39,14 +41,16 @@ const LONGEST_WAIT: Duration = Duration::from_millis(5);
 const BACKLOG: Duration = Duration::from_millis(500);
 /// The longest pause with a backlog.
 const LONGEST_PAUSE: Duration = Duration::from_millis(150);
-/// The reader waits at most until this many buffers or blocks have been written. The server's socket usually has room for that.
+/// The reader waits at most until this many buffers or blocks have been written. The server's socket usually has room
+/// for that.
 const COLLECTED: usize = 4;
 /// Messages are large from this average size. For large messages, a small buffer costs more than it saves.
 const LARGE: usize = 1024;
-/// If the reader cannot read for this time, the buffer becomes large. This is longer than a delay of the broker's disk, and much shorter than any
-/// useful `wal_sender_timeout`.
+/// If the reader cannot read for this time, the buffer becomes large. This is longer than a delay of the broker's disk,
+/// and much shorter than any useful `wal_sender_timeout`.
 const BLOCKED_LIMIT: Duration = Duration::from_millis(500);
-/// If messages wait at the server for this time although the reader is ready for them, the buffer is too small for the network.
+/// If messages wait at the server for this time although the reader is ready for them, the buffer is too small for the
+/// network.
 const STARVED_LIMIT: Duration = Duration::from_secs(2);
 /// Passing on a batch takes less than this, unless the consumer is slow.
 const HAND_OVER: Duration = Duration::from_millis(1);
@@ -146,7 +150,8 @@ impl ReadPacing {
         if !self.backlog {
             self.wait = self.wait.min(LONGEST_WAIT);
         }
-        // Messages that are left at the server fill the buffer at once, so that none is sent alone at the start of a pause.
+        // Messages that are left at the server fill the buffer at once, so that none is sent alone at the start of a
+        // pause.
         let left = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
         let found = written.map(|written| self.queue.arrived(written, now, left));
         match (found, self.small_buffer) {
@@ -198,7 +203,8 @@ impl ReadPacing {
         self.waits_until.into_iter().chain(still).min()
     }
 
-    /// Ends a wait after its time. Makes the receive buffer large if the reader was not allowed to read (`may_read`) for too long.
+    /// Ends a wait after its time. Makes the receive buffer large if the reader was not allowed to read (`may_read`)
+    /// for too long.
     pub(crate) fn update(&mut self, now: Instant, may_read: bool, stream: &impl ReceiveBuffer) {
         if self.waits_until.is_some_and(|until| until <= now) {
             self.stop(stream);

@@ -1,12 +1,14 @@
 //! Watches the slot, the server and the publication, and proves that the server skipped no rows.
 //!
-//! If the publication does not contain a table at some position in the WAL, PostgreSQL skips the rows of the table without an error. Its keepalives
-//! still continue. So waljet accepts the position of a keepalive only if the catalogue proves it.
+//! If the publication does not contain a table at some position in the WAL, PostgreSQL skips the rows of the table
+//! without an error. Its keepalives still continue. So waljet accepts the position of a keepalive only if the catalogue
+//! proves it.
 //!
-//! Each reading takes the WAL position first. Then, with a newer snapshot, it takes a fingerprint of all catalogue rows that decide what is sent. If
-//! two readings have the same valid fingerprint, the later one proves its position: a change between them would have changed an `xmin` or `oid`. A
-//! change may be committed in the WAL but not visible yet, for example because it waits for a synchronous standby. Then a row has an `xmax`, and the
-//! reading is uncertain. Nobody can know what happened to the publication before the first reading of a process. Readings continue across
+//! Each reading takes the WAL position first. Then, with a newer snapshot, it takes a fingerprint of all catalogue rows
+//! that decide what is sent. If two readings have the same valid fingerprint, the later one proves its position: a
+//! change between them would have changed an `xmin` or `oid`. A change may be committed in the WAL but not visible yet,
+//! for example because it waits for a synchronous standby. Then a row has an `xmax`, and the reading is uncertain.
+//! Nobody can know what happened to the publication before the first reading of a process. Readings continue across
 //! connections.
 
 use std::collections::VecDeque;
@@ -128,7 +130,8 @@ pub(crate) enum Comparison {
     StillBroken,
     /// The catalogue changed: rows between these positions may have been skipped.
     Changed(Lsn, Lsn),
-    /// The reading at the start of the connection was uncertain. Only now the publication can be compared with that of the checkpoint.
+    /// The reading at the start of the connection was uncertain. Only now the publication can be compared with that of
+    /// the checkpoint.
     Settled,
 }
 
@@ -152,8 +155,9 @@ impl Evidence {
         self.proven
     }
 
-    /// Whether the server skips rows in a way that leaves no trace once the publication is corrected. A dropped publication does leave a trace. And
-    /// while it does not exist, nothing must be written to any table, not even a checkpoint, because the server could not decode the write.
+    /// Whether the server skips rows in a way that leaves no trace once the publication is corrected. A dropped
+    /// publication does leave a trace. And while it does not exist, nothing must be written to any table, not even a
+    /// checkpoint, because the server could not decode the write.
     pub(crate) fn skips_without_trace(&self) -> bool {
         self.broken && self.exists
     }
@@ -200,7 +204,8 @@ pub(crate) struct Watcher {
     pub(crate) end: mpsc::Sender<Fault>,
     /// Recent ends of the WAL with their times, at most one per second.
     pub(crate) ends: VecDeque<(Instant, Lsn)>,
-    /// The end of the WAL, if two valid readings of the catalogue have proven it. While it stays the same, the catalogue cannot have changed.
+    /// The end of the WAL, if two valid readings of the catalogue have proven it. While it stays the same, the
+    /// catalogue cannot have changed.
     pub(crate) unchanged_at: Option<Lsn>,
     pub(crate) slot_monitor: SlotMonitor,
     /// The failures that were logged.
@@ -328,8 +333,8 @@ impl Watcher {
 }
 
 impl Watcher {
-    /// Records the end of the WAL, and returns an older one. Everything that was committed before it is visible now: a commit becomes visible only
-    /// after it is on the disk and, if there is one, on a synchronous standby.
+    /// Records the end of the WAL, and returns an older one. Everything that was committed before it is visible now: a
+    /// commit becomes visible only after it is on the disk and, if there is one, on a synchronous standby.
     fn visible_end(&mut self, wal_end: Lsn) -> Lsn {
         let now = Instant::now();
         if self.ends.back().is_none_or(|(at, _)| *at + RECORD_INTERVAL <= now) {
@@ -342,8 +347,8 @@ impl Watcher {
     }
 }
 
-/// The first version whose walsender sends keepalives while it decodes a large transaction without published rows, for example a refresh of a
-/// materialized view.
+/// The first version whose walsender sends keepalives while it decodes a large transaction without published rows, for
+/// example a refresh of a materialized view.
 const KEEPALIVES_WHILE_DECODING: u32 = 160_000;
 
 /// Returns whether the walsender of the slot is decoding. Otherwise it waits for WAL or for the client.
@@ -378,7 +383,9 @@ impl ServerPosition {
             format!("CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_{at}_lsn() END")
         };
         let sql = format!(
-            "SELECT pg_current_snapshot() AS snapshot; SELECT {} AS wal_end, {} AS flushed, pg_is_in_recovery() AS standby; {}",
+            "SELECT pg_current_snapshot() AS snapshot; \
+             SELECT {} AS wal_end, {} AS flushed, pg_is_in_recovery() AS standby; \
+             {}",
             end("insert"),
             end("flush"),
             slot::select(&slot::named(&options.slot)),
@@ -426,7 +433,8 @@ impl Reading {
     }
 }
 
-/// Watches whether the server shuts down, for a session without a [`Watcher`]. A server waits for its sessions before it stops.
+/// Watches whether the server shuts down, for a session without a [`Watcher`]. A server waits for its sessions before
+/// it stops.
 pub(crate) async fn release_at_shutdown(options: Arc<SourceOptions>, control: Control, proof: watch::Sender<Proof>) {
     let endpoint = control.endpoint.clone();
     let mut control = Some(control);
@@ -459,7 +467,8 @@ pub(crate) fn warn_of_change(options: &SourceOptions, from: Lsn, to: Lsn) {
     );
 }
 
-/// Whether a failed connection means that the server is stopping or has stopped. An unreachable network is something else.
+/// Whether a failed connection means that the server is stopping or has stopped. An unreachable network is something
+/// else.
 fn is_down(fault: &Fault) -> bool {
     let refused =
         |error: &io::Error| matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);

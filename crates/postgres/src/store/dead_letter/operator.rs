@@ -61,7 +61,8 @@ impl DeadLetterTable {
         self.finish(session, "read the payload", result).await
     }
 
-    /// Stores an operator's decision about a dead letter, which the relay then carries out. Returns `false` if its state has changed.
+    /// Stores an operator's decision about a dead letter, which the relay then carries out. Returns `false` if its
+    /// state has changed.
     ///
     /// # Errors
     ///
@@ -116,7 +117,8 @@ async fn change(session: &mut Control, number: u64, edit: &Edit, entry: HistoryE
         .map(|(column, index)| format!("{column} = convert_from(${index}::bytea, '{encoding}')"))
         .collect();
     let sql = format!(
-        "UPDATE waljet.dead_letter SET history = history || $2::text::jsonb, {}, subject = ${}, last_at = now() WHERE number = $1",
+        "UPDATE waljet.dead_letter \
+         SET history = history || $2::text::jsonb, {}, subject = ${}, last_at = now() WHERE number = $1",
         text_columns.join(", "),
         3 + row::TEXTS.len()
     );

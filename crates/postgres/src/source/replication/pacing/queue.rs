@@ -1,8 +1,8 @@
 //! Finds out whether messages wait in the server's socket.
 //!
-//! Each message states when the server has written it. The shortest time until one arrived is the way over the network plus the difference
-//! between the two clocks. A message that took longer has waited. The size of a read would not show this: a network delivers a long queue in
-//! small pieces, too.
+//! Each message states when the server has written it. The shortest time until one arrived is the way over the network
+//! plus the difference between the two clocks. A message that took longer has waited. The size of a read would not show
+//! this: a network delivers a long queue in small pieces, too.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use waljet_event::Timestamp;
 const DRIFT: f64 = 0.0005;
 /// A message that took this much longer than the fastest one, and half a round trip, has not waited.
 const JITTER: Duration = Duration::from_micros(500);
-/// How often the shortest time is measured without pauses. Otherwise a slowly growing queue would look like the drift of a clock.
+/// How often the shortest time is measured without pauses. Otherwise a slowly growing queue would look like the drift
+/// of a clock.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// What a message says about the queue.

@@ -81,7 +81,8 @@ fn simulate(load: Load) -> Measurement {
     let socket = Socket { round_trip: load.first_round_trip.or(Some(STEP * 2 * load.one_way)), ..Socket::default() };
     let (begin, mut seen) = (Instant::now(), Measurement::default());
     let mut pacing = ReadPacing::new(begin, &socket);
-    // Messages are known by the step in which they were written. `freed` has the steps in which the server learns that one was read.
+    // Messages are known by the step in which they were written. `freed` has the steps in which the server learns that
+    // one was read.
     let (mut queue, mut sent, mut freed) = (VecDeque::new(), VecDeque::<(u32, u32)>::new(), VecDeque::new());
     for step in 0..load.steps {
         let now = begin + STEP * step;

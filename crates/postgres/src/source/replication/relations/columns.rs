@@ -5,8 +5,8 @@
 //!  columns of the table now      id  kind  ×  body     note  region        × was dropped
 //! ```
 //!
-//! The order of columns never changes, and new columns are added at the end. So the columns between two unchanged names are the same as before:
-//! they were renamed or dropped.
+//! The order of columns never changes, and new columns are added at the end. So the columns between two unchanged names
+//! are the same as before: they were renamed or dropped.
 
 use std::ops::Range;
 
@@ -23,7 +23,8 @@ pub(crate) struct Attribute {
     pub(crate) generated: bool,
 }
 
-/// Finds the current names of columns of the same table. `is_newer` means that the rows were written after the catalogue was read.
+/// Finds the current names of columns of the same table. `is_newer` means that the rows were written after the
+/// catalogue was read.
 pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newer: bool) {
     let columns = &mut layout.columns;
     let sent: Vec<&Attribute> = attributes.iter().filter(|one| !one.generated || is_named(columns, one)).collect();
@@ -43,8 +44,8 @@ pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newe
     }
 }
 
-/// Sets the current names of the columns between two unchanged names, if they are certain. `last` is set if no unchanged name follows; its value says
-/// whether the rows are newer than the catalogue.
+/// Sets the current names of the columns between two unchanged names, if they are certain. `last` is set if no
+/// unchanged name follows; its value says whether the rows are newer than the catalogue.
 fn pair(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], last: Option<bool>) {
     let unknown: Vec<usize> = unknown.collect();
     // A column with a known name was added later.
@@ -67,7 +68,8 @@ fn pair(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute],
     }
 }
 
-/// Finds the columns of a table in the table that replaced it, if both have the same number of columns and the same types.
+/// Finds the columns of a table in the table that replaced it, if both have the same number of columns and the same
+/// types.
 pub(super) fn compare(layout: &mut TableLayout, attributes: &[Attribute]) {
     let columns = &mut layout.columns;
     let existing = |one: &&Attribute| one.name.is_some() && (!one.generated || is_named(columns, one));
@@ -82,7 +84,8 @@ pub(super) fn compare(layout: &mut TableLayout, attributes: &[Attribute]) {
     }
 }
 
-/// Returns the current columns that are missing in a row but may be there under an older name: the row has an unknown column of the same type.
+/// Returns the current columns that are missing in a row but may be there under an older name: the row has an unknown
+/// column of the same type.
 pub(super) fn unclear(layout: &TableLayout, attributes: &[Attribute]) -> Vec<String> {
     let existing = |column: &ColumnLayout| attributes.iter().any(|one| one.name.as_ref() == Some(&column.name));
     let gone: Vec<&ColumnLayout> =
@@ -98,7 +101,8 @@ fn is_named(columns: &[ColumnLayout], attribute: &Attribute) -> bool {
     attribute.name.as_ref().is_some_and(|name| columns.iter().any(|column| column.name == *name))
 }
 
-/// Returns the longest sequence of columns whose positions increase. A column that was dropped and added again has a later position than before.
+/// Returns the longest sequence of columns whose positions increase. A column that was dropped and added again has a
+/// later position than before.
 fn longest_increasing(positions: &[Option<usize>]) -> Vec<(usize, usize)> {
     let found: Vec<(usize, usize)> =
         positions.iter().enumerate().filter_map(|(at, position)| Some((at, (*position)?))).collect();
