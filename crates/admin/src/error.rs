@@ -13,11 +13,15 @@ pub const ADMIN_TOKEN: Code = Code::halt("admin-token");
 pub const CODES: &[(Code, &str)] = &[
     (
         ADMIN_LISTEN,
-        "waljet cannot listen at `admin.listen`. Another process uses the port, or the address is not one of this machine. Change the key, or set it to \"off\".",
+        "waljet cannot listen at `admin.listen`. Another process uses the port, or the address is not one of this \
+         machine. Change the key, or set it to \"off\".",
     ),
     (
         ADMIN_REQUEST,
-        "The admin endpoint refused a request and did nothing. An action has to be a POST with the content type `application/json`, and a browser can send it only from the status page itself. If `admin.listen` is an address that only this machine reaches, the header `Host` has to name this machine, too. Otherwise a web site could read the status through your browser.",
+        "The admin endpoint refused a request and did nothing. An action has to be a POST with the content type \
+         `application/json`, and a browser can send it only from the status page itself. If `admin.listen` is an \
+         address that only this machine reaches, the header `Host` has to name this machine, too. Otherwise a web site \
+         could read the status through your browser.",
     ),
     (
         ADMIN_TOKEN,

@@ -1,7 +1,7 @@
 //! Who may request what: rules for single requests, each of which says what is wrong.
 //!
-//! Whoever reaches the endpoint may read. Actions need the token, in a header that no other site can make a browser send: that needs a
-//! CORS preflight, which this endpoint does not answer.
+//! Whoever reaches the endpoint may read. Actions need the token, in a header that no other site can make a browser
+//! send: that needs a CORS preflight, which this endpoint does not answer.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,7 +49,8 @@ impl IntoResponse for Refused {
 }
 
 /// Checks the header `Host` if the listener is for this machine alone and so has a `name`: another
-/// site may give its name this machine's address, and then a browser takes what is here for that site's (DNS rebinding).
+/// site may give its name this machine's address, and then a browser takes what is here for that site's (DNS
+/// rebinding).
 pub(super) async fn known_by_name(State(name): State<Option<Arc<str>>>, request: Request, next: Next) -> Response {
     if let Some(own) = name
         && let Err(refused) = host(request.headers(), &own)

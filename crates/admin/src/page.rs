@@ -33,9 +33,10 @@ const FILES: &[(&str, &str, &str)] = &[
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// What the page may do: load its own files and call this endpoint, nothing else. Nobody may show it within another page.
-pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                                 base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// What the page may do: load its own files and call this endpoint, nothing else. Nobody may show it within another
+/// page.
+pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src \
+    'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Routes the page and its files.
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {

@@ -231,7 +231,8 @@ fn build_headers(values: &Values<'_>) -> HeaderOptions {
 const COLUMN_KEYS: [&str; 9] =
     ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "headers", "tenant_id", "schema_version", "xid"];
 
-/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each earlier name.
+/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each
+/// earlier name.
 fn names(column: &str) -> (String, Vec<(String, String)>) {
     if constant(column).is_some() || !column.contains('|') {
         return (column.to_owned(), Vec::new());

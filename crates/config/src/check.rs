@@ -310,7 +310,8 @@ impl Rules<'_> {
         let mut faults = Vec::new();
         let is = |path: &str, word: &str| self.value(path) == Some(&Value::Text(word.to_owned()));
         if !is("retention.mode", "off") && is("checkpoint.store", "none") {
-            let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \"none\"";
+            let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \
+                        \"none\"";
             faults.push(self.conflict_text("retention.mode", what));
         }
         if self.value("retention.detach") == Some(&Value::Bool(true)) && !is("retention.mode", "partitions") {
@@ -522,8 +523,10 @@ mod tests {
 
     #[test]
     fn keys_that_exclude_or_need_each_other_are_named_all_at_once() {
-        let text = "[postgres]\nurl = \"postgres://a@b/c\"\nhost = \"h\"\nsslcert = \"x\"\n[nats]\npassword = \"p\"\ntoken = \"t\"\njwt = \"j\"\n\
-                    credentials = \"c\"\ndomain = \"d\"\napi_prefix = \"e\"\nmax_age = \"1m\"\n[retry]\ninitial = \"10s\"\n[headers]\ntenant_id = true\n\
+        let text = "[postgres]\nurl = \"postgres://a@b/c\"\nhost = \"h\"\nsslcert = \"x\"\n[nats]\npassword = \
+                    \"p\"\ntoken = \"t\"\njwt = \"j\"\n\
+                    credentials = \"c\"\ndomain = \"d\"\napi_prefix = \"e\"\nmax_age = \"1m\"\n[retry]\ninitial = \
+                    \"10s\"\n[headers]\ntenant_id = true\n\
                     [outbox]\npreset = \"debezium\"\n[log]\nlevel = \"a=b=c\"\n";
         assert_eq!(
             faults(text),
@@ -544,7 +547,8 @@ mod tests {
 
     #[test]
     fn urls_of_another_kind_are_refused_without_their_passwords() {
-        let text = "[postgres]\nurl = \"mysql://u:hunter2@b/c\"\n[nats]\nurl = [\"nats://h\", \"ws://u:hunter2@h\"]\nstream = \"a.b\"\ninbox_prefix = \"a..b\"\n";
+        let text = "[postgres]\nurl = \"mysql://u:hunter2@b/c\"\n[nats]\nurl = [\"nats://h\", \
+                    \"ws://u:hunter2@h\"]\nstream = \"a.b\"\ninbox_prefix = \"a..b\"\n";
         let found = faults(text).join("\n");
         assert_eq!(found.lines().count(), 4, "{found}");
         assert!(!found.contains("hunter2"), "{found}");
@@ -554,7 +558,8 @@ mod tests {
     fn a_template_that_makes_no_subject_or_needs_a_missing_column_is_refused() {
         let with = |subject: &str| {
             faults(&format!(
-                "[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\npreset = \"debezium\"\n[route]\nsubject = \"{subject}\"\n"
+                "[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\npreset = \"debezium\"\n[route]\nsubject = \
+                 \"{subject}\"\n"
             ))
         };
         assert_eq!(
@@ -570,7 +575,8 @@ mod tests {
         let with = |more: &str| faults(&format!("[postgres]\nurl = \"postgres://a@b/c\"\n{more}"));
         assert_eq!(
             with(
-                "[[route.rules]]\nevent_type = \"a\"\n[[route.rules]]\ndrop = true\nsubject = \"outbox.x\"\n[[outbox.tables]]\npreset = \"marten\"\n"
+                "[[route.rules]]\nevent_type = \"a\"\n[[route.rules]]\ndrop = true\nsubject = \
+                 \"outbox.x\"\n[[outbox.tables]]\npreset = \"marten\"\n"
             ),
             [
                 "outbox.tables.0.table is not set: which table it is",
@@ -580,7 +586,8 @@ mod tests {
         );
         assert_eq!(
             with(
-                "[outbox]\ntable = \"\"\n[[route.rules]]\nsubject = \"other.{id}\"\n[headers]\ncolumns = [\"a b\", \"x:Nats-X\"]\n"
+                "[outbox]\ntable = \"\"\n[[route.rules]]\nsubject = \"other.{id}\"\n[headers]\ncolumns = [\"a b\", \
+                 \"x:Nats-X\"]\n"
             ),
             [
                 "outbox.table (w.toml:4): without a table, outbox.message_prefix has to say which messages are events",
@@ -597,7 +604,8 @@ mod tests {
                  name of a built-in attribute, found \"Region\" for column \"Region\"",
             ]
         );
-        let good = "[outbox]\ntable = \"\"\nmessage_prefix = \"m\"\n[[outbox.tables]]\ntable = \"a.b\"\nsubject = \"outbox.b.{column.c}\"\n";
+        let good = "[outbox]\ntable = \"\"\nmessage_prefix = \"m\"\n[[outbox.tables]]\ntable = \"a.b\"\nsubject = \
+                    \"outbox.b.{column.c}\"\n";
         assert_eq!(with(good), Vec::<String>::new());
     }
 

@@ -21,15 +21,19 @@ pub const SECRET_FILE: Code = Code::halt("secret-file");
 pub const CODES: &[(Code, &str)] = &[
     (
         CONFIG_FILE,
-        "The configuration file does not exist or cannot be read. Name another one with `--config`, or set everything with environment variables and use no file.",
+        "The configuration file does not exist or cannot be read. Name another one with `--config`, or set everything \
+         with environment variables and use no file.",
     ),
     (
         CONFIG_SYNTAX,
-        "The configuration file is not valid TOML. The message names line and column. Often a quote or a bracket is missing.",
+        "The configuration file is not valid TOML. The message names line and column. Often a quote or a bracket is \
+         missing.",
     ),
     (
         CONFIG_UNKNOWN_KEY,
-        "waljet does not know a key in the file, or an environment variable that begins with `WALJET_`. It refuses it, because otherwise a misspelled key would have no effect and nobody would notice. `waljet config reference` lists all keys.",
+        "waljet does not know a key in the file, or an environment variable that begins with `WALJET_`. It refuses it, \
+         because otherwise a misspelled key would have no effect and nobody would notice. `waljet config reference` \
+         lists all keys.",
     ),
     (
         CONFIG_VALUE,
@@ -37,7 +41,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONFIG_MISSING,
-        "A key that has no default is not set. Set it in the file, or with the environment variable that the hint names.",
+        "A key that has no default is not set. Set it in the file, or with the environment variable that the hint \
+         names.",
     ),
     (
         CONFIG_CONFLICT,
@@ -45,6 +50,7 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SECRET_FILE,
-        "A file with a secret does not exist, cannot be read, is empty, or is not a text. Check its path, and whether the user that runs waljet may read it.",
+        "A file with a secret does not exist, cannot be read, is empty, or is not a text. Check its path, and whether \
+         the user that runs waljet may read it.",
     ),
 ];

@@ -55,7 +55,10 @@ fn syntax_fault(path: &str, text: &str, error: &toml::de::Error) -> Fault {
     let fault = halt(CONFIG_SYNTAX, format!("{path}{place} is not TOML: {}", error.message()));
     let line = error.span().and_then(|span| text.lines().nth(line_at(text, span.start) - 1)).unwrap_or_default();
     if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
-        fault.hint("the line has a special blank, such as a non-breaking space from a web page: replace it with a normal space")
+        fault.hint(
+            "the line has a special blank, such as a non-breaking space from a web page: replace it with a \
+                    normal space",
+        )
     } else if line.contains(|c: char| ('\u{2018}'..='\u{201f}').contains(&c)) {
         fault.hint("the line has typographic quotes: type them as \"")
     } else {
@@ -167,7 +170,8 @@ mod tests {
 
     #[test]
     fn arrays_of_tables_are_numbered() {
-        let text = "[[route.rules]]\ndrop = true\n[[route.rules]]\nsubject = \"a\"\n[[outbox.tables]]\ncolumns = { id = \"x\" }\n";
+        let text = "[[route.rules]]\ndrop = true\n[[route.rules]]\nsubject = \"a\"\n[[outbox.tables]]\ncolumns = { id \
+                    = \"x\" }\n";
         let paths: Vec<_> = read("w.toml", text).unwrap().into_iter().map(|given| given.path).collect();
         assert_eq!(paths, ["route.rules.0.drop", "route.rules.1.subject", "outbox.tables.0.columns.id"]);
     }

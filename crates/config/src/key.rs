@@ -3,8 +3,8 @@
 /// One key of the configuration.
 #[derive(Debug)]
 pub struct Key {
-    /// The dotted path: `outbox.columns.id`. In one of several tables of the same kind, such as those of `[[route.rules]]`, `*` stands for
-    /// the number of the table, from 0.
+    /// The dotted path: `outbox.columns.id`. In one of several tables of the same kind, such as those of
+    /// `[[route.rules]]`, `*` stands for the number of the table, from 0.
     pub path: &'static str,
     /// The type of its value.
     pub kind: Kind,
@@ -133,7 +133,9 @@ impl Kind {
             Self::Share => "a number from 0 to 1".to_owned(),
             Self::Pairs => "a list of texts such as \"name=value\"".to_owned(),
             Self::Headers => "HTTP headers such as \"name=value,other=value\", never printed".to_owned(),
-            Self::HeaderTable => "a table such as { X-Key = \"text\", Authorization = { file = \"path\" } }, without headers such as Content-Length".to_owned(),
+            Self::HeaderTable => "a table such as { X-Key = \"text\", Authorization = { file = \"path\" } }, without \
+                headers such as Content-Length"
+                .to_owned(),
             Self::Networks => "a list of networks such as \"10.0.0.0/8\"".to_owned(),
             Self::Rate => "a rate such as \"300/s\", \"20/m\" or \"100/h\"".to_owned(),
             Self::Secret => "a text that is never printed".to_owned(),

@@ -24,7 +24,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "postgres.url",
         Kind::Url,
-        "The database: a `postgres://` URL, or a connection string of `key=value` pairs. Separate several hosts by commas.",
+        "The database: a `postgres://` URL, or a connection string of `key=value` pairs. Separate several hosts by \
+         commas.",
     ),
     unset("postgres.host", Kind::List, "The host, or several that are tried in this order, instead of `postgres.url`."),
     unset("postgres.port", Kind::Ports, "The port: one for all hosts, or one for each. 5432 if it is not set."),
@@ -33,7 +34,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "postgres.passfile",
         Kind::Path,
-        "A password file of libpq with lines `host:port:database:user:password`, used if no password is set; `~/.pgpass` by default. Other users must not be able to read it.",
+        "A password file of libpq with lines `host:port:database:user:password`, used if no password is set; \
+         `~/.pgpass` by default. Other users must not be able to read it.",
     ),
     unset("postgres.dbname", Kind::Text, "The database with the outbox table. The name of the role if it is not set."),
     unset(
@@ -49,7 +51,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "postgres.sslrootcert",
         Kind::Path,
-        "The certificates of the authorities that may have signed the server's certificate. `system`, or not set: those that the machine trusts.",
+        "The certificates of the authorities that may have signed the server's certificate. `system`, or not set: \
+         those that the machine trusts.",
     ),
     unset("postgres.sslcert", Kind::Path, "The client's certificate."),
     unset("postgres.sslkey", Kind::Path, "The client's key."),
@@ -77,32 +80,37 @@ pub const KEYS: &[Key] = &[
         "postgres.source",
         choice(&["wal", "poll"]),
         "wal",
-        "How events are read. `wal`: through a logical replication slot. `poll`: [from the table](polling.md), for a database on which you cannot have a slot.",
+        "How events are read. `wal`: through a logical replication slot. `poll`: [from the table](polling.md), for a \
+         database on which you cannot have a slot.",
     ),
     key(
         "postgres.slot",
         Kind::Slot,
         "waljet",
-        "The logical replication slot. Only one relay can use it at a time. With polling, only the name of the checkpoint.",
+        "The logical replication slot. Only one relay can use it at a time. With polling, only the name of the \
+         checkpoint.",
     ),
     key("postgres.publication", Kind::Name, "waljet", "The publication that contains the outbox table."),
     key(
         "postgres.heartbeat",
         Kind::Duration { min: "0s", max: "1h" },
         "30s",
-        "For slots that standbys copy: how long an idle slot may stay at one position before the relay writes an empty logical message. A standby keeps its copy only of a slot that moves. 0s: never.",
+        "For slots that standbys copy: how long an idle slot may stay at one position before the relay writes an empty \
+         logical message. A standby keeps its copy only of a slot that moves. 0s: never.",
     ),
     key(
         "postgres.on_gap",
         choice(&["halt", "catch-up"]),
         "halt",
-        "What the relay does if events may be missing in the stream. `halt`: it ends with exit code 4. `catch-up`: it publishes them from the outbox table and continues, as `waljet run --catch-up` does.",
+        "What the relay does if events may be missing in the stream. `halt`: it ends with exit code 4. `catch-up`: it \
+         publishes them from the outbox table and continues, as `waljet run --catch-up` does.",
     ),
     key(
         "poll.interval",
         Kind::Duration { min: "1ms", max: "5s" },
         "25ms",
-        "With `postgres.source = \"poll\"`: the time from one round to the next while there are events. An event waits half of it on average.",
+        "With `postgres.source = \"poll\"`: the time from one round to the next while there are events. An event waits \
+         half of it on average.",
     ),
     key(
         "poll.idle_interval",
@@ -114,7 +122,8 @@ pub const KEYS: &[Key] = &[
         "outbox.table",
         Kind::OptionalTable,
         "public.outbox",
-        "The outbox table as `schema.name`, with upper and lower case as in the catalog. Quote a part that has a dot. \"\" if all events are logical messages.",
+        "The outbox table as `schema.name`, with upper and lower case as in the catalog. Quote a part that has a dot. \
+         \"\" if all events are logical messages.",
     ),
     key(
         "outbox.preset",
@@ -136,20 +145,23 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.message_prefix",
         Kind::Name,
-        "Also publishes logical messages with this prefix (`pg_logical_emit_message`). `waljet init` then creates the SQL function `waljet.emit`, which writes them.",
+        "Also publishes logical messages with this prefix (`pg_logical_emit_message`). `waljet init` then creates the \
+         SQL function `waljet.emit`, which writes them.",
     ),
     unset("outbox.columns.id", Kind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(
         "outbox.columns.aggregate_type",
         Kind::Column,
-        "The kind of thing that the event is about, such as `order`. Events with the same aggregate type and id stay in order.",
+        "The kind of thing that the event is about, such as `order`. Events with the same aggregate type and id stay \
+         in order.",
     ),
     unset("outbox.columns.aggregate_id", Kind::Column, "Which one it is, such as `42`."),
     unset("outbox.columns.event_type", Kind::Column, "What happened, such as `created`."),
     unset(
         "outbox.columns.payload",
         Kind::Column,
-        "The body of the message, of any type. Each of these keys accepts a second name for a column that was renamed while events waited: `body\\|payload` finds `payload` in rows that were written before.",
+        "The body of the message, of any type. Each of these keys accepts a second name for a column that was renamed \
+         while events waited: `body\\|payload` finds `payload` in rows that were written before.",
     ),
     unset(
         "outbox.columns.headers",
@@ -161,12 +173,14 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.columns.sequence",
         Kind::OptionalColumn,
-        "A column that grows with each insert. It gives the order of events that come from the table: in a catch-up, a backfill or a replay.",
+        "A column that grows with each insert. It gives the order of events that come from the table: in a catch-up, a \
+         backfill or a replay.",
     ),
     unset(
         "outbox.columns.xid",
         Kind::OptionalColumn,
-        "An `xid8` column with the transaction that inserted the row. With it, a catch-up skips rows that are known to be stored. Without it, all ids of the table are compared with all ids of the stream.",
+        "An `xid8` column with the transaction that inserted the row. With it, a catch-up skips rows that are known to \
+         be stored. Without it, all ids of the table are compared with all ids of the stream.",
     ),
     unset(
         "outbox.columns.created_at",
@@ -176,7 +190,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.columns.renamed",
         Kind::List,
-        "Earlier names of other columns that the subject or a header uses: `region\\|area` finds `area` in rows that were written before it was renamed. `region\\|` says that these rows had no such column.",
+        "Earlier names of other columns that the subject or a header uses: `region\\|area` finds `area` in rows that \
+         were written before it was renamed. `region\\|` says that these rows had no such column.",
     ),
     unset(
         "outbox.tables.*.table",
@@ -188,7 +203,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.tables.*.id_prefix",
         Kind::Prefix,
-        "As `outbox.id_prefix`. If it is not set, ids that are numbers get the table's name and a colon: `billing.outbox:17`.",
+        "As `outbox.id_prefix`. If it is not set, ids that are numbers get the table's name and a colon: \
+         `billing.outbox:17`.",
     ),
     unset(
         "outbox.tables.*.subject",
@@ -211,18 +227,22 @@ pub const KEYS: &[Key] = &[
         "route.subject",
         Kind::Text,
         "outbox.{aggregate_type}.{event_type}",
-        "The template for subjects. In braces: `id`, `aggregate_type`, `aggregate_id`, `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, `header.NAME` for a header of the row, `partition:16` for the aggregate's partition of 16.",
+        "The template for subjects. In braces: `id`, `aggregate_type`, `aggregate_id`, `event_type`, `tenant_id`, \
+         `schema_version`, `column.NAME` for any other column, `header.NAME` for a header of the row, `partition:16` \
+         for the aggregate's partition of 16.",
     ),
     key(
         "route.unsafe_token",
         choice(&["escape", "refuse"]),
         "escape",
-        "What happens to a value that cannot be part of a subject. `escape`: it is percent-encoded. `refuse`: the event becomes a dead letter.",
+        "What happens to a value that cannot be part of a subject. `escape`: it is percent-encoded. `refuse`: the \
+         event becomes a dead letter.",
     ),
     unset(
         "route.rules.*.table",
         Kind::List,
-        "The rule applies to events of these tables, such as `billing.*`; `*` matches any characters. The first rule that matches an event is used.",
+        "The rule applies to events of these tables, such as `billing.*`; `*` matches any characters. The first rule \
+         that matches an event is used.",
     ),
     unset("route.rules.*.aggregate_type", Kind::List, "The rule applies to these aggregate types."),
     unset("route.rules.*.event_type", Kind::List, "The rule applies to these event types, such as `order.*`."),
@@ -239,7 +259,8 @@ pub const KEYS: &[Key] = &[
         "headers.aggregate_type",
         Kind::BoolOrAuto,
         "auto",
-        "Sends `Aggregate-Type`. `auto`: if neither the row's headers nor `headers.columns` have this name. `true`: always, in place of the row's.",
+        "Sends `Aggregate-Type`. `auto`: if neither the row's headers nor `headers.columns` have this name. `true`: \
+         always, in place of the row's.",
     ),
     key("headers.event_type", Kind::BoolOrAuto, "auto", "Sends `Event-Type`, in the same way."),
     key("headers.schema_version", Kind::BoolOrAuto, "auto", "Sends `Schema-Version`, in the same way."),
@@ -254,7 +275,8 @@ pub const KEYS: &[Key] = &[
         "cloudevents.mode",
         choice(&["off", "binary", "structured"]),
         "off",
-        "Publishes CloudEvents 1.0. `binary`: the attributes are headers (`ce-id`, …), and the payload stays as it is. `structured`: one JSON object has both.",
+        "Publishes CloudEvents 1.0. `binary`: the attributes are headers (`ce-id`, …), and the payload stays as it is. \
+         `structured`: one JSON object has both.",
     ),
     unset("cloudevents.source", Kind::Text, "The attribute `source`, a URI reference such as `/shop/orders`."),
     unset(
@@ -333,7 +355,11 @@ pub const KEYS: &[Key] = &[
         "publisher.mode",
         choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
-        "How the relay keeps events in order. `fast`: in the broker's fast-ingest batches (nats-server 2.14, stream with `allow_batched`). `chain`: each message names the expected last sequence. `lanes`: one event of each aggregate at a time. `serial`: one event at a time. `auto` uses the first of these that keeps the order. `atomic`, which `auto` never uses, stores all events of a transaction at once (nats-server 2.12.1, stream with `allow_atomic`); a large transaction is split.",
+        "How the relay keeps events in order. `fast`: in the broker's fast-ingest batches (nats-server 2.14, stream \
+         with `allow_batched`). `chain`: each message names the expected last sequence. `lanes`: one event of each \
+         aggregate at a time. `serial`: one event at a time. `auto` uses the first of these that keeps the order. \
+         `atomic`, which `auto` never uses, stores all events of a transaction at once (nats-server 2.12.1, stream \
+         with `allow_atomic`); a large transaction is split.",
     ),
     key(
         "publisher.ack_timeout",
@@ -357,19 +383,23 @@ pub const KEYS: &[Key] = &[
         "checkpoint.store",
         choice(&["postgres", "nats", "none"]),
         "postgres",
-        "Where the relay stores its position, so that the next start notices a slot or a stream that was changed in between. `postgres`: in the table `waljet.checkpoint`. `nats`: in the JetStream bucket `waljet`, for roles that may not write and for standbys. `none`: nowhere.",
+        "Where the relay stores its position, so that the next start notices a slot or a stream that was changed in \
+         between. `postgres`: in the table `waljet.checkpoint`. `nats`: in the JetStream bucket `waljet`, for roles \
+         that may not write and for standbys. `none`: nowhere.",
     ),
     key(
         "checkpoint.interval",
         Kind::Duration { min: "10ms", max: "1m" },
         "1s",
-        "The shortest time between two writes of the checkpoint. A position is confirmed to PostgreSQL after it was written.",
+        "The shortest time between two writes of the checkpoint. A position is confirmed to PostgreSQL after it was \
+         written.",
     ),
     key(
         "replay.window",
         Kind::Duration { min: "0s", max: "30d" },
         "0s",
-        "How long PostgreSQL keeps WAL that was already confirmed, so that `waljet replay` can publish these events again. 0s: no longer than necessary.",
+        "How long PostgreSQL keeps WAL that was already confirmed, so that `waljet replay` can publish these events \
+         again. 0s: no longer than necessary.",
     ),
     key(
         "replay.max_bytes",
@@ -381,7 +411,9 @@ pub const KEYS: &[Key] = &[
         "retention.mode",
         choice(&["off", "delete", "partitions"]),
         "off",
-        "Whether the relay removes rows from the outbox tables. `delete`: in small batches. `partitions`: it drops whole partitions and creates new ones, for tables that are partitioned by time (`waljet init --partitioned`). It removes only rows that are stored in the stream, and no dead letters.",
+        "Whether the relay removes rows from the outbox tables. `delete`: in small batches. `partitions`: it drops \
+         whole partitions and creates new ones, for tables that are partitioned by time (`waljet init --partitioned`). \
+         It removes only rows that are stored in the stream, and no dead letters.",
     ),
     key(
         "retention.keep",
@@ -405,7 +437,8 @@ pub const KEYS: &[Key] = &[
         "retention.detach",
         Kind::Bool,
         "false",
-        "With mode `partitions`: detaches old partitions instead of dropping them. They stay as ordinary tables, for you to archive and drop. No row is deleted.",
+        "With mode `partitions`: detaches old partitions instead of dropping them. They stay as ordinary tables, for \
+         you to archive and drop. No row is deleted.",
     ),
     key(
         "retry.initial",
@@ -418,13 +451,17 @@ pub const KEYS: &[Key] = &[
         "dead_letter.store",
         choice(&["postgres", "nats"]),
         "postgres",
-        "Where dead letters are stored: events that can never be published as they are. `postgres`: in the table `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`, for roles that may not write and for standbys.",
+        "Where dead letters are stored: events that can never be published as they are. `postgres`: in the table \
+         `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`, for roles that may not write and \
+         for standbys.",
     ),
     key(
         "dead_letter.order",
         choice(&["park", "pass", "halt"]),
         "park",
-        "What happens to later events of the same aggregate. `park`: they wait until the dead letter is retried or discarded, so that their order stays. `pass`: they are published. `halt`: there are no dead letters, and the relay stops at such an event.",
+        "What happens to later events of the same aggregate. `park`: they wait until the dead letter is retried or \
+         discarded, so that their order stays. `pass`: they are published. `halt`: there are no dead letters, and the \
+         relay stops at such an event.",
     ),
     key(
         "dead_letter.max_events",
@@ -449,18 +486,21 @@ pub const KEYS: &[Key] = &[
         "dead_letter.redact",
         Kind::List,
         "authorization, cookie, password, secret, token",
-        "Names of headers, columns and JSON members whose values `waljet dead-letters show` never prints. Upper and lower case do not matter.",
+        "Names of headers, columns and JSON members whose values `waljet dead-letters show` never prints. Upper and \
+         lower case do not matter.",
     ),
     key(
         "admin.listen",
         Kind::Listen,
         "127.0.0.1:9464",
-        "The address of the status page, `/livez`, `/readyz`, `/status` and `/metrics`, or \"off\". Whoever reaches it can read them, so do not use a public address.",
+        "The address of the status page, `/livez`, `/readyz`, `/status` and `/metrics`, or \"off\". Whoever reaches it \
+         can read them, so do not use a public address.",
     ),
     unset(
         "admin.token",
         Kind::Secret,
-        "Allows actions to whoever has this token: pause and resume the relay, retry and discard dead letters. At least 16 characters, for instance from `openssl rand -hex 16`.",
+        "Allows actions to whoever has this token: pause and resume the relay, retry and discard dead letters. At \
+         least 16 characters, for instance from `openssl rand -hex 16`.",
     ),
     key(
         "metrics.event_type",
@@ -473,12 +513,14 @@ pub const KEYS: &[Key] = &[
         "metrics.max_series",
         Kind::Integer { min: 1, max: 10_000 },
         "100",
-        "How many different event types, tenants, or pairs of both have a series of their own. Later ones count as `other`.",
+        "How many different event types, tenants, or pairs of both have a series of their own. Later ones count as \
+         `other`.",
     ),
     unset(
         "consumers.databases",
         Kind::Urls,
-        "The databases of services that use the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their consumers in its metrics and on the status page.",
+        "The databases of services that use the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
+         consumers in its metrics and on the status page.",
     ),
     unset(
         "dispatch.databases",
@@ -497,12 +539,14 @@ pub const KEYS: &[Key] = &[
     unset(
         "deliver.master_key_file",
         Kind::Path,
-        "The file with the key from which the secrets of all targets are derived: at least 24 bytes, for instance from `openssl rand -hex 32`. Webhooks need it.",
+        "The file with the key from which the secrets of all targets are derived: at least 24 bytes, for instance from \
+         `openssl rand -hex 32`. Webhooks need it.",
     ),
     unset(
         "deliver.allow_networks",
         Kind::Networks,
-        "Networks that all targets may be in, besides public addresses. For a test installation: whoever can add a target can send requests there.",
+        "Networks that all targets may be in, besides public addresses. For a test installation: whoever can add a \
+         target can send requests there.",
     ),
     key(
         "deliver.allow_http",
@@ -513,7 +557,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "deliver.ca",
         Kind::Path,
-        "The certificates of the authorities that may have signed those of targets. Those that the machine trusts if it is not set.",
+        "The certificates of the authorities that may have signed those of targets. Those that the machine trusts if \
+         it is not set.",
     ),
     unset(
         "deliver.proxy",
@@ -545,7 +590,8 @@ pub const KEYS: &[Key] = &[
         "deliver.max_outage",
         Kind::Duration { min: "1s", max: "3650d" },
         "7d",
-        "A target that has failed for this long is paused. `waljet check` warns if the stream keeps messages for a shorter time.",
+        "A target that has failed for this long is paused. `waljet check` warns if the stream keeps messages for a \
+         shorter time.",
     ),
     key(
         "deliver.max_requests",
@@ -569,7 +615,8 @@ pub const KEYS: &[Key] = &[
         "deliver.listen",
         Kind::Listen,
         "127.0.0.1:9465",
-        "The address of the deliverer's status page, `/livez`, `/readyz`, `/status` and `/metrics`. The default is not used if `admin.listen` is \"off\".",
+        "The address of the deliverer's status page, `/livez`, `/readyz`, `/status` and `/metrics`. The default is not \
+         used if `admin.listen` is \"off\".",
     ),
     unset(
         "deliver.token",
@@ -645,7 +692,8 @@ pub const KEYS: &[Key] = &[
         "tracing.sample_ratio",
         Kind::Share,
         "0",
-        "The share of events without a `traceparent` that get a trace of their own. If an event has one, its sampled flag decides.",
+        "The share of events without a `traceparent` that get a trace of their own. If an event has one, its sampled \
+         flag decides.",
     ),
     unset(
         "tracing.service_name",
@@ -666,7 +714,8 @@ pub const KEYS: &[Key] = &[
     unset(
         "tracing.ca",
         Kind::Path,
-        "The certificates of the authorities that may have signed the collector's certificate. Those that the machine trusts if it is not set.",
+        "The certificates of the authorities that may have signed the collector's certificate. Those that the machine \
+         trusts if it is not set.",
     ),
     key(
         "log.format",
@@ -684,6 +733,7 @@ pub const KEYS: &[Key] = &[
         "shutdown.drain_timeout",
         Kind::Duration { min: "0s", max: "10m" },
         "4s",
-        "How long a stopping relay waits for acknowledgements. Set it to less than the time after which your supervisor kills the process.",
+        "How long a stopping relay waits for acknowledgements. Set it to less than the time after which your \
+         supervisor kills the process.",
     ),
 ];

@@ -1,8 +1,8 @@
 //! Configuration: reads the file, the environment and the flags, and builds checked options from them.
 //!
-//! `keys` is the one table of keys. [`mod@file`] and [`environment`] give values, [`resolve`] chooses and parses one value for each key,
-//! [`check`] checks combinations of keys, and [`Config`] is the result. Nothing here connects to anything; the only files read are the
-//! configuration and those that hold secrets.
+//! `keys` is the one table of keys. [`mod@file`] and [`environment`] give values, [`resolve`] chooses and parses one
+//! value for each key, [`check`] checks combinations of keys, and [`Config`] is the result. Nothing here connects to
+//! anything; the only files read are the configuration and those that hold secrets.
 
 mod build;
 mod check;
@@ -209,8 +209,10 @@ mod tests {
 
     #[test]
     fn what_is_written_is_what_is_meant() {
-        let text = "[postgres]\nurl = \"postgres://a@b/c\"\npassword_file = \"/run/pw\"\n[outbox]\npreset = \"debezium\"\n\
-                    [nats]\nurl = [\"nats://a:1\", \"nats://b:2\"]\ntoken_file = \"/run/token\"\nmax_age = \"7d\"\n[nats.tls]\nfirst = true\n\
+        let text = "[postgres]\nurl = \"postgres://a@b/c\"\npassword_file = \"/run/pw\"\n[outbox]\npreset = \
+                    \"debezium\"\n\
+                    [nats]\nurl = [\"nats://a:1\", \"nats://b:2\"]\ntoken_file = \"/run/token\"\nmax_age = \
+                    \"7d\"\n[nats.tls]\nfirst = true\n\
                     [admin]\nlisten = \"off\"\n";
         let config = parsed(text);
         assert_eq!(config.relay.source.connect.describe(), "a@b:5432/c");
@@ -227,7 +229,8 @@ mod tests {
     #[test]
     fn each_table_has_the_columns_that_its_subjects_and_all_headers_are_made_of() {
         let text = "[postgres]\nurl = \"postgres://a@b/c\"\n[outbox]\nmessage_prefix = \"m\"\n\
-                    [[outbox.tables]]\ntable = \"a.b\"\npreset = \"marten\"\nsubject = \"outbox.b.{column.region}\"\ncolumns.aggregate_type = \"=order\"\n\
+                    [[outbox.tables]]\ntable = \"a.b\"\npreset = \"marten\"\nsubject = \
+                    \"outbox.b.{column.region}\"\ncolumns.aggregate_type = \"=order\"\n\
                     [[route.rules]]\ntable = \"public.*\"\nevent_type = \"x\"\nsubject = \"outbox.x.{column.colour}\"\n\
                     [headers]\ncolumns = [\"trace\", \"size:X-Size\"]\n\
                     [cloudevents]\nmode = \"structured\"\nsource = \"/s\"\nextensions = [\"Zone:zone\"]\n";

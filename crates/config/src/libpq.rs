@@ -53,8 +53,8 @@ pub(super) fn parts() -> impl Iterator<Item = &'static str> {
     OPTIONS[..4].iter().map(|option| option.path)
 }
 
-/// Lets `postgres.url` override keys from a source with lower priority. For instance, a password in a URL from the environment overrides
-/// the password in the file. Keys from the same source override the URL.
+/// Lets `postgres.url` override keys from a source with lower priority. For instance, a password in a URL from the
+/// environment overrides the password in the file. Keys from the same source override the URL.
 pub(super) fn outrank(effective: &mut Effective) {
     let Ok(url) = url(effective) else { return };
     let Some(origin) = effective.entry("postgres.url").map(|entry| entry.origin.clone()) else { return };
@@ -127,7 +127,8 @@ fn url(effective: &Effective) -> Result<Conninfo, Fault> {
     }
 }
 
-/// Reads a connection string that was given instead of `[postgres]`. Options that it does not set come from the variables of libpq.
+/// Reads a connection string that was given instead of `[postgres]`. Options that it does not set come from the
+/// variables of libpq.
 ///
 /// # Errors
 ///
@@ -153,13 +154,19 @@ fn discreet(effective: &Effective, fault: Fault) -> Fault {
     without_password(&urls.concat(), "postgres.url", fault)
 }
 
-/// Prevents an error from showing a password that was read as something else, because it was not percent-encoded or quoted.
+/// Prevents an error from showing a password that was read as something else, because it was not percent-encoded or
+/// quoted.
 fn without_password(url: &str, name: &str, fault: Fault) -> Fault {
     if !Printable::new(url).is_revealed_by(&fault.summary()) {
         return fault;
     }
-    halt(fault.code, format!("{name} cannot be read: a user or password in it has special characters that must be escaped")).hint(
-        "in a URL, write @ as %40, / as %2F, ? as %3F, & as %26, % as %25; in key=value pairs, put it in single quotes, with a \\ before ' and \\",
+    halt(
+        fault.code,
+        format!("{name} cannot be read: a user or password in it has special characters that must be escaped"),
+    )
+    .hint(
+        "in a URL, write @ as %40, / as %2F, ? as %3F, & as %26, % as %25; in key=value pairs, put it in single \
+         quotes, with a \\ before ' and \\",
     )
 }
 
@@ -222,9 +229,8 @@ mod tests {
         let (effective, faults) = filled("[postgres]\nurl = \"postgres://a@b/c\"\n", &variables);
         assert_eq!(
             faults,
-            [
-                "postgres.channel_binding (environment PGCHANNELBINDING): expected \"disable\" or \"prefer\" or \"require\", found \"maybe\""
-            ]
+            ["postgres.channel_binding (environment PGCHANNELBINDING): expected \"disable\" or \"prefer\" or \
+                 \"require\", found \"maybe\""]
         );
         let entry = effective.entry("postgres.sslmode").unwrap();
         assert_eq!(entry.origin.to_string(), "environment PGSSLMODE");
@@ -267,7 +273,8 @@ mod tests {
 
     #[test]
     fn parts_become_one_address() {
-        let text = "[postgres]\nhost = [\"a\", \"b\"]\nport = [1, 2]\nuser = \"o'x\"\ndbname = \"d\"\npassword = \"p w\\\\\"\n";
+        let text = "[postgres]\nhost = [\"a\", \"b\"]\nport = [1, 2]\nuser = \"o'x\"\ndbname = \"d\"\npassword = \"p \
+                    w\\\\\"\n";
         assert_eq!(described(text, &[]), "o'x@a:1,b:2/d p w\\");
         assert_eq!(filled(&text.replace("[1, 2]", "[1, 2, 3]"), &[]).1.len(), 1);
     }

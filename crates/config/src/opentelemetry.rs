@@ -1,7 +1,7 @@
 //! Reads the standard environment variables of OpenTelemetry as keys of `[tracing]`.
 //!
-//! Many programs share these variables. So waljet ignores one that it cannot use, logs a warning, and still publishes events.
-//! (OpenTelemetry specification, "Environment Variable Specification" and "OpenTelemetry Protocol Exporter".)
+//! Many programs share these variables. So waljet ignores one that it cannot use, logs a warning, and still publishes
+//! events. (OpenTelemetry specification, "Environment Variable Specification" and "OpenTelemetry Protocol Exporter".)
 
 use std::ffi::OsString;
 
@@ -15,7 +15,8 @@ use super::value::{Raw, Value};
 /// The key that says whether there are traces at all.
 pub(super) const ENDPOINT: &str = "tracing.endpoint";
 
-/// Variables with the collector's URL. The first is used unchanged. The second is a base URL, which gets the path for traces.
+/// Variables with the collector's URL. The first is used unchanged. The second is a base URL, which gets the path for
+/// traces.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// Reads a variable as its key would be written in the file.
@@ -114,7 +115,8 @@ impl<'a> Variables<'a> {
         protocol.is_some_and(|(_, protocol)| protocol == "grpc")
     }
 
-    /// Returns the sample ratio for events without a trace context, if the sampler follows the context for all other events.
+    /// Returns the sample ratio for events without a trace context, if the sampler follows the context for all other
+    /// events.
     fn sampler(&self) -> Option<(&'static str, Option<&'a str>)> {
         let name = "OTEL_TRACES_SAMPLER";
         let share = match self.get(name)? {

@@ -391,9 +391,12 @@ mod tests {
             faults,
             [
                 "postgres.slto (w.toml:3): no such key [config-unknown-key]",
-                "postgres.slot (w.toml:3): expected 1 to 63 lower-case letters, digits and underscores, found \"Bad-Slot\" [config-value]",
-                "window.max_events (environment WALJET_WINDOW__MAX_EVENTS): expected a whole number from 1 to 4096, found \"0\" [config-value]",
-                "dead_letter.order (w.toml:3): expected \"park\" or \"pass\" or \"halt\", found \"skip\" [config-value]",
+                "postgres.slot (w.toml:3): expected 1 to 63 lower-case letters, digits and underscores, found \
+                 \"Bad-Slot\" [config-value]",
+                "window.max_events (environment WALJET_WINDOW__MAX_EVENTS): expected a whole number from 1 to 4096, \
+                 found \"0\" [config-value]",
+                "dead_letter.order (w.toml:3): expected \"park\" or \"pass\" or \"halt\", found \"skip\" \
+                 [config-value]",
             ]
         );
         assert!(effective.is_set("postgres.slot"));

@@ -9,8 +9,8 @@ use waljet_pipeline::FromColumn;
 use super::resolve::Effective;
 use super::value::Value;
 
-/// Returns checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the defaults
-/// finds it.
+/// Returns checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the
+/// defaults finds it.
 pub(super) struct Values<'a>(pub(super) &'a Effective);
 
 impl Values<'_> {

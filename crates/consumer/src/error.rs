@@ -25,32 +25,41 @@ pub const CODES: &[(Code, &str)] = &[
     (SETTINGS, "A setting of the consumer cannot be used. The message says which one, and what is expected."),
     (
         DATABASE,
-        "The consumer's database refused a statement of the crate, or could not be reached at the start. The message has its answer. Often a privilege is missing: `waljet_consumer::SCHEMA` lists them.",
+        "The consumer's database refused a statement of the crate, or could not be reached at the start. The message \
+         has its answer. Often a privilege is missing: `waljet_consumer::SCHEMA` lists them.",
     ),
     (
         BROKER,
-        "The NATS server could not be reached at the start, or gave an unexpected answer. Correct the URL or the credentials; the user needs the permissions to read a stream.",
+        "The NATS server could not be reached at the start, or gave an unexpected answer. Correct the URL or the \
+         credentials; the user needs the permissions to read a stream.",
     ),
     (
         STREAM,
-        "There is no stream that the consumer can read. Its subjects must belong to one stream, and the stream must keep messages until a limit is reached (`retention: limits`).",
+        "There is no stream that the consumer can read. Its subjects must belong to one stream, and the stream must \
+         keep messages until a limit is reached (`retention: limits`).",
     ),
     (
         REMOVED,
-        "Somebody removed the consumer with `waljet consumers remove` while it was running. Started again, it begins as a new one.",
+        "Somebody removed the consumer with `waljet consumers remove` while it was running. Started again, it begins \
+         as a new one.",
     ),
     (TAKEN_OVER, "Another process has become the owner of the consumer. Roll back; that process does the work."),
     (
         STREAM_RECREATED,
-        "The stream was deleted and created again, so events may be missing. Publish them again with `waljet replay`, or accept the gap: the message has its id for `accept_gap`.",
+        "The stream was deleted and created again, so events may be missing. Publish them again with `waljet replay`, \
+         or accept the gap: the message has its id for `accept_gap`.",
     ),
     (
         STREAM_WENT_BACK,
-        "The stream has lost its newest messages, as after a restored backup or a power cut. Events may be missing, and others have their sequences. Publish them again with `waljet replay`, or accept the gap: the message has its id for `accept_gap`.",
+        "The stream has lost its newest messages, as after a restored backup or a power cut. Events may be missing, \
+         and others have their sequences. Publish them again with `waljet replay`, or accept the gap: the message has \
+         its id for `accept_gap`.",
     ),
     (
         EVENTS_EXPIRED,
-        "The stream has lost messages that the consumer had not read: they expired or were purged. Publish them again with `waljet replay`, or accept the gap: the message has its id for `accept_gap`. To avoid it, let the stream keep messages for longer than any outage.",
+        "The stream has lost messages that the consumer had not read: they expired or were purged. Publish them again \
+         with `waljet replay`, or accept the gap: the message has its id for `accept_gap`. To avoid it, let the stream \
+         keep messages for longer than any outage.",
     ),
 ];
 

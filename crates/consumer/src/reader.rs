@@ -145,8 +145,8 @@ impl Pages {
     ///
     /// # Errors
     ///
-    /// Events may be missing. After messages that have expired, the next pages can be read: in a stream that is at its limit, a new
-    /// reader would always come too late.
+    /// Events may be missing. After messages that have expired, the next pages can be read: in a stream that is at its
+    /// limit, a new reader would always come too late.
     ///
     /// # Cancel safety
     ///

@@ -33,15 +33,18 @@ pub const CLOCK: Code = Code::retry("target-clock");
 pub const CODES: &[(Code, &str)] = &[
     (
         SETTINGS,
-        "A file or a value of `[deliver]` or `[[targets]]` cannot be used. The message names it. A running deliverer keeps its earlier settings.",
+        "A file or a value of `[deliver]` or `[[targets]]` cannot be used. The message names it. A running deliverer \
+         keeps its earlier settings.",
     ),
     (
         TABLES,
-        "The tables of webhooks do not exist, or have a row that this version cannot read. `waljet init --deliver` creates them.",
+        "The tables of webhooks do not exist, or have a row that this version cannot read. `waljet init --deliver` \
+         creates them.",
     ),
     (
         STREAM,
-        "The deliverer cannot read the stream. If NATS is unavailable, it retries. It ends if the stream does not exist, or removes the messages that others have consumed: it needs `retention: limits`.",
+        "The deliverer cannot read the stream. If NATS is unavailable, it retries. It ends if the stream does not \
+         exist, or removes the messages that others have consumed: it needs `retention: limits`.",
     ),
     (
         GAP,
@@ -53,7 +56,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         ATTEMPTS,
-        "The stream `WALJET_ATTEMPTS` cannot be created or read. Events are delivered without it, but `waljet targets show` lists no attempts. Give the NATS user the permissions, or the account room for one more stream.",
+        "The stream `WALJET_ATTEMPTS` cannot be created or read. Events are delivered without it, but `waljet targets \
+         show` lists no attempts. Give the NATS user the permissions, or the account room for one more stream.",
     ),
     (TARGET, "A command about a target cannot be done, and nothing was changed. `waljet targets` lists the names."),
     (
@@ -74,7 +78,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         PAUSED,
-        "The deliverer has paused a target, because it has answered with 410, or has failed for `deliver.max_outage`. Its events wait for as long as the stream keeps them. `waljet targets resume NAME` sends them, and `waljet targets remove NAME` drops them.",
+        "The deliverer has paused a target, because it has answered with 410, or has failed for `deliver.max_outage`. \
+         Its events wait for as long as the stream keeps them. `waljet targets resume NAME` sends them, and `waljet \
+         targets remove NAME` drops them.",
     ),
     (
         REFUSED,
@@ -85,10 +91,14 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         EXPIRED,
-        "Events have left the stream before a target got them. Its later events are delivered. To send the missing ones, add a name to `deliver.replays` and run `waljet replay` with that name. To avoid it, let the stream keep messages for longer than `deliver.max_outage`.",
+        "Events have left the stream before a target got them. Its later events are delivered. To send the missing \
+         ones, add a name to `deliver.replays` and run `waljet replay` with that name. To avoid it, let the stream \
+         keep messages for longer than `deliver.max_outage`.",
     ),
     (
         CLOCK,
-        "The header `Date` of a target's answer differs from the deliverer's clock by a minute or more. Receivers refuse signatures from 5 minutes on. If this is logged for many targets, correct the clock of the deliverer's machine.",
+        "The header `Date` of a target's answer differs from the deliverer's clock by a minute or more. Receivers \
+         refuse signatures from 5 minutes on. If this is logged for many targets, correct the clock of the deliverer's \
+         machine.",
     ),
 ];

@@ -1,6 +1,7 @@
 //! Webhooks: delivers the events of the stream to HTTP endpoints, signed and in order.
 //!
-//! This is a separate crate because the relay must not depend on anything that a customer's endpoint does. The path of an event:
+//! This is a separate crate because the relay must not depend on anything that a customer's endpoint does. The path of
+//! an event:
 //!
 //! 1. `stream` reads it, with the reader of `waljet-consumer`.
 //! 2. `registry` finds the targets that want it, and `message` makes the body of the request, once for all of them.

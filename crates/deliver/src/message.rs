@@ -1,4 +1,5 @@
-//! The parts of a request that come from the event. They are made once, so the bytes that are signed are the bytes that are sent.
+//! The parts of a request that come from the event. They are made once, so the bytes that are signed are the bytes that
+//! are sent.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use waljet_event::headers;
 use crate::options::BodyForm;
 use crate::rules::{Sequence, Summary, Time};
 
-/// What is percent-encoded in `webhook-id`. With a dot in the id, two different requests could have the same signed bytes.
+/// What is percent-encoded in `webhook-id`. With a dot in the id, two different requests could have the same signed
+/// bytes.
 const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
 /// The most bytes of an id or a type in the database and in the log of attempts.
 const LONGEST_TEXT: usize = 200;

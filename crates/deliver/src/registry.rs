@@ -56,7 +56,8 @@ impl Prepared {
         Ok(Self { key, of_rows: Arc::new(Client::new(&options.access, Resolver::SYSTEM)?), of_configured, options })
     }
 
-    /// Prepares the requests to a target. The headers and networks of the configuration are only used with the URL of the configuration.
+    /// Prepares the requests to a target. The headers and networks of the configuration are only used with the URL of
+    /// the configuration.
     #[must_use]
     pub fn endpoint(&self, row: TargetRow) -> Endpoint {
         let client = self.of_configured.get(&row.name).filter(|_| row.configured).unwrap_or(&self.of_rows);
@@ -104,7 +105,8 @@ impl Prepared {
             interval: options.rate.into_iter().chain(max_rate).map(Rate::interval).max().unwrap_or_default(),
             timeout: client.access.timeout,
             final_statuses: options.final_statuses.iter().flatten().copied().collect(),
-            // If a target is missing in this process's configuration, its events wait in the stream for a process that knows it.
+            // If a target is missing in this process's configuration, its events wait in the stream for a process that
+            // knows it.
             paused: *paused || options.url.is_none(),
             filter: filter.as_ref().first_chunk().copied().map_or(0, i64::from_be_bytes),
         }

@@ -7,9 +7,10 @@
 //!
 //! For each target, an event is in one of three places:
 //!
-//! 1. In the `backlog`: it was not looked at yet. The first ones are in memory, the others only in the stream. The database has one
-//!    position for all of them, so the memory and the rows of an outage are limited.
-//! 2. In a lane: it is being sent, waits for its next try, waits for an earlier event of its aggregate, or is a dead letter. It has a row.
+//! 1. In the `backlog`: it was not looked at yet. The first ones are in memory, the others only in the stream. The
+//!    database has one position for all of them, so the memory and the rows of an outage are limited.
+//! 2. In a lane: it is being sent, waits for its next try, waits for an earlier event of its aggregate, or is a dead
+//!    letter. It has a row.
 //! 3. Nowhere: it was delivered.
 //!
 //! `health` decides whether a target is up, and `tries` when an event is a dead letter. `pace` and `concurrency` find

@@ -84,12 +84,14 @@ impl Deliverer {
             let state = match begun {
                 Ok(Some(session)) => match Box::pin(session.run(&mut self)).await? {
                     End::Stopped => return Ok(()),
-                    // A scan knows the stream only by its creation time, which a server may change. The saved position decides.
+                    // A scan knows the stream only by its creation time, which a server may change. The saved position
+                    // decides.
                     End::Gap(Gap::Recreated) if self.source.check().await.is_ok() => continue,
                     End::Gap(gap) => return Err(self.source.gap_fault(gap)),
                     End::LeaseLost => {
                         warn!(
-                            "the lease is lost: another deliverer has taken over, or the database has lost its last transactions"
+                            "the lease is lost: another deliverer has taken over, or the database has lost its last \
+                             transactions"
                         );
                         State::Standby
                     }

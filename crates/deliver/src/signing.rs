@@ -41,7 +41,8 @@ pub enum Signature {
 pub(crate) struct MasterKey(hmac::Key);
 
 impl MasterKey {
-    /// Reads a text without the white space around it, or else any bytes. So an editor that saves the file does not change all secrets.
+    /// Reads a text without the white space around it, or else any bytes. So an editor that saves the file does not
+    /// change all secrets.
     pub(crate) fn read(file: Option<&Path>) -> Result<Self, Fault> {
         let Some(file) = file else {
             let fault = Fault::new(SETTINGS, "deliver.master_key_file is not set: requests cannot be signed");
@@ -62,14 +63,15 @@ impl MasterKey {
             let unit = if utf16.is_some() { "characters in UTF-16" } else { "bytes" };
             return Err(fault(&format!("has {length} {unit}, expected at least {SHORTEST}")));
         }
-        // Receivers may have secrets from these bytes already. To decode the file, or to refuse it, would stop their webhooks.
+        // Receivers may have secrets from these bytes already. To decode the file, or to refuse it, would stop their
+        // webhooks.
         if utf16.is_some() {
             // Commands such as `targets secret` show only errors of the log.
             tracing::error!(
                 code = %SETTINGS,
                 ?file,
-                "deliver.master_key_file is UTF-16, and the same text in UTF-8 gives other secrets. If no target has its \
-                 secret yet, save it as UTF-8. Otherwise, only ever copy it byte for byte"
+                "deliver.master_key_file is UTF-16, and the same text in UTF-8 gives other secrets. If no target has \
+                 its secret yet, save it as UTF-8. Otherwise, only ever copy it byte for byte"
             );
         }
         Ok(Self::new(key))

@@ -74,7 +74,8 @@ impl Source {
         Box::pin(async { self.open().await.map(drop) })
     }
 
-    /// Returns how long the stream keeps a message, if that is limited. If it is nearly full, this is the age of its oldest message.
+    /// Returns how long the stream keeps a message, if that is limited. If it is nearly full, this is the age of its
+    /// oldest message.
     ///
     /// # Errors
     ///

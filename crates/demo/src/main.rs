@@ -1,5 +1,5 @@
-//! The program behind `waljet demo`: a service, the relay, and a comparison of committed with stored events. It uses disposable servers,
-//! and kills them during the demo.
+//! The program behind `waljet demo`: a service, the relay, and a comparison of committed with stored events. It uses
+//! disposable servers, and kills them during the demo.
 //!
 //! It is a separate program, so that the released `waljet` does not contain the code that starts and kills servers.
 
@@ -19,7 +19,8 @@ use clap::Parser;
 
 use crate::run::DemoOptions;
 
-/// Show waljet's main task on disposable servers: every part is killed once, and each committed event must be stored exactly once.
+/// Show waljet's main task on disposable servers: every part is killed once, and each committed event must be stored
+/// exactly once.
 ///
 /// Needs the program waljet in the same folder.
 #[derive(Debug, Parser)]
@@ -47,7 +48,8 @@ fn main() -> ExitCode {
             let causes = error.chain().skip(1).map(ToString::to_string).collect::<Vec<_>>().join(": ");
             let causes = if causes.is_empty() { "no further cause".to_owned() } else { causes };
             progress::note(&format!(
-                "error: {error} [demo-failed]\ncause: {causes}\nhint: ./demo in waljet's repository finds or fetches the servers"
+                "error: {error} [demo-failed]\ncause: {causes}\nhint: ./demo in waljet's repository finds or fetches \
+                 the servers"
             ));
             ExitCode::FAILURE
         }

@@ -79,9 +79,9 @@ impl Report {
              reordered  {reordered:>9}\n  \
              unexpected {unexpected:>9}   of {} rolled back transactions and {} savepoints\n  \
              receipts   {written:>9}   of {payments} payments, by workers, with {failed_attempts} failed attempts\n  \
-             webhooks   {arrived:>9}   of {sent} arrived, in order, at an endpoint that had refused {refused} requests\n\n  \
-             killed on the way: {killed}; stopped cleanly in {:.1} s; largest transaction {} rows; {:.0} s in all\n  \
-             {verdict}\n",
+             webhooks   {arrived:>9}   of {sent} arrived, in order, at an endpoint that had refused {refused} \
+             requests\n\n  killed on the way: {killed}; stopped cleanly in {:.1} s; largest transaction {} rows; {:.0} \
+             s in all\n  {verdict}\n",
             self.transactions,
             self.rolled_back,
             self.savepoints,

@@ -136,8 +136,8 @@ async fn cause_faults(rig: &mut Rig, progress: &Progress, options: DemoOptions) 
     Ok(stop)
 }
 
-/// Stops the relay normally, starts it again, and returns how long the stop took. The final comparison shows whether events were sent
-/// again.
+/// Stops the relay normally, starts it again, and returns how long the stop took. The final comparison shows whether
+/// events were sent again.
 async fn clean_stop(rig: &mut Rig) -> Result<Duration> {
     let (status, took) = rig.relay()?.terminate(STOP)?;
     ensure!(status.success(), "expected exit code 0 after SIGTERM, found {status}");
@@ -183,8 +183,8 @@ fn commands(rig: &Rig, token: &str) -> Result<String> {
          psql {postgres} -c \"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) \
          VALUES ('order', '42', 'created', '{{}}')\"\n  \
          psql {postgres} -c \"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, headers) \
-         VALUES ('order', '43', 'created', '{{}}', jsonb_build_object('Nats-Rollup', 'all'))\"   # becomes a dead letter\n  \
-         nats --server {nats} stream view {STREAM}\n  \
+         VALUES ('order', '43', 'created', '{{}}', jsonb_build_object('Nats-Rollup', 'all'))\"   # becomes a dead \
+         letter\n  nats --server {nats} stream view {STREAM}\n  \
          curl {page}metrics"
     ))
 }

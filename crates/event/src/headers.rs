@@ -17,9 +17,11 @@ pub const COMMIT_TIME: &str = "Waljet-Commit-Time";
 pub const PAYLOAD: &str = "Waljet-Payload";
 /// `split` if the event's transaction should have been stored as a whole, but exceeded a limit.
 pub const ATOMIC: &str = "Waljet-Atomic";
-/// `retry` or `parked` if the event was a dead letter, or waited behind one. Then it is later in the stream than its position shows.
+/// `retry` or `parked` if the event was a dead letter, or waited behind one. Then it is later in the stream than its
+/// position shows.
 pub const DEAD_LETTER: &str = "Waljet-Dead-Letter";
-/// Set by the broker on a delete marker, which it writes when the last message of a subject is removed. Such a message is no event.
+/// Set by the broker on a delete marker, which it writes when the last message of a subject is removed. Such a message
+/// is no event.
 pub const MARKER_REASON: &str = "Nats-Marker-Reason";
 /// The run that published this copy of an event. A message without this header is the event itself.
 pub const REPLAY: &str = "Waljet-Replay";

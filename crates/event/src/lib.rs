@@ -1,9 +1,9 @@
 //! The description of a published event, for programs outside the relay.
 //!
-//! The relay and all consumers share this crate, which has few dependencies: a consumer must not need the delivery engine to read an
-//! event. The id and other information about an event are in the [`headers`] of its message, which is published to a [`Subject`]. Its
-//! [`Position`] is its place in the history of its database: events with the same [`OrderingKey`] are stored in the order of their
-//! positions.
+//! The relay and all consumers share this crate, which has few dependencies: a consumer must not need the delivery
+//! engine to read an event. The id and other information about an event are in the [`headers`] of its message, which is
+//! published to a [`Subject`]. Its [`Position`] is its place in the history of its database: events with the same
+//! [`OrderingKey`] are stored in the order of their positions.
 
 #![forbid(unsafe_code)]
 

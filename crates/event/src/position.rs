@@ -25,9 +25,9 @@ impl fmt::Display for History {
 
 /// The position of one change: `<system id>:<timeline>:<commit LSN>:<ordinal>`.
 ///
-/// The commit LSN is the start of the commit record. `pgoutput` sends it before the first row, so that the positions of a transaction are
-/// known while it is still being read. The ordinal counts all changes of the transaction from 0, before any filter. See
-/// `docs/decisions/0004`.
+/// The commit LSN is the start of the commit record. `pgoutput` sends it before the first row, so that the positions of
+/// a transaction are known while it is still being read. The ordinal counts all changes of the transaction from 0,
+/// before any filter. See `docs/decisions/0004`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     /// The cluster and timeline.
@@ -39,21 +39,22 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns whether the event was published from the outbox table. Its commit LSN is then one byte before a WAL record, and those
-    /// begin at multiples of 8.
+    /// Returns whether the event was published from the outbox table. Its commit LSN is then one byte before a WAL
+    /// record, and those begin at multiples of 8.
     #[must_use]
     pub fn is_from_table(&self) -> bool {
         self.commit_lsn.0 % 8 == 7
     }
 
-    /// Returns whether a polling relay found the event. Its commit LSN is then two bytes before the end of the WAL at that time.
+    /// Returns whether a polling relay found the event. Its commit LSN is then two bytes before the end of the WAL at
+    /// that time.
     #[must_use]
     pub fn is_polled(&self) -> bool {
         self.commit_lsn.0 % 8 == 6
     }
 
-    /// Returns whether `self` is `other` or before it. This is only meaningful within one cluster, and for timelines that are known to be
-    /// connected.
+    /// Returns whether `self` is `other` or before it. This is only meaningful within one cluster, and for timelines
+    /// that are known to be connected.
     #[must_use]
     pub fn at_or_before(&self, other: &Self) -> bool {
         (self.commit_lsn, self.ordinal) <= (other.commit_lsn, other.ordinal)

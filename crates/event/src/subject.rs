@@ -6,13 +6,14 @@ use bytestring::ByteString;
 
 /// A valid subject for an event, without wildcards.
 ///
-/// It has non-empty tokens without white space, control characters or wildcards, and is not longer than [`Subject::MAX_LEN`].
+/// It has non-empty tokens without white space, control characters or wildcards, and is not longer than
+/// [`Subject::MAX_LEN`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Subject(ByteString);
 
 impl Subject {
-    /// The maximum length in bytes. It is far below the server's limit of 4,096 bytes for a protocol line, which also contains the reply
-    /// subject: for a longer line, the server closes the connection.
+    /// The maximum length in bytes. It is far below the server's limit of 4,096 bytes for a protocol line, which also
+    /// contains the reply subject: for a longer line, the server closes the connection.
     pub const MAX_LEN: usize = 1024;
 
     /// Checks `text`, and converts it to a subject.

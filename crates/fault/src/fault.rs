@@ -75,7 +75,8 @@ pub enum Action {
     DeadLetter,
     /// Stop, because an operator must change something first. Exit code 1, or 3 if a check before the start found it.
     Halt,
-    /// Stop, because events may be missing between those that are stored and those that the source can send. Exit code 4.
+    /// Stop, because events may be missing between those that are stored and those that the source can send. Exit code
+    /// 4.
     Gap,
 }
 
@@ -92,8 +93,8 @@ pub struct Fault {
     pub hint: Option<String>,
     /// The cause.
     pub cause: Option<Box<dyn Error + Send + Sync>>,
-    /// The longest pause before the next attempt, if the usual one would take too long: for example, a standby must take over soon after
-    /// the slot is free.
+    /// The longest pause before the next attempt, if the usual one would take too long: for example, a standby must
+    /// take over soon after the slot is free.
     pub retry_within: Option<Duration>,
 }
 
@@ -131,8 +132,8 @@ impl Fault {
         self
     }
 
-    /// Returns the causes of the fault, nearest first. It omits a cause that the message or an earlier cause contains: many errors repeat the ones
-    /// that caused them.
+    /// Returns the causes of the fault, nearest first. It omits a cause that the message or an earlier cause contains:
+    /// many errors repeat the ones that caused them.
     #[must_use]
     pub fn causes(&self) -> Vec<String> {
         let mut causes: Vec<String> = Vec::new();

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Returns whether a terminal acts on a character: it is a control character, or changes lines or the direction of writing.
+/// Returns whether a terminal acts on a character: it is a control character, or changes lines or the direction of
+/// writing.
 fn acts(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -48,7 +49,8 @@ pub fn plain_output(output: &str) -> Cow<'_, str> {
     shown.into()
 }
 
-/// Quotes a text as one word for a POSIX shell. A terminal acts on nothing in the result, so it can be printed and copied.
+/// Quotes a text as one word for a POSIX shell. A terminal acts on nothing in the result, so it can be printed and
+/// copied.
 ///
 /// ```
 /// assert_eq!(waljet_fault::shell_word("Bob's $HOME"), r"'Bob'\''s $HOME'");

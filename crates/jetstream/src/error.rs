@@ -88,37 +88,39 @@ pub const MISUSE: Code = Code::halt("sink-misuse");
 pub const CODES: &[(Code, &str)] = &[
     (
         UNREACHABLE,
-        "No NATS server of `nats.url` could be reached. Start it, or correct the address; waljet retries until it succeeds.",
+        "No NATS server of `nats.url` could be reached. Start it, or correct the address; waljet retries until it \
+         succeeds.",
     ),
     (
         AUTHENTICATION,
-        "The NATS server refused the credentials. Correct the user, password, token, nkey or credentials file; they are read \
-         again for each attempt.",
+        "The NATS server refused the credentials. Correct the user, password, token, nkey or credentials file; they \
+         are read again for each attempt.",
     ),
     (
         TLS,
-        "The TLS handshake with the NATS server failed: its certificate is invalid, it refused the client's certificate, or it \
-         does not support TLS on this port. The message shows what was expected and found, and the hint shows which setting or \
-         certificate to fix. Files are read again for each attempt.",
+        "The TLS handshake with the NATS server failed: its certificate is invalid, it refused the client's \
+         certificate, or it does not support TLS on this port. The message shows what was expected and found, and the \
+         hint shows which setting or certificate to fix. Files are read again for each attempt.",
     ),
     (
         OPTIONS,
-        "A NATS server address, a credentials file or a certificate file is invalid. Correct the setting in the message.",
+        "A NATS server address, a credentials file or a certificate file is invalid. Correct the setting in the \
+         message.",
     ),
     (
         DISCONNECTED,
-        "The connection to the NATS server was lost. waljet reconnects, reads which events the stream contains, and continues \
-         from there.",
+        "The connection to the NATS server was lost. waljet reconnects, reads which events the stream contains, and \
+         continues from there.",
     ),
     (
         PERMISSION,
-        "The NATS user lacks a permission. Add the subject in the message to the user's `publish` or `subscribe` permissions; \
-         waljet continues by itself.",
+        "The NATS user lacks a permission. Add the subject in the message to the user's `publish` or `subscribe` \
+         permissions; waljet continues by itself.",
     ),
     (
         CONSUMER_RETENTION,
-        "The start of the consumer cannot be changed: the stream has work-queue or interest retention and removes consumed \
-         messages, or the consumer is not durable. Publish the events again with `waljet replay`.",
+        "The start of the consumer cannot be changed: the stream has work-queue or interest retention and removes \
+         consumed messages, or the consumer is not durable. Publish the events again with `waljet replay`.",
     ),
     (
         EVENT_NOT_FOUND,
@@ -127,56 +129,56 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONSUMER_LOST,
-        "`waljet seek --consumer` changes the start of a consumer: it deletes the consumer and creates it again. The second step \
-         failed. Create it with the configuration in the hint; its readers wait until it exists.",
+        "`waljet seek --consumer` changes the start of a consumer: it deletes the consumer and creates it again. The \
+         second step failed. Create it with the configuration in the hint; its readers wait until it exists.",
     ),
     (SERVER_VERSION, "The NATS server is too old. Upgrade it to 2.9 or newer."),
     (
         JETSTREAM_UNAVAILABLE,
-        "JetStream does not answer: it is off, it is not enabled for the account, or its cluster has no leader. Enable it \
-         (`jetstream {}` in the server's configuration, and for the account), or wait for the election. Also check \
+        "JetStream does not answer: it is off, it is not enabled for the account, or its cluster has no leader. Enable \
+         it (`jetstream {}` in the server's configuration, and for the account), or wait for the election. Also check \
          `nats.domain`.",
     ),
     (
         TIMEOUT,
-        "The NATS server did not answer a request in time. It is overloaded, suspended or not reachable; waljet retries until it \
-         succeeds.",
+        "The NATS server did not answer a request in time. It is overloaded, suspended or not reachable; waljet \
+         retries until it succeeds.",
     ),
     (
         UNEXPECTED_ANSWER,
-        "waljet could not parse an answer of the NATS server. Check that only JetStream answers on the subject, and report this \
-         as a bug, with the server's version.",
+        "waljet could not parse an answer of the NATS server. Check that only JetStream answers on the subject, and \
+         report this as a bug, with the server's version.",
     ),
     (
         BROKER,
-        "The NATS server answered with an error. The message contains its text and its error code; waljet retries until it \
-         succeeds.",
+        "The NATS server answered with an error. The message contains its text and its error code; waljet retries \
+         until it succeeds.",
     ),
     (STREAM_MISSING, "The configured stream does not exist in this account and domain. Create it with `waljet init`."),
     (
         STREAM_LEADERLESS,
-        "The stream has no leader: too few of its replicas are running. Start the missing servers; `nats stream info` shows the \
-         replicas.",
+        "The stream has no leader: too few of its replicas are running. Start the missing servers; `nats stream info` \
+         shows the replicas.",
     ),
     (
         STREAM_SUBJECTS,
-        "The stream does not store the subjects that events are published to. Add them with `nats stream edit`, or change \
-         `route.subject`.",
+        "The stream does not store the subjects that events are published to. Add them with `nats stream edit`, or \
+         change `route.subject`.",
     ),
     (
         STREAM_OVERLAP,
-        "Another stream stores subjects that events are published to, and two streams must not share a subject. Edit its \
-         subjects, or choose another prefix in `route.subject`.",
+        "Another stream stores subjects that events are published to, and two streams must not share a subject. Edit \
+         its subjects, or choose another prefix in `route.subject`.",
     ),
     (
         STREAM_CAPTURES_REPLIES,
-        "The stream's subjects match replies of the broker (`>` or an inbox), so that it would store acknowledgements as \
-         messages. Restrict its subjects with `nats stream edit`.",
+        "The stream's subjects match replies of the broker (`>` or an inbox), so that it would store acknowledgements \
+         as messages. Restrict its subjects with `nats stream edit`.",
     ),
     (
         STREAM_NO_ACK,
-        "The stream was created with `no_ack`, so it never acknowledges messages. Turn acknowledgements on with `nats stream \
-         edit --ack`.",
+        "The stream was created with `no_ack`, so it never acknowledges messages. Turn acknowledgements on with `nats \
+         stream edit --ack`.",
     ),
     (
         STREAM_SEALED,
@@ -188,55 +190,59 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         STREAM_FULL,
-        "The stream has reached one of its own limits, and refuses new messages. The message shows which one: bytes, messages, \
-         or messages of a subject. Raise it with `nats stream edit`, or free space with consumers or `nats stream purge`; waljet \
-         continues by itself.",
+        "The stream has reached one of its own limits, and refuses new messages. The message shows which one: bytes, \
+         messages, or messages of a subject. Raise it with `nats stream edit`, or free space with consumers or `nats \
+         stream purge`; waljet continues by itself.",
     ),
     (STREAM_CREATE, "The stream could not be created. The message contains the broker's reason."),
     (
         STREAM_WENT_BACK,
-        "The stream was deleted and created again, or lost messages that it had acknowledged, for example in a power failure. \
-         `waljet run --catch-up` publishes the rows of the outbox table that the stream lacks, and `waljet run --accept-gap` \
-         continues without them.",
+        "The stream was deleted and created again, or lost messages that it had acknowledged, for example in a power \
+         failure. `waljet run --catch-up` publishes the rows of the outbox table that the stream lacks, and `waljet \
+         run --accept-gap` continues without them.",
     ),
     (
         RESOURCES,
-        "The account, the server or the disk has no space left for the stream, whatever the stream's own limits are. The message \
-         shows which one. Raise the JetStream limits of the account or the server, or free space; waljet continues by itself.",
+        "The account, the server or the disk has no space left for the stream, whatever the stream's own limits are. \
+         The message shows which one. Raise the JetStream limits of the account or the server, or free space; waljet \
+         continues by itself.",
     ),
     (
         OVERLOADED,
-        "The broker received more messages than it can store, and dropped some. waljet slows down and sends them again.",
+        "The broker received more messages than it can store, and dropped some. waljet slows down and sends them \
+         again.",
     ),
     (
         FENCE,
-        "The stream's last sequence was not the expected one: a message was lost, or another publisher writes to the stream. \
-         waljet reads the end of the stream and continues from there. If this is repeated, use a separate stream for the outbox.",
+        "The stream's last sequence was not the expected one: a message was lost, or another publisher writes to the \
+         stream. waljet reads the end of the stream and continues from there. If this is repeated, use a separate \
+         stream for the outbox.",
     ),
     (
         BATCH,
-        "The broker ended a batch before its last message: a message was lost, or the stream has a new leader. waljet reads \
-         which events the stream contains, and continues from there. In mode `auto`, it uses another mode for ten minutes \
-         after three such failures in a row without progress.",
+        "The broker ended a batch before its last message: a message was lost, or the stream has a new leader. waljet \
+         reads which events the stream contains, and continues from there. In mode `auto`, it uses another mode for \
+         ten minutes after three such failures in a row without progress.",
     ),
     (
         STREAM_NO_BATCHES,
-        "`publisher.mode` is `fast`, but the stream does not accept fast-ingest batches: they need nats-server 2.14 or newer, \
-         and `allow_batched` in the stream's settings. Upgrade the server or edit the stream, and waljet continues by itself; or \
-         set `publisher.mode` to `auto`.",
+        "`publisher.mode` is `fast`, but the stream does not accept fast-ingest batches: they need nats-server 2.14 or \
+         newer, and `allow_batched` in the stream's settings. Upgrade the server or edit the stream, and waljet \
+         continues by itself; or set `publisher.mode` to `auto`.",
     ),
     (
         STREAM_NOT_ATOMIC,
-        "`publisher.mode` is `atomic`, but the stream does not accept atomic batches: they need nats-server 2.12.1 or newer, and \
-         `allow_atomic` in the stream's settings. Upgrade the server or edit the stream, and waljet continues by itself; or set \
-         `publisher.mode` to `auto`.",
+        "`publisher.mode` is `atomic`, but the stream does not accept atomic batches: they need nats-server 2.12.1 or \
+         newer, and `allow_atomic` in the stream's settings. Upgrade the server or edit the stream, and waljet \
+         continues by itself; or set `publisher.mode` to `auto`.",
     ),
     (
         BATCH_DUPLICATE,
-        "The broker refused the batch of a transaction: it already knows the id of one of the events, or two of them have the \
-         same id. waljet reads the stream back and skips events that are stored. If they are not stored, two events have the \
-         same id. Then the events of the transaction are published one by one, with the header `Waljet-Atomic: split`, and the \
-         second event with the same id becomes a dead letter (`same-id`). Make the ids unique.",
+        "The broker refused the batch of a transaction: it already knows the id of one of the events, or two of them \
+         have the same id. waljet reads the stream back and skips events that are stored. If they are not stored, two \
+         events have the same id. Then the events of the transaction are published one by one, with the header \
+         `Waljet-Atomic: split`, and the second event with the same id becomes a dead letter (`same-id`). Make the ids \
+         unique.",
     ),
     (
         DUPLICATE_IN_PROCESS,
@@ -244,26 +250,26 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         ACK_TIMEOUT,
-        "The broker did not acknowledge a message in time, so it is unknown whether it is stored. waljet reads the end of the \
-         stream and continues from there.",
+        "The broker did not acknowledge a message in time, so it is unknown whether it is stored. waljet reads the end \
+         of the stream and continues from there.",
     ),
     (
         ACK_ORDER,
-        "Acknowledgements came out of order, so that one may be lost. waljet reads the end of the stream and continues from \
-         there.",
+        "Acknowledgements came out of order, so that one may be lost. waljet reads the end of the stream and continues \
+         from there.",
     ),
     (
         ACK_STREAM,
-        "Another stream than the configured one acknowledged a message. Remove the subject from that stream with `nats stream \
-         edit`.",
+        "Another stream than the configured one acknowledged a message. Remove the subject from that stream with `nats \
+         stream edit`.",
     ),
     (MODE_CHANGE, "The publisher changes between `fast`, `chain` and `serial` by itself. You need not do anything."),
     (
         MESSAGE_TOO_LARGE,
-        "Headers and payload together are larger than the server accepts (`max_payload`, for which an account or a user may have \
-         its own value), larger than the stream's `max_msg_size`, or larger than 32 MiB, the limit of a message in a file. Write \
-         smaller events, or raise the limit and publish the event with `waljet dead-letters retry`. With `dead_letter.order = \
-         \"halt\"`, waljet retries it every 30 s.",
+        "Headers and payload together are larger than the server accepts (`max_payload`, for which an account or a \
+         user may have its own value), larger than the stream's `max_msg_size`, or larger than 32 MiB, the limit of a \
+         message in a file. Write smaller events, or raise the limit and publish the event with `waljet dead-letters \
+         retry`. With `dead_letter.order = \"halt\"`, waljet retries it every 30 s.",
     ),
     (
         HEADERS_TOO_LARGE,
@@ -271,8 +277,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SUBJECT_TOO_LONG,
-        "Subject and reply subject together are too long for one line of the protocol (4,096 bytes). Shorten `route.subject` or \
-         `nats.inbox_prefix`.",
+        "Subject and reply subject together are too long for one line of the protocol (4,096 bytes). Shorten \
+         `route.subject` or `nats.inbox_prefix`.",
     ),
     (MISUSE, "waljet used the sink incorrectly. This is a bug: report it with the message."),
 ];
@@ -300,8 +306,8 @@ pub const ANSWERS: &[(&[u64], Code)] = &[
     (&[10205], STREAM_NO_BATCHES),
 ];
 
-/// Classifies an error by JetStream's own error code. All unlisted errors are retried, so that no event is lost because of an unknown
-/// error.
+/// Classifies an error by JetStream's own error code. All unlisted errors are retried, so that no event is lost because
+/// of an unknown error.
 pub(crate) fn classify(err_code: u64) -> Code {
     ANSWERS.iter().find(|(answers, _)| answers.contains(&err_code)).map_or(BROKER, |(_, code)| *code)
 }
@@ -311,7 +317,8 @@ const STORE_FAILED: u64 = 10077;
 /// The error of an account that is at its limit.
 const ACCOUNT_FULL: u64 = 10002;
 
-/// Why a message could not be stored. Only the broker's description shows this: a part of it, the code, and how to fix it.
+/// Why a message could not be stored. Only the broker's description shows this: a part of it, the code, and how to fix
+/// it.
 const STORE_FAILURES: [(&str, Code, &str); 5] = [
     ("maximum messages per subject exceeded", STREAM_FULL, "nats stream edit {} --max-msgs-per-subject=N"),
     ("maximum messages exceeded", STREAM_FULL, "nats stream edit {} --max-msgs=N, or nats stream purge {} --keep=N"),
@@ -327,16 +334,30 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
     let stream = shell_word(stream);
     Some(match code {
         STREAM_MISSING => "waljet init".to_owned(),
-        STREAM_FULL => format!("raise the limit that nats stream info {stream} shows, or nats stream purge {stream} --keep=N"),
-        STREAM_SEALED => format!("create another stream: a sealed one never accepts messages again (nats stream info {stream})"),
-        STREAM_SUBJECTS => format!("give this relay a stream of its own with nats.stream and waljet init; or nats stream edit {stream} --subjects=SUBJECT,... with the present subjects and the new ones, because it replaces the list"),
-        STREAM_LEADERLESS => format!("start the missing servers; see nats stream info {stream}"),
-        RESOURCES => "nats account info shows the limits; raise max_file of the server or of the account, or free space".to_owned(),
-        JETSTREAM_UNAVAILABLE => {
-            "enable JetStream on the server: add jetstream {} to its configuration, or start it with nats-server -js; with accounts, enable it for \
-             this one, too; in a cluster, wait for the leader".to_owned()
+        STREAM_FULL => {
+            format!("raise the limit that nats stream info {stream} shows, or nats stream purge {stream} --keep=N")
         }
-        MESSAGE_TOO_LARGE => format!("raise max_payload of the server and: nats stream edit {stream} --max-msg-size=SIZE"),
+        STREAM_SEALED => {
+            format!("create another stream: a sealed one never accepts messages again (nats stream info {stream})")
+        }
+        STREAM_SUBJECTS => format!(
+            "give this relay a stream of its own with nats.stream and waljet init; or nats \
+            stream edit {stream} --subjects=SUBJECT,... with the present subjects and the new ones, because it \
+            replaces the list"
+        ),
+        STREAM_LEADERLESS => format!("start the missing servers; see nats stream info {stream}"),
+        RESOURCES => {
+            "nats account info shows the limits; raise max_file of the server or of the account, or free space"
+                .to_owned()
+        }
+        JETSTREAM_UNAVAILABLE => {
+            "enable JetStream on the server: add jetstream {} to its configuration, or start it with nats-server -js; \
+             with accounts, enable it for this one, too; in a cluster, wait for the leader"
+                .to_owned()
+        }
+        MESSAGE_TOO_LARGE => {
+            format!("raise max_payload of the server and: nats stream edit {stream} --max-msg-size=SIZE")
+        }
         HEADERS_TOO_LARGE => "write fewer or shorter headers".to_owned(),
         STREAM_NO_BATCHES => format!("nats stream edit {stream} --interactive, and set allow_batched: true"),
         STREAM_NOT_ATOMIC => format!("nats stream edit {stream} --interactive, and set allow_atomic: true"),

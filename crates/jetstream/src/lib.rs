@@ -1,9 +1,10 @@
 //! The sink of waljet: one lane to one NATS JetStream stream, in which messages cannot overtake each other.
 //!
-//! This crate must not depend on PostgreSQL. The path of an event: [`JetStreamSink`] opens a generation. For this it connects
-//! (`connect`), reads the stream's last events ([`Tail`]), and reads back by id which events are already stored (`read`). Then `publish`
-//! checks the limits of the message, and sends it with a reply subject of its generation; in fast mode, as a part of a batch. The answer
-//! to that subject is an acknowledgement, or it ends the generation. The table in [`error`] contains the consequence of each answer.
+//! This crate must not depend on PostgreSQL. The path of an event: [`JetStreamSink`] opens a generation. For this it
+//! connects (`connect`), reads the stream's last events ([`Tail`]), and reads back by id which events are already
+//! stored (`read`). Then `publish` checks the limits of the message, and sends it with a reply subject of its
+//! generation; in fast mode, as a part of a batch. The answer to that subject is an acknowledgement, or it ends the
+//! generation. The table in [`error`] contains the consequence of each answer.
 //!
 //! [`trial`] is only for `waljet test-consumer`.
 

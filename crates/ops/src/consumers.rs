@@ -93,7 +93,8 @@ impl Consumers {
                 if found.is_empty() && fault.is_none() {
                     let database = plain_text(&database_name(database));
                     remarks.push(format!(
-                        "{database} has no consumers of the crate waljet-consumer; --database URL names another database"
+                        "{database} has no consumers of the crate waljet-consumer; --database URL names another \
+                         database"
                     ));
                 }
                 all.extend(found);

@@ -19,11 +19,14 @@ pub const DEV: Code = Code::halt("dev");
 pub const CODES: &[(Code, &str)] = &[
     (
         DEAD_LETTER,
-        "A command about dead letters cannot be done as you typed it. There is no dead letter with that number, its state does not allow it, or the command does not say which ones or what to change. Nothing was changed.",
+        "A command about dead letters cannot be done as you typed it. There is no dead letter with that number, its \
+         state does not allow it, or the command does not say which ones or what to change. Nothing was changed.",
     ),
     (
         CONSUMER,
-        "A command about a consumer of the crate `waljet-consumer` cannot be done, and nothing was changed. No database has a consumer of that name, several have one, or the stream is not the one that it has read. `waljet consumers --database URL` lists the consumers of a database.",
+        "A command about a consumer of the crate `waljet-consumer` cannot be done, and nothing was changed. No \
+         database has a consumer of that name, several have one, or the stream is not the one that it has read. \
+         `waljet consumers --database URL` lists the consumers of a database.",
     ),
     (
         CONSUMER_IN_USE,
@@ -36,7 +39,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONSUMER_HANDLER,
-        "The handler of a consumer has failed for this event, or for an earlier one of its aggregate. `waljet dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, then retry it; or discard it.",
+        "The handler of a consumer has failed for this event, or for an earlier one of its aggregate. `waljet \
+         dead-letters show NUMBER --consumer NAME` prints the handler's error. Fix the service or edit the event, then \
+         retry it; or discard it.",
     ),
     (
         DEV,

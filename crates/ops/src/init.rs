@@ -187,7 +187,8 @@ impl InitRequest {
         })
     }
 
-    /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the relay's role.
+    /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the
+    /// relay's role.
     fn superuser_flags(&self, caller: &str) -> String {
         let flags = [
             self.config_file.as_ref().map(|file| shell_option("--config", &file.to_string_lossy())),

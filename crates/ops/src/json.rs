@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_fault::plain_output;
 
-/// Formats JSON so that a person can read it, too. Each member and each object in an array has its own line. An array of plain values stays
-/// on one line.
+/// Formats JSON so that a person can read it, too. Each member and each object in an array has its own line. An array
+/// of plain values stays on one line.
 pub fn json_text(report: &impl Serialize) -> String {
     fn write(value: &Value, indent: usize, text: &mut String) {
         let (open, close, lines): (_, _, Vec<String>) = match value {
@@ -42,7 +42,8 @@ mod tests {
     #[test]
     fn json_for_people_has_what_belongs_together_on_a_line() {
         let value = json!({ "a": { "b": [1, 2], "c": {} }, "d": [{ "e": "\"" }, { "e": null }], "f": [] });
-        let expected = "{\n  \"a\": {\n    \"b\": [1,2],\n    \"c\": {}\n  },\n  \"d\": [\n    {\"e\":\"\\\"\"},\n    {\"e\":null}\n  ],\n  \"f\": []\n}\n";
+        let expected = "{\n  \"a\": {\n    \"b\": [1,2],\n    \"c\": {}\n  },\n  \"d\": [\n    {\"e\":\"\\\"\"},\n    \
+                        {\"e\":null}\n  ],\n  \"f\": []\n}\n";
         assert_eq!(json_text(&value), expected);
         assert_eq!(serde_json::from_str::<Value>(&json_text(&value)).unwrap(), value);
     }

@@ -93,7 +93,8 @@ fn upgrade(part: Part, known: usize) -> String {
     };
     // The tool goes on in the same transaction, so it gets its search path back.
     format!(
-        "\nDO ${name}$\n#variable_conflict use_column\nDECLARE installed integer; path constant text := current_setting('search_path'); BEGIN\n\
+        "\nDO ${name}$\n#variable_conflict use_column\nDECLARE installed integer; path constant text := \
+         current_setting('search_path'); BEGIN\n\
          PERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
          installed := split_part(({query}), ' ', 1);\n\
          {absent}\n\

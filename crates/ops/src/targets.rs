@@ -134,7 +134,8 @@ impl<'a> Targets<'a> {
                 .each(|row, status| all.push(Target::new(row.with(&self.config.deliver.options), status)))
                 .await?;
             let none = all.is_empty().then_some(
-                "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', 'https://acme.example/hooks')",
+                "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', \
+                 'https://acme.example/hooks')",
             );
             Ok(Outcome::of(all).remarks(none).remarks(self.without_deliverer().await?))
         })

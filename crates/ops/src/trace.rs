@@ -28,7 +28,8 @@ use crate::overview::Observer;
 use crate::status::running_relay;
 use crate::{Operation, Outcome};
 
-/// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be adjusted.
+/// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be
+/// adjusted.
 const MARGIN: Duration = Duration::from_secs(60);
 
 /// The way of one event.
@@ -80,8 +81,8 @@ impl State {
                 "committed, and not in the stream: it was removed there, or skipped at a gap, or is being published now"
             }
             Self::Unknown => {
-                "neither in the table nor in the stream: its transaction is open or was rolled back, or row and message \
-             are deleted"
+                "neither in the table nor in the stream: its transaction is open or was rolled back, or row and \
+                 message are deleted"
             }
         }
     }

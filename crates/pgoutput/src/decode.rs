@@ -18,9 +18,10 @@
 //! tuple        columns:2 then each column: 'n' | 'u' | 't' length:4 text | 'b' length:4 binary
 //! ```
 //!
-//! A later server may use bits that have no meaning today. Where the manual gives meaning to no bit of a byte (`flags` of Commit), the byte is
-//! kept. Where it gives meaning to some bits (`flags` of a column and of Message, `options` of Truncate), the other bits are ignored, as in
-//! PostgreSQL's own subscriber. Everything else that the manual does not list is an error: a guess at the layout could invent rows.
+//! A later server may use bits that have no meaning today. Where the manual gives meaning to no bit of a byte (`flags`
+//! of Commit), the byte is kept. Where it gives meaning to some bits (`flags` of a column and of Message, `options` of
+//! Truncate), the other bits are ignored, as in PostgreSQL's own subscriber. Everything else that the manual does not
+//! list is an error: a guess at the layout could invent rows.
 
 use bytes::Bytes;
 
@@ -40,8 +41,8 @@ impl Message {
     ///
     /// # Errors
     ///
-    /// The bytes are not exactly one message of protocol version 1. Messages of later versions are errors too: waljet does not request them.
-    /// So every decoded row is committed.
+    /// The bytes are not exactly one message of protocol version 1. Messages of later versions are errors too: waljet
+    /// does not request them. So every decoded row is committed.
     ///
     /// # Examples
     ///

@@ -1,7 +1,7 @@
 //! What is wrong with bytes that cannot be decoded, or with a message that cannot be encoded.
 //!
-//! Both can be logged: they contain lengths and offsets, but no content. The one exception is a byte that should select a form and has an
-//! unknown value.
+//! Both can be logged: they contain lengths and offsets, but no content. The one exception is a byte that should select
+//! a form and has an unknown value.
 
 /// The bytes are not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

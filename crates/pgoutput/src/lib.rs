@@ -1,13 +1,14 @@
 //! The wire formats of PostgreSQL logical replication: bytes to messages and back, without I/O.
 //!
-//! This crate must not depend on sockets, clocks or a runtime. So it can be fuzzed and measured alone. The modules, in the order in which
-//! the bytes of one change pass through them:
+//! This crate must not depend on sockets, clocks or a runtime. So it can be fuzzed and measured alone. The modules, in
+//! the order in which the bytes of one change pass through them:
 //!
-//! 1. [`replication`]: the payload of one `CopyData` message is an [`XLogData`] or a [`PrimaryKeepalive`]. The client answers with a
-//!    [`StandbyStatusUpdate`].
-//! 2. [`decode`]: the data of an `XLogData` is one `pgoutput` [`Message`] of protocol version 1. Its first byte is its [`Kind`].
-//! 3. [`message`] and [`tuple`](mod@tuple): the content of such a message. A row is a slice of the received buffer, with the range of each
-//!    value.
+//! 1. [`replication`]: the payload of one `CopyData` message is an [`XLogData`] or a [`PrimaryKeepalive`]. The client
+//!    answers with a [`StandbyStatusUpdate`].
+//! 2. [`decode`]: the data of an `XLogData` is one `pgoutput` [`Message`] of protocol version 1. Its first byte is its
+//!    [`Kind`].
+//! 3. [`message`] and [`tuple`](mod@tuple): the content of such a message. A row is a slice of the received buffer,
+//!    with the range of each value.
 //! 4. [`encode`]: the inverse of decoding, for tests.
 //! 5. [`error`]: which field of which message is wrong, and at which byte.
 //!

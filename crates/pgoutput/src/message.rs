@@ -1,7 +1,7 @@
 //! The messages of `pgoutput` (PostgreSQL manual, section 54.9, "Logical Replication Message Formats").
 //!
-//! Names are bytes, because a database with the encoding `SQL_ASCII` may contain any bytes. Every `Bytes` in a decoded message is a slice of
-//! the received buffer.
+//! Names are bytes, because a database with the encoding `SQL_ASCII` may contain any bytes. Every `Bytes` in a decoded
+//! message is a slice of the received buffer.
 
 use std::fmt;
 
@@ -241,7 +241,8 @@ pub struct Truncate {
 /// A message that `pg_logical_emit_message` wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalMessage {
-    /// Whether it is part of a transaction. Otherwise it was sent at once, even if the transaction that wrote it was rolled back.
+    /// Whether it is part of a transaction. Otherwise it was sent at once, even if the transaction that wrote it was
+    /// rolled back.
     pub transactional: bool,
     /// The position in the WAL.
     pub lsn: Lsn,

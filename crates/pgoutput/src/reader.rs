@@ -6,8 +6,8 @@
 //! | `String`    | [`Reader::string`]    | the bytes, then a zero byte                        |
 //! | `Byte`*n*   | [`Reader::sized`]     | `Int32` with the length, then that many bytes      |
 //!
-//! Each method gets the name of the field, so that an error can say which field was read. No method can panic: it compares the length
-//! before it reads.
+//! Each method gets the name of the field, so that an error can say which field was read. No method can panic: it
+//! compares the length before it reads.
 
 use std::ops::Range;
 

@@ -52,7 +52,8 @@ pub struct PrimaryKeepalive {
 pub struct StandbyStatusUpdate {
     /// Everything up to here was received.
     pub written: Lsn,
-    /// Everything up to here is stored. The slot moves to this position, and the server does not send earlier changes again.
+    /// Everything up to here is stored. The slot moves to this position, and the server does not send earlier changes
+    /// again.
     pub flushed: Lsn,
     /// Everything up to here was applied.
     pub applied: Lsn,

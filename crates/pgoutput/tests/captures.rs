@@ -1,7 +1,7 @@
 //! Messages of real servers can be decoded, and encoding them gives the same bytes.
 //!
-//! Each file in `captures` is one connection. Each line is the name of a message and its `CopyData` payload. A new file there is tested
-//! without any other change.
+//! Each file in `captures` is one connection. Each line is the name of a message and its `CopyData` payload. A new file
+//! there is tested without any other change.
 
 #![allow(clippy::unwrap_used, reason = "a capture that cannot be read should stop the test")]
 

@@ -9,8 +9,8 @@ thread_local! {
     static BEGAN: Instant = Instant::now();
 }
 
-/// Returns the next whole multiple of `period`, counted from the first call on this thread. All tasks that wait for it wake at the same
-/// time.
+/// Returns the next whole multiple of `period`, counted from the first call on this thread. All tasks that wait for it
+/// wake at the same time.
 #[must_use]
 pub fn next_beat(period: Duration) -> Instant {
     let (began, now) = (BEGAN.with(|began| *began), Instant::now());

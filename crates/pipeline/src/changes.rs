@@ -9,8 +9,8 @@ use waljet_event::Timestamp;
 /// How many changes are remembered.
 const KEPT: usize = 50;
 
-/// A change that repeats within this time, in microseconds, only increases the count of the last one. Otherwise, a connection that is
-/// lost again and again would push all other changes out of the list.
+/// A change that repeats within this time, in microseconds, only increases the count of the last one. Otherwise, a
+/// connection that is lost again and again would push all other changes out of the list.
 const AGAIN: i64 = 60_000_000;
 
 /// The part that changed.
@@ -60,7 +60,8 @@ impl Changes {
         Self { clock, last: Arc::default() }
     }
 
-    /// Adds a change, with the code of its fault if there is one. Returns `false` if it only increased the count of the last one.
+    /// Adds a change, with the code of its fault if there is one. Returns `false` if it only increased the count of the
+    /// last one.
     pub fn note(&self, part: Part, code: Option<&str>, what: impl Into<String>) -> bool {
         let (at, what) = (self.now(), what.into());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,9 @@
-//! The stored checkpoint: what is known about the database and the stream, stored where it survives a crash of the relay.
+//! The stored checkpoint: what is known about the database and the stream, stored where it survives a crash of the
+//! relay.
 //!
-//! A slot has no identity: one that was dropped and created again, or moved, looks like one that was confirmed up to the same position.
-//! So each position is stored *before* it is reported to PostgreSQL, and a slot past the stored position was moved by somebody else. See
-//! `docs/decisions/0007`.
+//! A slot has no identity: one that was dropped and created again, or moved, looks like one that was confirmed up to
+//! the same position. So each position is stored *before* it is reported to PostgreSQL, and a slot past the stored
+//! position was moved by somebody else. See `docs/decisions/0007`.
 
 use std::future::{Future, ready};
 
@@ -16,14 +17,15 @@ use crate::{Confirmed, LastCommit, StreamMark, Visible, gap_text};
 pub struct Checkpoint {
     /// The position, with its history. No later position was ever reported to the slot.
     pub confirmed: Confirmed,
-    /// The last transaction whose events are stored. It shows whether a database still has the history of the position. `None` if only
-    /// the position is known: the checkpoint is restored [together with the database](Checkpoints::in_database), or has format 1. After a
-    /// recovery whose events came from the tables, it is [no transaction](LastCommit::is_transaction).
+    /// The last transaction whose events are stored. It shows whether a database still has the history of the position.
+    /// `None` if only the position is known: the checkpoint is restored [together with the
+    /// database](Checkpoints::in_database), or has format 1. After a recovery whose events came from the tables, it is
+    /// [no transaction](LastCommit::is_transaction).
     pub last_commit: Option<LastCommit>,
     /// The last known state of the stream; `None` if the relay has not read it yet.
     pub stream: Option<StreamMark>,
-    /// All rows that are visible in this snapshot are stored; `None` if no snapshot was taken yet. After a slot is lost, it separates the
-    /// rows that the slot would have sent from those that are stored.
+    /// All rows that are visible in this snapshot are stored; `None` if no snapshot was taken yet. After a slot is
+    /// lost, it separates the rows that the slot would have sent from those that are stored.
     pub visible: Option<Visible>,
     /// The settings of the publication up to the position; `None` if they are not known yet.
     pub publication: Option<String>,
@@ -50,8 +52,8 @@ impl Checkpoint {
 /// Which stored checkpoints a save may replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replace {
-    /// Only one that the new position [follows](Confirmed::follows). Any other stays, without an error: another relay of the same slot
-    /// stored it. A checkpoint with a gap is not replaced by one without: that is an error.
+    /// Only one that the new position [follows](Confirmed::follows). Any other stays, without an error: another relay
+    /// of the same slot stored it. A checkpoint with a gap is not replaced by one without: that is an error.
     Earlier,
     /// Any checkpoint: an operator has confirmed this.
     Anything,
@@ -77,21 +79,21 @@ impl Replace {
 ///
 /// # Contract
 ///
-/// After [`save`](Self::save) returned `Ok`, the checkpoint survives a crash of the relay, and [`load`](Self::load) returns it. A save
-/// that failed may have been stored nevertheless.
+/// After [`save`](Self::save) returned `Ok`, the checkpoint survives a crash of the relay, and [`load`](Self::load)
+/// returns it. A save that failed may have been stored nevertheless.
 pub trait Checkpoints: Send + Sync {
     /// The kind of store: `postgres`, `nats` or `none`.
     fn name(&self) -> &'static str;
 
-    /// How many bytes of WAL one save writes. The slot may be this far past the stored position without another save, because the WAL in
-    /// between holds only the save itself. Otherwise, an idle relay would save again and again. The number is smaller than the WAL of one
-    /// event.
+    /// How many bytes of WAL one save writes. The slot may be this far past the stored position without another save,
+    /// because the WAL in between holds only the save itself. Otherwise, an idle relay would save again and again. The
+    /// number is smaller than the WAL of one event.
     fn own_wal(&self) -> u64 {
         0
     }
 
-    /// Whether the checkpoint is stored in the database that the events come from. Then it is restored together with that database, and
-    /// always matches its rows.
+    /// Whether the checkpoint is stored in the database that the events come from. Then it is restored together with
+    /// that database, and always matches its rows.
     fn in_database(&self) -> bool {
         false
     }

@@ -1,4 +1,5 @@
-//! Dead letters: events that can never be stored in the stream as they are. They are kept until an operator decides about them.
+//! Dead letters: events that can never be stored in the stream as they are. They are kept until an operator decides
+//! about them.
 //!
 //! ```text
 //!                      ┌─ retry (after an edit, perhaps) ─► the lane ─► stored
@@ -7,8 +8,9 @@
 //!   parked: valid, but behind a dead letter of its ordering key ─► the lane, in order, after that one
 //! ```
 //!
-//! A dead letter is stored before its event counts as handled. Only the relay publishes or removes it; an operator only requests this. So
-//! one process knows which keys are blocked, and a retried event keeps the order of its key. See `docs/decisions/0011`.
+//! A dead letter is stored before its event counts as handled. Only the relay publishes or removes it; an operator only
+//! requests this. So one process knows which keys are blocked, and a retried event keeps the order of its key. See
+//! `docs/decisions/0011`.
 
 mod open;
 mod record;
@@ -134,8 +136,8 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// When it became a dead letter.
     pub at: Timestamp,
-    /// The stream's last sequence before the event was first sent; `None` if it was never sent. If the event was stored, its sequence is
-    /// higher.
+    /// The stream's last sequence before the event was first sent; `None` if it was never sent. If the event was
+    /// stored, its sequence is higher.
     pub sent_after: Option<u64>,
 }
 
@@ -168,8 +170,9 @@ pub struct OpenDeadLetter {
 /// What the store contains when the relay starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownDeadLetters {
-    /// The commit LSNs, ordinals and commit times of all dead letters at or past the given position, settled ones included: these events
-    /// are not published again. The time distinguishes them from events that a promoted standby writes at the same position.
+    /// The commit LSNs, ordinals and commit times of all dead letters at or past the given position, settled ones
+    /// included: these events are not published again. The time distinguishes them from events that a promoted standby
+    /// writes at the same position.
     pub places: HashSet<Place>,
     /// The ids of the open and the discarded dead letters, if the caller asked for them. Published ones are left out:
     /// only the stream shows whether it still has them.
@@ -200,26 +203,29 @@ pub enum Outcome {
 ///
 /// # Contract
 ///
-/// After [`put`](Self::put) returned `Ok`, the dead letters survive a crash of the relay and of the database. A call that failed may have
-/// been executed nevertheless, and is repeated.
+/// After [`put`](Self::put) returned `Ok`, the dead letters survive a crash of the relay and of the database. A call
+/// that failed may have been executed nevertheless, and is repeated.
 pub trait DeadLetters: Send + Sync + 'static {
     /// The kind of store: `postgres`, `nats` or `none`.
     fn name(&self) -> &'static str;
 
-    /// Makes this relay the only one that may write dead letters, and reads those that are stored, past the position `since`; with `ids`,
-    /// also the ids of those that were not published. From then on the store rejects writes of other relays.
+    /// Makes this relay the only one that may write dead letters, and reads those that are stored, past the position
+    /// `since`; with `ids`, also the ids of those that were not published. From then on the store rejects writes of
+    /// other relays.
     ///
     /// # Errors
     ///
-    /// [`DEAD_LETTERS_MISSING`](crate::error::DEAD_LETTERS_MISSING) if the store does not exist, so that it cannot contain anything.
+    /// [`DEAD_LETTERS_MISSING`](crate::error::DEAD_LETTERS_MISSING) if the store does not exist, so that it cannot
+    /// contain anything.
     fn load(&self, since: &Position, ids: bool) -> impl Future<Output = Result<KnownDeadLetters, Fault>> + Send;
 
-    /// Stores dead letters in their order, and returns their state. One that is already stored, by its position, is not changed.
+    /// Stores dead letters in their order, and returns their state. One that is already stored, by its position, is not
+    /// changed.
     ///
     /// # Errors
     ///
-    /// After an error, either none or all of them are stored. [`DEAD_LETTERS_TAKEN`](crate::error::DEAD_LETTERS_TAKEN) if another relay
-    /// has called [`load`](Self::load) since then.
+    /// After an error, either none or all of them are stored. [`DEAD_LETTERS_TAKEN`](crate::error::DEAD_LETTERS_TAKEN)
+    /// if another relay has called [`load`](Self::load) since then.
     fn put(&self, dead_letters: &[DeadLetter]) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
     /// Reads the dead letters that an operator wants to retry or has discarded, and that are not settled.
@@ -229,8 +235,8 @@ pub trait DeadLetters: Send + Sync + 'static {
     /// Any fault of the store.
     fn decisions(&self) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
-    /// Reads complete dead letters, to send them. Stores the stream's last `sequence` with those that have none. Dead letters that no
-    /// longer exist are omitted.
+    /// Reads complete dead letters, to send them. Stores the stream's last `sequence` with those that have none. Dead
+    /// letters that no longer exist are omitted.
     ///
     /// # Errors
     ///
@@ -281,7 +287,8 @@ pub trait DeadLetters: Send + Sync + 'static {
         ready(Ok(()))
     }
 
-    /// Removes dead letters that were settled more than `keep` ago, and payloads of those that were settled more than `keep_payload` ago.
+    /// Removes dead letters that were settled more than `keep` ago, and payloads of those that were settled more than
+    /// `keep_payload` ago.
     ///
     /// # Errors
     ///

@@ -20,8 +20,8 @@ impl IdDigest {
         Self(half(1), half(2))
     }
 
-    /// Combines the id with the transaction of its event. Two tables may use the same numbers, and an id may be used again. Only a
-    /// message of the same transaction is the same event.
+    /// Combines the id with the transaction of its event. Two tables may use the same numbers, and an id may be used
+    /// again. Only a message of the same transaction is the same event.
     #[must_use]
     pub fn at(self, commit_lsn: Lsn) -> Self {
         Self(self.0 ^ commit_lsn.0, self.1)

@@ -15,7 +15,8 @@ pub struct Confirmed {
 }
 
 impl Confirmed {
-    /// Returns whether this is `other`, or later. In one cluster, every position of a later timeline is later, whatever the numbers are.
+    /// Returns whether this is `other`, or later. In one cluster, every position of a later timeline is later, whatever
+    /// the numbers are.
     #[must_use]
     pub fn follows(&self, other: Self) -> bool {
         self.history.system_id == other.history.system_id
@@ -25,8 +26,8 @@ impl Confirmed {
 
 /// The last known transaction with events.
 ///
-/// A database that went back to an earlier time may have written as much WAL again, so that its positions prove nothing. But it has
-/// another transaction, or none, at this position.
+/// A database that went back to an earlier time may have written as much WAL again, so that its positions prove
+/// nothing. But it has another transaction, or none, at this position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastCommit {
     /// Where its commit record starts.
@@ -36,7 +37,8 @@ pub struct LastCommit {
 }
 
 impl LastCommit {
-    /// No transaction: no event counts as stored because of its position, and reading starts at the position of the slot.
+    /// No transaction: no event counts as stored because of its position, and reading starts at the position of the
+    /// slot.
     pub const NONE: Self = Self { lsn: Lsn::ZERO, at: Timestamp(0) };
 
     /// No transaction, but a position: all events before it are stored, and there were none after it.
@@ -45,7 +47,8 @@ impl LastCommit {
         Self { lsn: Lsn(end.0.saturating_sub(1)), at: Timestamp(i64::MIN) }
     }
 
-    /// Returns whether a slot at this position shows that the server's history has it. A slot goes back together with its database.
+    /// Returns whether a slot at this position shows that the server's history has it. A slot goes back together with
+    /// its database.
     #[must_use]
     pub fn is_proven_by(&self, slot_confirmed: Lsn) -> bool {
         *self == Self::NONE || slot_confirmed > self.lsn
@@ -82,16 +85,16 @@ pub struct Resume {
     pub last_commit: Option<LastCommit>,
     /// How many bytes the slot may be past the position: the WAL that was written by storing it.
     pub own_wal: u64,
-    /// Whether everything that the slot still holds before the position is read once more. A new process needs this to find these events
-    /// in the stream.
+    /// Whether everything that the slot still holds before the position is read once more. A new process needs this to
+    /// find these events in the stream.
     pub from_slot: bool,
     /// Whether the position was just read from the store. Then no other relay can have moved the slot past it.
     pub stored: bool,
 }
 
 impl Resume {
-    /// Returns the position to start at. If the slot is before the last known transaction, that is this transaction: it proves that the
-    /// server has the same history. Zero means the position of the slot.
+    /// Returns the position to start at. If the slot is before the last known transaction, that is this transaction: it
+    /// proves that the server has the same history. Zero means the position of the slot.
     #[must_use]
     pub fn start(&self) -> Lsn {
         if self.from_slot {
@@ -112,11 +115,11 @@ pub struct Identity {
     pub switch_points: Vec<(u32, Lsn)>,
     /// The slot's confirmed position when the connection was made.
     pub slot_confirmed: Lsn,
-    /// Whether another reader had the slot since this source last read it, and moved it. That reader was responsible for the events up to
-    /// the slot's position.
+    /// Whether another reader had the slot since this source last read it, and moved it. That reader was responsible
+    /// for the events up to the slot's position.
     pub handed_over: bool,
-    /// The settings of the publication from here on, as one text that changes with each of them; `None` if they cannot be determined. If
-    /// two connections have different ones, rows may have been skipped between them.
+    /// The settings of the publication from here on, as one text that changes with each of them; `None` if they cannot
+    /// be determined. If two connections have different ones, rows may have been skipped between them.
     pub publication: Option<String>,
     /// Whether the source detected since the last connection that rows may have been skipped.
     pub skipped: bool,
@@ -133,8 +136,8 @@ impl Identity {
             && (timeline == self.history.timeline || self.switch_points.iter().any(left))
     }
 
-    /// Returns whether `position` is part of this server's history: it has the same cluster, the server's timeline or an ancestor of it
-    /// before the switch, and the server has WAL up to there.
+    /// Returns whether `position` is part of this server's history: it has the same cluster, the server's timeline or
+    /// an ancestor of it before the switch, and the server has WAL up to there.
     #[must_use]
     pub fn covers(&self, position: &Position) -> bool {
         position.history.system_id == self.history.system_id

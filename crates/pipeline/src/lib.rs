@@ -1,28 +1,31 @@
 //! The delivery rules of waljet: from a change in the database to a confirmed position, without servers.
 //!
-//! This crate must not use the network, files, the environment or the wall clock, so that every fault can be simulated. The path of one
-//! event through its modules:
+//! This crate must not use the network, files, the environment or the wall clock, so that every fault can be simulated.
+//! The path of one event through its modules:
 //!
 //! 1. [`source`]: a [`Source`] yields [`Frame`]s: typed changes in commit order, and keepalives.
 //! 2. `delivery::transaction`: a change becomes a [`Step`], and each row gets its [`Position`](waljet_event::Position).
-//! 3. `message`: a row becomes an [`OutboxEvent`], or the reason why it cannot; the event becomes an [`OutboundMessage`].
+//! 3. `message`: a row becomes an [`OutboxEvent`], or the reason why it cannot; the event becomes an
+//!    [`OutboundMessage`].
 //! 4. `delivery::intake` waits for space in the `window`, and adds the message, in commit order.
-//! 5. `delivery::lane` sends the messages of the window to a [`Sink`], in which no message can overtake another, and receives
-//!    acknowledgements.
-//! 6. An event that can never be stored becomes a [`dead_letter`], and later events of its ordering key are parked behind it.
-//! 7. When all events before the end of a commit are acknowledged, `delivery::keeper` stores that position as the [`checkpoint`]. Then it is
-//!    confirmed: the source reports it to the server.
+//! 5. `delivery::lane` sends the messages of the window to a [`Sink`], in which no message can overtake another, and
+//!    receives acknowledgements.
+//! 6. An event that can never be stored becomes a [`dead_letter`], and later events of its ordering key are parked
+//!    behind it.
+//! 7. When all events before the end of a commit are acknowledged, `delivery::keeper` stores that position as the
+//!    [`checkpoint`]. Then it is confirmed: the source reports it to the server.
 //!
-//! In addition, [`recovery`] decides what a catch-up, a backfill and an automatic repair publish, and what happens to the slot.
-//! [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database without a slot.
+//! In addition, [`recovery`] decides what a catch-up, a backfill and an automatic repair publish, and what happens to
+//! the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database without a
+//! slot.
 //!
 //! These rules always hold:
 //!
 //! - A position is confirmed only when everything committed before it is stored in the stream.
-//! - A failure ends the generation of the sink. The next one reads the stream back, and begins with the first event that is not confirmed
-//!   as stored. Nothing after a failed event is sent.
-//! - Faults that may disappear are retried without limit. A fault of a single event makes it a dead letter. All other faults end
-//!   [`Pipeline::run`] with a [`Fault`](waljet_fault::Fault).
+//! - A failure ends the generation of the sink. The next one reads the stream back, and begins with the first event
+//!   that is not confirmed as stored. Nothing after a failed event is sent.
+//! - Faults that may disappear are retried without limit. A fault of a single event makes it a dead letter. All other
+//!   faults end [`Pipeline::run`] with a [`Fault`](waljet_fault::Fault).
 //! - The window limits the memory, whatever the size of a transaction or the length of an outage.
 
 #![forbid(unsafe_code)]

@@ -11,8 +11,8 @@ use crate::delivery::window::Entry;
 
 /// Receives each event when its delivery has ended.
 ///
-/// It is called for every event in the path of the data, so it must neither wait nor take long. Its failures have no effect on the
-/// events.
+/// It is called for every event in the path of the data, so it must neither wait nor take long. Its failures have no
+/// effect on the events.
 pub trait Observer: Debug + Send + Sync {
     /// Receives one event.
     fn ended(&self, delivery: &Delivery<'_>);

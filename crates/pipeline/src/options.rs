@@ -35,10 +35,11 @@ pub struct PipelineOptions {
     pub dead_letters: DeadLetterOptions,
     /// How long a stop may wait for acknowledgements.
     pub drain_timeout: Duration,
-    /// Whether to start despite a detected gap between the stream and the database, because the operator has accepted it.
+    /// Whether to start despite a detected gap between the stream and the database, because the operator has accepted
+    /// it.
     pub accept_gap: bool,
-    /// Whether the source is endless. If so, it waits until any fault is fixed. Otherwise, a fault that an operator has to fix ends the
-    /// pipeline.
+    /// Whether the source is endless. If so, it waits until any fault is fixed. Otherwise, a fault that an operator has
+    /// to fix ends the pipeline.
     pub endless: bool,
     /// Which events are published again; only set for a replay.
     pub republish: Option<Republish>,

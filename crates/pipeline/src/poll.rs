@@ -5,13 +5,15 @@
 //!      S0          S1       S2                and not in the snapshot before
 //! ```
 //!
-//! A committed transaction is in exactly one round, however long it took. PostgreSQL ends a transaction before it releases its locks, so
-//! one that waited for another is never in an earlier round. Within a round, the sequence column gives the order.
+//! A committed transaction is in exactly one round, however long it took. PostgreSQL ends a transaction before it
+//! releases its locks, so one that waited for another is never in an earlier round. Within a round, the sequence column
+//! gives the order.
 //!
-//! Each round is recorded in the database before its events are published, and reaches the pipeline as one transaction. So a round that is
-//! read again has the same events at the same positions, as the WAL has. See `docs/decisions/0018`.
+//! Each round is recorded in the database before its events are published, and reaches the pipeline as one transaction.
+//! So a round that is read again has the same events at the same positions, as the WAL has. See `docs/decisions/0018`.
 //!
-//! The servers are accessed through [`Lease`], [`Tables`] and [`StreamState`]. These decide nothing, so that all rules run in the simulation.
+//! The servers are accessed through [`Lease`], [`Tables`] and [`StreamState`]. These decide nothing, so that all rules
+//! run in the simulation.
 
 mod reader;
 mod servers;

@@ -1,4 +1,5 @@
-//! Recovery: events that the slot no longer sends are published from the outbox tables, and then the relay continues with the slot.
+//! Recovery: events that the slot no longer sends are published from the outbox tables, and then the relay continues
+//! with the slot.
 //!
 //! ```text
 //!  look ── plan ──┬─ nothing is missing
@@ -6,10 +7,10 @@
 //!                 └─ the tables contain it ── checkpoint "not finished" ── slot, with a snapshot ── publish ── checkpoint
 //! ```
 //!
-//! Before a slot is dropped, created or moved, the stored checkpoint says that a recovery is not finished. It does not change until
-//! everything is stored. After a crash, the next start detects a gap and repeats the recovery; events that are already stored are found
-//! in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and [`Passes`]. These report facts and execute steps,
-//! but decide nothing, so that all rules run in the simulation.
+//! Before a slot is dropped, created or moved, the stored checkpoint says that a recovery is not finished. It does not
+//! change until everything is stored. After a crash, the next start detects a gap and repeats the recovery; events that
+//! are already stored are found in the stream by their ids. The servers are accessed through [`Site`], [`Rows`] and
+//! [`Passes`]. These report facts and execute steps, but decide nothing, so that all rules run in the simulation.
 
 mod attempts;
 mod loss;
@@ -58,7 +59,8 @@ pub struct ServerState {
 /// The rows that are read from the tables: those that are visible in one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Everything that was committed before this position is in the snapshot. A slot that continues from here sends the rest.
+    /// Everything that was committed before this position is in the snapshot. A slot that continues from here sends the
+    /// rest.
     pub at: Confirmed,
     /// The snapshot.
     pub visible: Visible,
@@ -131,8 +133,8 @@ pub trait Site: Rows {
     /// Drops the relay's slot, if it exists.
     fn drop_slot(&mut self) -> impl Future<Output = Result<(), Fault>>;
 
-    /// Takes a snapshot of the rows that are not visible in `stored`. It begins at the position of a new slot. With `kept`, that is a
-    /// temporary slot; otherwise it is the relay's own.
+    /// Takes a snapshot of the rows that are not visible in `stored`. It begins at the position of a new slot. With
+    /// `kept`, that is a temporary slot; otherwise it is the relay's own.
     fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> impl Future<Output = Result<Snapshot, Fault>>;
 }
 
@@ -179,8 +181,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Determines what is missing, stores that a recovery has begun, and takes a snapshot of the tables. `None` if the relay can continue
-    /// without a recovery.
+    /// Determines what is missing, stores that a recovery has begun, and takes a snapshot of the tables. `None` if the
+    /// relay can continue without a recovery.
     ///
     /// # Errors
     ///
@@ -257,8 +259,8 @@ impl Recovery {
         let server = &found.server;
         let stream = stream.or(seen);
         let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, site.now());
-        // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the tables have no
-        // position in the WAL, so the last known transaction proves nothing about them.
+        // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the
+        // tables have no position in the WAL, so the last known transaction proves nothing about them.
         let held = held.map_or_else(unread, |held| *held);
         let pending = Checkpoint {
             last_commit: None,
@@ -312,8 +314,8 @@ impl Recovery {
         (self.pending.confirmed.lsn, self.pending.at)
     }
 
-    /// Returns the store for the passes. Its checkpoint says that no event is stored because of its position: events in the stream are
-    /// identified by their ids alone.
+    /// Returns the store for the passes. Its checkpoint says that no event is stored because of its position: events in
+    /// the stream are identified by their ids alone.
     #[must_use]
     pub fn pass_store(&self) -> PassStore {
         self.pass_store.clone()
@@ -355,9 +357,9 @@ impl Recovery {
             dead_letters.set_published(&stream).await?;
         }
         let (confirmed, visible, stream) = (snapshot.at, Some(snapshot.visible), Some(stream));
-        // A slot that was created for the recovery never goes back before its beginning. An existing one may, and would send events again
-        // that were published from the tables under other positions. After that position, no event counts as stored until one was received:
-        // the database may go back.
+        // A slot that was created for the recovery never goes back before its beginning. An existing one may, and would
+        // send events again that were published from the tables under other positions. After that position, no event
+        // counts as stored until one was received: the database may go back.
         let last_commit = Some(if kept.is_none() { LastCommit::NONE } else { LastCommit::before(end) });
         let reached = Checkpoint { confirmed, last_commit, visible, publication, stream, at: site.now(), ..pending };
         if kept.is_some() {

@@ -44,8 +44,8 @@ impl Backoff {
         Self { options, attempts: 0, succeeded: None, random: seed | 1 }
     }
 
-    /// Returns the pause before the next attempt: a random time up to a limit that doubles each time, and that is never longer than
-    /// `within`.
+    /// Returns the pause before the next attempt: a random time up to a limit that doubles each time, and that is never
+    /// longer than `within`.
     pub fn next_pause(&mut self, now: Instant, within: Option<Duration>) -> Duration {
         if self.succeeded.take().is_some_and(|since| now.duration_since(since) >= STABLE) {
             self.attempts = 0;

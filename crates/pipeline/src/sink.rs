@@ -30,14 +30,14 @@ use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 pub trait Sink: Send {
     /// Begins a generation: connects if necessary, verifies the stream, and reads back what it contains.
     ///
-    /// `from` is the position of the first event that is not confirmed as stored. The stream is read back from there, by event id, so that no
-    /// event is stored twice, however long ago it was first stored. `seen` is the last known state of the stream, from this relay or an
-    /// earlier one.
+    /// `from` is the position of the first event that is not confirmed as stored. The stream is read back from there,
+    /// by event id, so that no event is stored twice, however long ago it was first stored. `seen` is the last known
+    /// state of the stream, from this relay or an earlier one.
     ///
     /// # Errors
     ///
-    /// Any [`Fault`]; on [`Action::Retry`](waljet_fault::Action::Retry) the caller tries again after a backoff. If the stream was
-    /// recreated, or its last sequence went back, the action is [`Action::Gap`](waljet_fault::Action::Gap).
+    /// Any [`Fault`]; on [`Action::Retry`](waljet_fault::Action::Retry) the caller tries again after a backoff. If the
+    /// stream was recreated, or its last sequence went back, the action is [`Action::Gap`](waljet_fault::Action::Gap).
     ///
     /// # Cancel safety
     ///
@@ -48,14 +48,15 @@ pub trait Sink: Send {
         seen: Option<&StreamMark>,
     ) -> impl Future<Output = Result<Opened, Fault>> + Send;
 
-    /// Passes one message to the connection, without waiting for the broker. `token` counts from 0 in each generation. In
-    /// [`PublisherMode::Atomic`], messages that belong together by their `placement` are stored together. The sink may hold them until it
-    /// has the last one.
+    /// Passes one message to the connection, without waiting for the broker. `token` counts from 0 in each generation.
+    /// In [`PublisherMode::Atomic`], messages that belong together by their `placement` are stored together. The sink
+    /// may hold them until it has the last one.
     ///
     /// # Errors
     ///
-    /// A fault with [`Action::DeadLetter`](waljet_fault::Action::DeadLetter) concerns only this message: no part of it was sent, the
-    /// generation continues, and the next `send` uses the same token. Any other fault ends the generation.
+    /// A fault with [`Action::DeadLetter`](waljet_fault::Action::DeadLetter) concerns only this message: no part of it
+    /// was sent, the generation continues, and the next `send` uses the same token. Any other fault ends the
+    /// generation.
     ///
     /// # Cancel safety
     ///
@@ -158,14 +159,14 @@ impl Placement {
 /// Which events are already stored, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredIds {
-    /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has only the digest of
-    /// its id.
+    /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has
+    /// only the digest of its id.
     pub ids: HashSet<IdDigest>,
-    /// Up to which position the stream was read. `None` if it was read completely. Otherwise, later events may be stored, too, and the
-    /// next generation must be opened from the first of them.
+    /// Up to which position the stream was read. `None` if it was read completely. Otherwise, later events may be
+    /// stored, too, and the next generation must be opened from the first of them.
     pub through: Option<Position>,
-    /// Everything that was committed before this position is stored, whatever the stream contains now, according to the stored
-    /// checkpoint. Not set by the sink.
+    /// Everything that was committed before this position is stored, whatever the stream contains now, according to the
+    /// stored checkpoint. Not set by the sink.
     pub before: Option<Lsn>,
 }
 
@@ -177,10 +178,11 @@ pub enum PublisherMode {
     Atomic,
     /// Pipelined, in the broker's fast-ingest batches. After a lost message, the broker refuses all later ones.
     Fast,
-    /// Pipelined. Each message names the expected last sequence of the stream (`Nats-Expected-Last-Sequence`), so that all messages after
-    /// a lost one are refused.
+    /// Pipelined. Each message names the expected last sequence of the stream (`Nats-Expected-Last-Sequence`), so that
+    /// all messages after a lost one are refused.
     Chain,
-    /// One message in flight for each ordering key, with many keys at the same time: for a stream with other publishers.
+    /// One message in flight for each ordering key, with many keys at the same time: for a stream with other
+    /// publishers.
     Lanes,
     /// One message at a time.
     Serial,
@@ -198,15 +200,16 @@ impl fmt::Display for PublisherMode {
     }
 }
 
-/// An acknowledgement: the message and all earlier ones of its generation are stored. In [`PublisherMode::Lanes`], it concerns only this
-/// message.
+/// An acknowledgement: the message and all earlier ones of its generation are stored. In [`PublisherMode::Lanes`], it
+/// concerns only this message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     /// The message's token.
     pub token: u64,
     /// The stream sequence of the message.
     pub sequence: u64,
-    /// Whether the broker already had a message with this id; for the last message of a batch, with any id in the batch.
+    /// Whether the broker already had a message with this id; for the last message of a batch, with any id in the
+    /// batch.
     pub duplicate: bool,
 }
 
@@ -215,7 +218,7 @@ pub struct Ack {
 pub struct Rejection {
     /// The message that the broker refused, if it refused a single one.
     pub token: Option<u64>,
-    /// The answer of the broker. With [`Action::DeadLetter`](waljet_fault::Action::DeadLetter), the message of `token` can never be
-    /// stored; otherwise, the same messages must be sent again.
+    /// The answer of the broker. With [`Action::DeadLetter`](waljet_fault::Action::DeadLetter), the message of `token`
+    /// can never be stored; otherwise, the same messages must be sent again.
     pub fault: Fault,
 }

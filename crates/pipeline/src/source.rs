@@ -1,6 +1,7 @@
 //! The interface to the database.
 //!
-//! A source returns typed changes, whatever it reads: a replication slot, a snapshot of the outbox tables, or the tables again and again.
+//! A source returns typed changes, whatever it reads: a replication slot, a snapshot of the outbox tables, or the
+//! tables again and again.
 
 use std::future::Future;
 
@@ -18,17 +19,18 @@ use crate::{Confirmed, Identity, Resume};
 ///
 /// - Frames come in the order in which the server sent them. A transaction is sent only once it is
 ///   committed, whole, and in commit order (`streaming` off).
-/// - After [`connect`](Self::connect), the source returns every transaction whose commit LSN is at or past the `resume` position, from
-///   its first row on. Earlier transactions may come again.
-/// - The source answers the server often enough to keep the connection, however long [`next`](Self::next) is not called. It never reports
-///   a position that [`report`](Self::report) was not called with.
-/// - A [`Frame::Keepalive`] says that everything that was committed before its position was returned in earlier frames, **and** that the
-///   publication contained the outbox table all the time.
+/// - After [`connect`](Self::connect), the source returns every transaction whose commit LSN is at or past the `resume`
+///   position, from its first row on. Earlier transactions may come again.
+/// - The source answers the server often enough to keep the connection, however long [`next`](Self::next) is not
+///   called. It never reports a position that [`report`](Self::report) was not called with.
+/// - A [`Frame::Keepalive`] says that everything that was committed before its position was returned in earlier frames,
+///   **and** that the publication contained the outbox table all the time.
 pub trait Source: Send {
     /// Connects, verifies that this is the expected server, and starts streaming. Replaces an existing connection.
     ///
-    /// Without `resume`, reading starts at the slot's own position. The source checks that the position belongs to the server's history
-    /// before it sends the position. It reports nothing to the server before the next [`report`](Self::report).
+    /// Without `resume`, reading starts at the slot's own position. The source checks that the position belongs to the
+    /// server's history before it sends the position. It reports nothing to the server before the next
+    /// [`report`](Self::report).
     ///
     /// # Errors
     ///
@@ -43,7 +45,8 @@ pub trait Source: Send {
     ///
     /// # Errors
     ///
-    /// The connection was lost, or the server sent something that the relay must not skip. The source is then not connected.
+    /// The connection was lost, or the server sent something that the relay must not skip. The source is then not
+    /// connected.
     ///
     /// # Cancel safety
     ///
@@ -64,8 +67,8 @@ pub trait Source: Send {
         None
     }
 
-    /// Returns whether [`connect`](Self::connect) compares the stream's last event with the history of its cluster. The lane then does
-    /// not: when it opens the stream, that event may already be from a relay that has taken over.
+    /// Returns whether [`connect`](Self::connect) compares the stream's last event with the history of its cluster. The
+    /// lane then does not: when it opens the stream, that event may already be from a relay that has taken over.
     fn checks_stream(&self) -> bool {
         false
     }
@@ -75,7 +78,8 @@ pub trait Source: Send {
         "replication"
     }
 
-    /// Returns whether rows are being skipped that no later connection will send, in a way that the next process could not detect.
+    /// Returns whether rows are being skipped that no later connection will send, in a way that the next process could
+    /// not detect.
     fn skips(&self) -> bool {
         false
     }
@@ -83,8 +87,8 @@ pub trait Source: Send {
     /// Sets the position to report as flushed. It never goes back. Does not wait.
     fn report(&mut self, flushed: Lsn);
 
-    /// Reports `flushed` for the last time, waits until the server has received it, and disconnects. Reports nothing to a server with
-    /// another history.
+    /// Reports `flushed` for the last time, waits until the server has received it, and disconnects. Reports nothing to
+    /// a server with another history.
     ///
     /// # Errors
     ///
@@ -125,7 +129,8 @@ pub enum SourceChange {
         /// Its id.
         xid: Xid,
     },
-    /// The layout of a table's rows from here on. It comes before the first row of a connection, and after each change of the table.
+    /// The layout of a table's rows from here on. It comes before the first row of a connection, and after each change
+    /// of the table.
     Layout(Box<TableLayout>),
     /// A new row.
     Insert {
@@ -174,8 +179,8 @@ pub enum SourceChange {
 pub struct TableLayout {
     /// The table.
     pub table: Oid,
-    /// The outbox table that the rows belong to, by its configured schema and name, even if it had another name when they were written;
-    /// `None` for any other table.
+    /// The outbox table that the rows belong to, by its configured schema and name, even if it had another name when
+    /// they were written; `None` for any other table.
     pub outbox: Option<String>,
     /// Whether an UPDATE can move rows to another partition.
     pub moves: Moves,
@@ -208,8 +213,8 @@ pub struct ColumnLayout {
     pub type_oid: Oid,
 }
 
-/// What a reader of the database saw at some time: once everything before the position is stored, all rows that are visible in the
-/// snapshot are stored.
+/// What a reader of the database saw at some time: once everything before the position is stored, all rows that are
+/// visible in the snapshot are stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Horizon {
     /// A position after the commits of all visible rows.

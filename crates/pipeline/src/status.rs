@@ -15,7 +15,8 @@ use self::lag::Lag;
 use crate::error::{CONNECTING, STALLED};
 use crate::{Changes, Checkpoint, Metrics, Opened, Part, PublisherMode, ReadBack, ReadBacks, Waiting, WindowOptions};
 
-/// If events are waiting and none was acknowledged for this long, the relay is not ready. It must report that within 10 s.
+/// If events are waiting and none was acknowledged for this long, the relay is not ready. It must report that within 10
+/// s.
 const STALLED_AFTER: Duration = Duration::from_secs(9);
 
 /// The loop of the pipeline runs at least once a second. If it did not run for this long, the relay is not alive.
@@ -47,7 +48,8 @@ pub struct Status {
     pub dead_letters: DeadLetterStatus,
     /// The totals of the events.
     pub events: EventCounts,
-    /// The amount of WAL between the confirmed position and the end of the server's WAL, in bytes; `None` until the slot was read.
+    /// The amount of WAL between the confirmed position and the end of the server's WAL, in bytes; `None` until the
+    /// slot was read.
     pub lag_bytes: Option<u64>,
     /// Time since the commit of the oldest event that is not confirmed as stored; `None` until the slot was read.
     pub lag_seconds: Option<f64>,
@@ -207,7 +209,8 @@ pub struct MonitorOptions {
     pub clock: fn() -> Timestamp,
 }
 
-/// Holds the state that snapshots are made from, and the metrics. The two halves of the pipeline and the views share it.
+/// Holds the state that snapshots are made from, and the metrics. The two halves of the pipeline and the views share
+/// it.
 #[derive(Debug)]
 pub struct Monitor {
     /// The metrics.

@@ -1,4 +1,5 @@
-//! The purpose of the stored checkpoint: the relay detects that somebody moved the slot. And: there are no unnecessary saves.
+//! The purpose of the stored checkpoint: the relay detects that somebody moved the slot. And: there are no unnecessary
+//! saves.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports by panicking")]
 

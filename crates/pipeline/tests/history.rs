@@ -300,7 +300,8 @@ impl World {
         if has_letters {
             dead_letters.restore(&backup.dead_letters);
         }
-        // The count of a bucket is kept beside the checkpoint. A table has none, so nothing may notice that it went back.
+        // The count of a bucket is kept beside the checkpoint. A table has none, so nothing may notice that it went
+        // back.
         let is_unwatched = self.letters_in_database || self.mistake == Some(Mistake::UnwatchedBucket);
         if if is_unwatched { has_letters } else { has_checkpoint } {
             witness.restore(&backup.witness);

@@ -1,6 +1,6 @@
-//! Seeded runs in which databases and streams go back to an earlier time, slots are dropped and moved, and a publication loses its table,
-//! while services continue to write. Either the relay stores everything, or it ends with a gap before it confirms anything wrong, and one
-//! recovery closes that gap.
+//! Seeded runs in which databases and streams go back to an earlier time, slots are dropped and moved, and a
+//! publication loses its table, while services continue to write. Either the relay stores everything, or it ends with a
+//! gap before it confirms anything wrong, and one recovery closes that gap.
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
@@ -96,7 +96,8 @@ impl World {
             2 => self.broker.go_back(random.usize(1..20), random.usize(0..40)),
             3 => self.broker.recreate(random.usize(0..200)),
             4 => database.drop_slot(),
-            // A checkpoint outside the database does not show that a slot went back with the database and was then moved forward.
+            // A checkpoint outside the database does not show that a slot went back with the database and was then
+            // moved forward.
             5 if !self.checkpoints.in_database()
                 && stored.is_some_and(|s| database.slot_confirmed() < s.confirmed.lsn) => {}
             5 => database.advance(Lsn(database.slot_confirmed().0 + random.u64(1..5_000))),
@@ -211,7 +212,8 @@ fn whatever_goes_back_every_committed_event_is_stored_once_or_a_gap_is_reported_
     }
 }
 
-/// The slot continues after the events from the tables, and no event has come since. What is written there after the database went back is new.
+/// The slot continues after the events from the tables, and no event has come since. What is written there after the
+/// database went back is new.
 async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
     let mut world = World::new(seed);
     world.checkpoints = MemoryCheckpoints::new(0.0, seed);
@@ -244,7 +246,8 @@ fn what_is_written_after_a_database_went_back_behind_a_recovery_is_stored() {
     }
 }
 
-/// The database goes back, services write, and then the slot is created again: before the checkpoint, but after some of the new rows.
+/// The database goes back, services write, and then the slot is created again: before the checkpoint, but after some of
+/// the new rows.
 async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> Totals {
     let mut world = World { checkpoints: MemoryCheckpoints::new(0.0, seed), ..World::new(seed) };
     world.relay(Duration::from_secs(10), None).await;

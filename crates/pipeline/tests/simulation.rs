@@ -44,7 +44,8 @@ thread_local! {
     static LOOKS: Cell<i64> = const { Cell::new(0) }
 }
 
-/// A wall clock that jumps by years, back and forth, at every reading: nothing that is stored or confirmed may depend on it.
+/// A wall clock that jumps by years, back and forth, at every reading: nothing that is stored or confirmed may depend
+/// on it.
 fn stepping_clock() -> Timestamp {
     let looks = LOOKS.replace(LOOKS.get() + 1);
     let years = (looks * 7_919) % 200 - 100;
@@ -161,7 +162,8 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals 
         let heal_after = Duration::from_millis(random.u64(0..10_000));
         let end = async {
             if healed {
-                // In the middle of a process's life: its state from the time of the faults must not have a lasting effect.
+                // In the middle of a process's life: its state from the time of the faults must not have a lasting
+                // effect.
                 tokio::time::sleep(heal_after).await;
                 database.heal();
                 broker.heal();
@@ -216,8 +218,8 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals 
     totals
 }
 
-/// Counts the groups of stored events that are an incomplete transaction, if they do not say so, or if the transaction should be
-/// complete.
+/// Counts the groups of stored events that are an incomplete transaction, if they do not say so, or if the transaction
+/// should be complete.
 fn torn(committed: &[Vec<String>], stored: &[Together], dead_events: &DeadEvents) -> usize {
     let whole: HashMap<&String, &Vec<String>> =
         committed.iter().flat_map(|ids| ids.iter().map(move |id| (id, ids))).collect();
@@ -297,7 +299,8 @@ impl Unpublishable {
         broker.refuse(self.refused.iter().cloned());
     }
 
-    /// Retries and discards dead letters at random; if `corrects` is set, all of them are corrected in the end. Does not return.
+    /// Retries and discards dead letters at random; if `corrects` is set, all of them are corrected in the end. Does
+    /// not return.
     async fn operate(&self, broker: &Broker, dead_letters: &MemoryDeadLetters, corrects: bool, seed: u64) {
         let mut random = fastrand::Rng::with_seed(seed);
         loop {
@@ -345,8 +348,9 @@ fn totals(
             let before = last.insert(order, places[id]);
             reordered += usize::from(before.is_some_and(|before| before > places[id]));
         };
-        // A dead letter and the events parked behind it keep their order within their key; all other keys keep the order of all events.
-        // An event that was discarded after it was sent may arrive at any time, and one whose key was changed has another order.
+        // A dead letter and the events parked behind it keep their order within their key; all other keys keep the
+        // order of all events. An event that was discarded after it was sent may arrive at any time, and one whose key
+        // was changed has another order.
         let free = dead_events.given_up.contains(id) || dead_events.moved.contains(id);
         if !was_aside || (dead_events.order == Some(DeadLetterOrder::Park) && !free) {
             follows(key(id));

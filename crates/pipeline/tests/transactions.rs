@@ -19,7 +19,8 @@ fn assembler() -> Assembler {
     assembler
 }
 
-/// The layout of a table, which is an outbox table if `outbox` is set. In a partitioned table, the last column contains the transaction.
+/// The layout of a table, which is an outbox table if `outbox` is set. In a partitioned table, the last column contains
+/// the transaction.
 fn layout(table: Oid, outbox: Option<&str>, moves: Moves) -> SourceChange {
     let column = |name: &str| ColumnLayout { name: name.into(), now: None, type_oid: Oid(25) };
     let columns = ["id", "aggregate_type", "aggregate_id", "event_type", "payload", "xid"].map(column).into();

@@ -1,4 +1,5 @@
-//! What an operator reads and changes in the tables of the crate `waljet-consumer`, which creates them in a service's database.
+//! What an operator reads and changes in the tables of the crate `waljet-consumer`, which creates them in a service's
+//! database.
 
 mod declarations;
 mod progress;
@@ -104,8 +105,8 @@ impl ConsumerTables {
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
     ///
-    /// The new epoch ends the ownership of a running process, as a takeover does. It then starts again at the new position. Waiting events
-    /// after the sequence are removed, since they are read again.
+    /// The new epoch ends the ownership of a running process, as a takeover does. It then starts again at the new
+    /// position. Waiting events after the sequence are removed, since they are read again.
     ///
     /// # Errors
     ///
@@ -143,7 +144,8 @@ impl ConsumerTables {
         self.exclusively("remove", consumer, &statements).await
     }
 
-    /// Runs statements while no transaction of the owner is open. Its heartbeat waits meanwhile, so the wait is shorter than its lease.
+    /// Runs statements while no transaction of the owner is open. Its heartbeat waits meanwhile, so the wait is shorter
+    /// than its lease.
     async fn exclusively(self, verb: &str, consumer: &ConsumerRow, statements: &str) -> Result<(), Fault> {
         let id = consumer.id;
         let sql = format!(

@@ -102,7 +102,8 @@ pub const PUBLICATION_ROOT: Code = Code::halt("publication-root");
 pub const CODES: &[(Code, &str)] = &[
     (
         CONNECT_OPTIONS,
-        "The connection URL or a connection setting is not valid. Correct the part of [postgres] that the message names.",
+        "The connection URL or a connection setting is not valid. Correct the part of [postgres] that the message \
+         names.",
     ),
     (
         UNREACHABLE,
@@ -115,50 +116,63 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SILENT,
-        "The server sent nothing for a whole wal_sender_timeout, although waljet requested an answer. waljet connects again.",
+        "The server sent nothing for a whole wal_sender_timeout, although waljet requested an answer. waljet connects \
+         again.",
     ),
     (
         POOLER,
-        "A connection pooler answered. Poolers do not support replication: configure the address of PostgreSQL itself, or [poll the table](polling.md).",
+        "A connection pooler answered. Poolers do not support replication: configure the address of PostgreSQL itself, \
+         or [poll the table](polling.md).",
     ),
     (
         TLS,
-        "The TLS session could not be started: the server has no TLS, its certificate is not valid, or it rejected the certificate of this client. The message says what was expected and what was found. The hint names the setting or the certificate to correct. waljet sends no password and no data over such a connection.",
+        "The TLS session could not be started: the server has no TLS, its certificate is not valid, or it rejected the \
+         certificate of this client. The message says what was expected and what was found. The hint names the setting \
+         or the certificate to correct. waljet sends no password and no data over such a connection.",
     ),
     (
         AUTHENTICATION,
-        "The server rejected the role, its password, its certificate or the address of this client. Or it requires a password and none is configured. Check these settings and pg_hba.conf. waljet reads passwords in files again for each connection.",
+        "The server rejected the role, its password, its certificate or the address of this client. Or it requires a \
+         password and none is configured. Check these settings and pg_hba.conf. waljet reads passwords in files again \
+         for each connection.",
     ),
     (
         AUTHENTICATION_METHOD,
-        "pg_hba.conf requires an authentication method that waljet does not support. Use scram-sha-256, cert, md5, password, peer or trust for this role.",
+        "pg_hba.conf requires an authentication method that waljet does not support. Use scram-sha-256, cert, md5, \
+         password, peer or trust for this role.",
     ),
     (
         PRIVILEGE,
-        "The role lacks a privilege. The hint contains the statement that grants it, or a command for a superuser. `waljet init --grant-to ROLE` grants all that the relay needs.",
+        "The role lacks a privilege. The hint contains the statement that grants it, or a command for a superuser. \
+         `waljet init --grant-to ROLE` grants all that the relay needs.",
     ),
     (
         ROLE_MISSING,
-        "`waljet init` is to grant privileges to a role that does not exist. The hint holds the statement that creates it.",
+        "`waljet init` is to grant privileges to a role that does not exist. The hint holds the statement that creates \
+         it.",
     ),
     (
         ROW_SECURITY,
-        "Row-level security is enabled for a table that the relay reads, and a policy may hide rows from its role. The relay would miss these rows. The hint contains the statement that lets the role see all rows.",
+        "Row-level security is enabled for a table that the relay reads, and a policy may hide rows from its role. The \
+         relay would miss these rows. The hint contains the statement that lets the role see all rows.",
     ),
     (
         SCHEMA_NEWER,
-        "A newer waljet has upgraded a part of schema `waljet` to a version that this program cannot use. Use the program that the message names, or a later one.",
+        "A newer waljet has upgraded a part of schema `waljet` to a version that this program cannot use. Use the \
+         program that the message names, or a later one.",
     ),
     (DATABASE_MISSING, "The database does not exist. Check its name in the URL."),
     (VERSION, "The server is older than PostgreSQL 14, the first version that waljet supports. Upgrade the server."),
     (
         STANDBY,
-        "The server is a standby and cannot do what waljet needs, for example decode its WAL. Connect to the primary, or list all hosts in the URL.",
+        "The server is a standby and cannot do what waljet needs, for example decode its WAL. Connect to the primary, \
+         or list all hosts in the URL.",
     ),
     (WAL_LEVEL, "The setting wal_level is not logical. Change it and restart the server."),
     (
         TOO_MANY_CONNECTIONS,
-        "All connections or WAL senders of the server are in use. Raise max_connections or max_wal_senders, or end idle sessions. waljet retries.",
+        "All connections or WAL senders of the server are in use. Raise max_connections or max_wal_senders, or end \
+         idle sessions. waljet retries.",
     ),
     (
         SLOTS_EXHAUSTED,
@@ -167,125 +181,164 @@ pub const CODES: &[(Code, &str)] = &[
     (UNSUPPORTED, "The server does not support the operation. Its message gives the reason."),
     (
         PROTOCOL,
-        "The server sent a message that the replication protocol does not allow at this point. waljet connects again. If the error persists, check whether a proxy or pooler is between waljet and PostgreSQL.",
+        "The server sent a message that the replication protocol does not allow at this point. waljet connects again. \
+         If the error persists, check whether a proxy or pooler is between waljet and PostgreSQL.",
     ),
     (
         SERVER,
-        "The server reported an error that has no code of its own here. waljet retries. The server's message and SQLSTATE describe the error.",
+        "The server reported an error that has no code of its own here. waljet retries. The server's message and \
+         SQLSTATE describe the error.",
     ),
     (
         SLOT_NAME,
-        "A slot name may contain only lower-case letters, digits and underscores, at most 63 characters. Choose another name.",
+        "A slot name may contain only lower-case letters, digits and underscores, at most 63 characters. Choose \
+         another name.",
     ),
     (
         SLOT_MISSING,
-        "The replication slot does not exist. If the relay has never run, `waljet init` creates the slot. If it has, the events since its last position are in no slot, and `waljet run` ends with exit code 4. `waljet run --catch-up` then creates a new slot and publishes the missing events from the outbox table.",
+        "The replication slot does not exist. If the relay has never run, `waljet init` creates the slot. If it has, \
+         the events since its last position are in no slot, and `waljet run` ends with exit code 4. `waljet run \
+         --catch-up` then creates a new slot and publishes the missing events from the outbox table.",
     ),
     (
         SLOT_ACTIVE,
-        "Another session reads the slot. End that session, or wait: the server detects a dead reader within wal_sender_timeout. \
-         With polling, another relay has the lease: this one stands by.",
+        "Another session reads the slot. End that session, or wait: the server detects a dead reader within \
+         wal_sender_timeout. With polling, another relay has the lease: this one stands by.",
     ),
     (
         POLL_XID,
-        "A polling relay finds rows by the column with their transaction id. That column is missing, or the trigger that corrects ids \
-         which were written by hand. `waljet init` creates the trigger, `waljet verify` finds rows that were missed without it, and \
-         `waljet init --backfill` publishes them. As a warning of an INSERT: the trigger has corrected the id, and the event is published.",
+        "A polling relay finds rows by the column with their transaction id. That column is missing, or the trigger \
+         that corrects ids which were written by hand. `waljet init` creates the trigger, `waljet verify` finds rows \
+         that were missed without it, and `waljet init --backfill` publishes them. As a warning of an INSERT: the \
+         trigger has corrected the id, and the event is published.",
     ),
     (
         POLL_SEQUENCE,
-        "A polling relay orders rows by their sequence column. It must be an integer from an ascending sequence with `CACHE 1`. \
-         If it is a key, the sequence must have `INCREMENT BY 1`. The sequence must not be behind the rows. \
+        "A polling relay orders rows by their sequence column. It must be an integer from an ascending sequence with \
+         `CACHE 1`. If it is a key, the sequence must have `INCREMENT BY 1`. The sequence must not be behind the rows. \
          Otherwise events of one aggregate can be reordered. The hint has the statement that fixes it.",
     ),
     (
         POLL_DELETE,
-        "Other roles than the relay's may delete from or truncate a polled table. A row that is deleted before it was read would be \
-         lost without a trace. Run the REVOKE statements of the hint, and let the relay delete stored rows (`retention.mode`).",
+        "Other roles than the relay's may delete from or truncate a polled table. A row that is deleted before it was \
+         read would be lost without a trace. Run the REVOKE statements of the hint, and let the relay delete stored \
+         rows (`retention.mode`).",
     ),
     (
         SLOT_PLUGIN,
-        "The slot is physical, or uses another output plugin than pgoutput. Choose another slot name, or drop the slot.",
+        "The slot is physical, or uses another output plugin than pgoutput. Choose another slot name, or drop the \
+         slot.",
     ),
     (SLOT_DATABASE, "The slot belongs to another database. Connect to that database, or choose another slot name."),
     (
         SLOT_TWO_PHASE,
-        "The slot sends transactions when they are prepared, even if they are rolled back later. Drop the slot and create it again with two_phase off.",
+        "The slot sends transactions when they are prepared, even if they are rolled back later. Drop the slot and \
+         create it again with two_phase off.",
     ),
     (
         SLOT_INVALIDATED,
-        "The server removed WAL that the slot still needed, and invalidated the slot, so events are missing from it. `waljet run --catch-up` publishes them from the outbox table and continues with a new slot.",
+        "The server removed WAL that the slot still needed, and invalidated the slot, so events are missing from it. \
+         `waljet run --catch-up` publishes them from the outbox table and continues with a new slot.",
     ),
     (
         SLOT_MOVED,
-        "The slot's confirmed position is after the position in the stored checkpoint. Another program read or advanced the slot, or somebody dropped it and created it again. The events between the two positions were not published. Find out who did it. `waljet run --catch-up` publishes these events from the table, and `waljet run --accept-gap` continues without them.",
+        "The slot's confirmed position is after the position in the stored checkpoint. Another program read or \
+         advanced the slot, or somebody dropped it and created it again. The events between the two positions were not \
+         published. Find out who did it. `waljet run --catch-up` publishes these events from the table, and `waljet \
+         run --accept-gap` continues without them.",
     ),
     (
         SLOT_WAITS,
-        "`synchronized_standby_slots` names the slot of a standby, and nobody reads that slot. If a slot is copied to standbys, PostgreSQL sends its events only after this standby has received them, so that a failover loses no published event. Start the standby, or remove it from the setting.",
+        "`synchronized_standby_slots` names the slot of a standby, and nobody reads that slot. If a slot is copied to \
+         standbys, PostgreSQL sends its events only after this standby has received them, so that a failover loses no \
+         published event. Start the standby, or remove it from the setting.",
     ),
     (
         SLOT_BLOCKED,
-        "PostgreSQL can create a slot only after all older transactions have ended, and one of them did not end. End it and try again. No slot was created.",
+        "PostgreSQL can create a slot only after all older transactions have ended, and one of them did not end. End \
+         it and try again. No slot was created.",
     ),
     (SLOT_ADVANCE, "A slot's confirmed position can only move forward. Choose a position after the current one."),
     (
         CATCH_UP,
-        "A catch-up from the outbox table started but did not finish. Events of the lost slot may be missing from the stream. A relay that runs a catch-up repeats it after a lost connection. If that relay has ended, start the catch-up again with `waljet run --catch-up`; if `postgres.on_gap` is \"catch-up\", start the relay. Events that are already stored are not sent again.",
+        "A catch-up from the outbox table started but did not finish. Events of the lost slot may be missing from the \
+         stream. A relay that runs a catch-up repeats it after a lost connection. If that relay has ended, start the \
+         catch-up again with `waljet run --catch-up`; if `postgres.on_gap` is \"catch-up\", start the relay. Events \
+         that are already stored are not sent again.",
     ),
     (
         REPLAY_WINDOW,
-        "The start position of the replay is before the slot's position, and the server no longer keeps that WAL for the slot. Choose a later position, or replay by time from the table (`waljet replay --since`). Set `replay.window` to keep WAL for longer.",
+        "The start position of the replay is before the slot's position, and the server no longer keeps that WAL for \
+         the slot. Choose a later position, or replay by time from the table (`waljet replay --since`). Set \
+         `replay.window` to keep WAL for longer.",
     ),
     (
         REPLAY_TABLE,
-        "A replay from the outbox table stopped because its connection was lost. Start it again with `--run` and the name that it printed. Events that are already stored are not published again.",
+        "A replay from the outbox table stopped because its connection was lost. Start it again with `--run` and the \
+         name that it printed. Events that are already stored are not published again.",
     ),
     (
         WAL_BEHIND,
-        "The server has less WAL than this relay confirmed: it was restored from a backup, or lost WAL in a failover. The events that it lost are in the stream. If the relay continued from the old position, it would skip new events. `waljet run --catch-up` publishes the events that the database has and the stream lacks.",
+        "The server has less WAL than this relay confirmed: it was restored from a backup, or lost WAL in a failover. \
+         The events that it lost are in the stream. If the relay continued from the old position, it would skip new \
+         events. `waljet run --catch-up` publishes the events that the database has and the stream lacks.",
     ),
     (
         WAL_REMOVED,
-        "The server removed a WAL file that the slot needs, so events are missing from the slot. `waljet run --catch-up` publishes them from the table and continues with a new slot.",
+        "The server removed a WAL file that the slot needs, so events are missing from the slot. `waljet run \
+         --catch-up` publishes them from the table and continues with a new slot.",
     ),
     (
         UNCONFIRMED,
-        "The server did not confirm the last position before the connection was closed. It will send some events again, and waljet recognizes them as duplicates.",
+        "The server did not confirm the last position before the connection was closed. It will send some events \
+         again, and waljet recognizes them as duplicates.",
     ),
     (
         TABLE_MISSING,
-        "An outbox table does not exist in this database. `waljet init` creates a table with the columns of preset \"waljet\". A table with another layout must be created by the program that writes to it. If the name is wrong, correct `outbox.table`.",
+        "An outbox table does not exist in this database. `waljet init` creates a table with the columns of preset \
+         \"waljet\". A table with another layout must be created by the program that writes to it. If the name is \
+         wrong, correct `outbox.table`.",
     ),
     (
         ROW_TOO_LONG,
-        "The server cannot send a row because its text would be longer than 1 GB; the text of a `bytea` value is twice as long as the value. The relay then requests the values in binary form. This works, but the event becomes a dead letter, because no message can be that large. If waljet does not know the binary form of a mapped column, the relay cannot continue: `waljet slot advance` skips the transaction.",
+        "The server cannot send a row because its text would be longer than 1 GB; the text of a `bytea` value is twice \
+         as long as the value. The relay then requests the values in binary form. This works, but the event becomes a \
+         dead letter, because no message can be that large. If waljet does not know the binary form of a mapped \
+         column, the relay cannot continue: `waljet slot advance` skips the transaction.",
     ),
     (
         MESSAGE_PREFIX,
-        "`waljet.emit` writes messages with another prefix than `outbox.message_prefix`, and the relay would ignore them. Run the statement in the hint, or change the key.",
+        "`waljet.emit` writes messages with another prefix than `outbox.message_prefix`, and the relay would ignore \
+         them. Run the statement in the hint, or change the key.",
     ),
     (
         TABLE_KIND,
-        "The relation is a view, a foreign table, unlogged or temporary, so its rows are not sent. Use an ordinary or a partitioned table.",
+        "The relation is a view, a foreign table, unlogged or temporary, so its rows are not sent. Use an ordinary or \
+         a partitioned table.",
     ),
     (COLUMN_MISSING, "The table lacks columns that the mapping names. Correct [outbox.columns] or the table."),
     (
         COLUMN_UNPUBLISHED,
-        "A mapped column is never sent, because it is generated or the column list of the publication omits it. Correct the publication or the mapping.",
+        "A mapped column is never sent, because it is generated or the column list of the publication omits it. \
+         Correct the publication or the mapping.",
     ),
     (
         PUBLICATION_MISSING,
-        "The publication does not exist, or did not exist at the slot's position in the WAL. The server skips the rows that were written without it, and never sends them later. Create it with `waljet init`. If the slot existed while it was missing, the relay ends with exit code 4: then `waljet run --catch-up` publishes these rows from the table.",
+        "The publication does not exist, or did not exist at the slot's position in the WAL. The server skips the rows \
+         that were written without it, and never sends them later. Create it with `waljet init`. If the slot existed \
+         while it was missing, the relay ends with exit code 4: then `waljet run --catch-up` publishes these rows from \
+         the table.",
     ),
     (
         PUBLICATION_TABLE,
-        "The publication does not contain the outbox table, so the server skips its rows without an error. Add the table.",
+        "The publication does not contain the outbox table, so the server skips its rows without an error. Add the \
+         table.",
     ),
     (PUBLICATION_INSERT, "The publication does not publish inserts. Set publish = 'insert'."),
     (
         PUBLICATION_ROOT,
-        "The publication sends the rows under the name of another table of the partition tree. Set publish_via_partition_root, or name that table in outbox.table.",
+        "The publication sends the rows under the name of another table of the partition tree. Set \
+         publish_via_partition_root, or name that table in outbox.table.",
     ),
 ];
 
@@ -295,8 +348,10 @@ pub(crate) const METHODS: &str = "use scram-sha-256 or cert in the pg_hba.conf l
 /// Returns the fault for a login without channel binding, although it is required.
 pub(crate) fn unbound() -> Fault {
     let what = "the server does not bind the password to the TLS session, but channel_binding=require is set";
-    Fault::new(AUTHENTICATION, what)
-        .hint("channel binding needs TLS, a scram-sha-256 line in pg_hba.conf, and a server certificate signed with SHA-256 or SHA-384")
+    Fault::new(AUTHENTICATION, what).hint(
+        "channel binding needs TLS, a scram-sha-256 line in pg_hba.conf, and a server certificate signed with \
+               SHA-256 or SHA-384",
+    )
 }
 
 /// Returns the fault for a position that is not part of the server's history.
@@ -305,12 +360,14 @@ pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
     let Confirmed { history, lsn } = confirmed;
     let Identity { history: History { timeline, .. }, wal_end, .. } = server;
     let message = format!(
-        "{lsn} was confirmed on timeline {}, but the server is on timeline {timeline} with WAL up to {wal_end}: it was restored, or \
-         lost WAL in a failover",
+        "{lsn} was confirmed on timeline {}, but the server is on timeline {timeline} with WAL up to {wal_end}: it was \
+         restored, or lost WAL in a failover",
         history.timeline
     );
-    Fault::new(WAL_BEHIND, message)
-        .hint("waljet run --catch-up publishes the events that the server has and the stream lacks; waljet run --accept-gap continues without them")
+    Fault::new(WAL_BEHIND, message).hint(
+        "waljet run --catch-up publishes the events that the server has and the stream lacks; waljet run \
+               --accept-gap continues without them",
+    )
 }
 
 /// Returns the fault for a connection option that is not valid.

@@ -3,12 +3,13 @@
 //! This crate must not depend on the broker. Its modules, in the order in which a change passes through them:
 //!
 //! 1. `connect` opens verified sessions, for SQL and for replication.
-//! 2. [`source`](ReplicationSource) reads the stream and answers the server in time. It decodes the messages of `pgoutput` into typed changes of the
-//!    outbox tables, even after these were renamed. Without a slot, it [polls them](PolledDatabase).
+//! 2. [`source`](ReplicationSource) reads the stream and answers the server in time. It decodes the messages of
+//!    `pgoutput` into typed changes of the outbox tables, even after these were renamed. Without a slot, it [polls
+//!    them](PolledDatabase).
 //! 3. `store` keeps [the checkpoint](CheckpointTable) and [the dead letters](DeadLetterTable).
 //!
-//! Two modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs. `outbox` reads the outbox tables
-//! and cleans them up. [`error`] lists all faults.
+//! Two modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs.
+//! `outbox` reads the outbox tables and cleans them up. [`error`] lists all faults.
 
 mod connect;
 pub mod consumers;

@@ -60,7 +60,8 @@ pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Resu
 pub enum Run {
     /// It follows the slot until it is stopped.
     Endless,
-    /// It publishes what the stream lacks, and ends with its source. Events from a table have no position, so only ids identify them.
+    /// It publishes what the stream lacks, and ends with its source. Events from a table have no position, so only ids
+    /// identify them.
     UpToEnd,
     /// It publishes copies of events, and ends with its source.
     Copy {
@@ -362,8 +363,8 @@ fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<String>)
     (Some(reason), Some(hint.to_owned()))
 }
 
-/// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must show that within 10
-/// s.
+/// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must
+/// show that within 10 s.
 const SILENT_AFTER: Duration = Duration::from_secs(8);
 
 /// Why nothing comes from a source that is connected.

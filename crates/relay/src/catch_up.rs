@@ -1,7 +1,7 @@
 //! Catch-up: the rules of [`waljet_pipeline::recovery`] on real servers.
 //!
-//! The steps use the relay's own parts: a snapshot of the tables becomes a source, and each pass is a separate relay that ends when its
-//! source ends.
+//! The steps use the relay's own parts: a snapshot of the tables becomes a source, and each pass is a separate relay
+//! that ends when its source ends.
 
 mod owner;
 mod passes;
@@ -36,12 +36,13 @@ pub struct Prepared {
     tables: TableRelay,
 }
 
-/// Finds out what is missing, stores the plan, and begins to read the tables. `None` if the relay can continue without a catch-up.
+/// Finds out what is missing, stores the plan, and begins to read the tables. `None` if the relay can continue without
+/// a catch-up.
 ///
 /// # Errors
 ///
-/// The tables cannot be read as needed, the checkpoint store does not answer, or the stream no longer has all messages that it received.
-/// [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
+/// The tables cannot be read as needed, the checkpoint store does not answer, or the stream no longer has all messages
+/// that it received. [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
 pub fn prepare<'a>(
     config: &'a RelayOptions,
     failover: Failover,

@@ -12,7 +12,10 @@ pub const TRACE_EXPORT: Code = Code::retry("trace-export");
 pub const CODES: &[(Code, &str)] = &[
     (
         REPLAY,
-        "A replay cannot be done as you asked, and nothing was published. The message says why. The table has no LSN, so ranges of positions need the WAL. The name of a run has at most 64 letters, digits, `-`, `_` and `.`. A template of subjects begins with fixed text. A relay in mode `chain` or `atomic` needs its stream for itself, so stop it first, or replay to another stream.",
+        "A replay cannot be done as you asked, and nothing was published. The message says why. The table has no LSN, \
+         so ranges of positions need the WAL. The name of a run has at most 64 letters, digits, `-`, `_` and `.`. A \
+         template of subjects begins with fixed text. A relay in mode `chain` or `atomic` needs its stream for itself, \
+         so stop it first, or replay to another stream.",
     ),
     (
         RETENTION,
@@ -21,6 +24,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TRACE_EXPORT,
-        "Some or all traces do not reach the collector at `tracing.endpoint`. Events do not wait for it. Spans wait in a short queue until the collector answers. Once the queue is full, waljet drops spans and counts them in `waljet_trace_spans_total{outcome=\"dropped\"}`. The log says this once, and again when it is over.",
+        "Some or all traces do not reach the collector at `tracing.endpoint`. Events do not wait for it. Spans wait in \
+         a short queue until the collector answers. Once the queue is full, waljet drops spans and counts them in \
+         `waljet_trace_spans_total{outcome=\"dropped\"}`. The log says this once, and again when it is over.",
     ),
 ];

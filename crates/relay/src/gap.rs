@@ -11,7 +11,8 @@ use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING};
 use crate::checkpoint::{self, Store};
 use crate::{Call, RelayOptions};
 
-/// Changes the fault of a lost slot, or of the lost checkpoint of a polling relay, into a gap if the stream holds an event of this relay.
+/// Changes the fault of a lost slot, or of the lost checkpoint of a polling relay, into a gap if the stream holds an
+/// event of this relay.
 ///
 /// A slot that was never read from is merely missing, and `init` creates it.
 pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
@@ -51,8 +52,9 @@ pub fn last_stored(config: &RelayOptions) -> Call<'_, Result<Option<Position>, F
     })
 }
 
-/// Detects a slot that is past the stored checkpoint, a checkpoint of another cluster, a gap that was found earlier, and a changed
-/// publication. `None` if there is none of these, or if a server does not answer, which another check reports.
+/// Detects a slot that is past the stored checkpoint, a checkpoint of another cluster, a gap that was found earlier,
+/// and a changed publication. `None` if there is none of these, or if a server does not answer, which another check
+/// reports.
 pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         if config.polls() {
@@ -85,7 +87,8 @@ fn describe_loss(fault: &mut Fault, slot: &str, stream: &str, last: &Position) {
          no slot"
     );
     fault.hint = Some(format!(
-        "waljet run --catch-up publishes what is missing from the table; or compare the ids in the table with Nats-Msg-Id in the stream from there on, and publish what is missing yourself; then {remedy}"
+        "waljet run --catch-up publishes what is missing from the table; or compare the ids in the table with \
+         Nats-Msg-Id in the stream from there on, and publish what is missing yourself; then {remedy}"
     ));
 }
 
@@ -101,8 +104,8 @@ mod tests {
         let mut fault = Fault::new(SLOT_MISSING, "slot \"w\" does not exist").hint("waljet init");
         describe_loss(&mut fault, "w", "OUTBOX", &last);
         assert_eq!(fault.action, Action::Gap);
-        let message = "slot \"w\" does not exist; the last event in stream \"OUTBOX\" is at 7431:1:0/16B3748:0, and events \
-         that were committed later are in no slot";
+        let message = "slot \"w\" does not exist; the last event in stream \"OUTBOX\" is at 7431:1:0/16B3748:0, and \
+                       events that were committed later are in no slot";
         assert_eq!(fault.message, message);
         assert!(fault.hint.unwrap().ends_with("then waljet slot create, and waljet run --accept-gap"));
 

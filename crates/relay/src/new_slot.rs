@@ -1,4 +1,5 @@
-//! Compares a slot that a command creates with the checkpoint in JetStream: it may show that the database has gone back.
+//! Compares a slot that a command creates with the checkpoint in JetStream: it may show that the database has gone
+//! back.
 
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::recovery::after_new_slot;
@@ -32,8 +33,8 @@ impl BeforeNewSlot {
         Box::pin(async move {
             let fault = self.store_gap(config).await.err()?;
             Some(format!(
-                "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot drop \
-             --yes, then waljet run --catch-up",
+                "warning: the checkpoint could not be compared ({}); if the database was restored, run waljet slot \
+                 drop --yes, then waljet run --catch-up",
                 fault.summary()
             ))
         })

@@ -74,7 +74,8 @@ impl RelayOptions {
         MessageOptions { outbox: self.outbox.clone(), route: self.route.clone(), headers: self.headers.clone() }
     }
 
-    /// Returns the configuration for SQL queries: without optional columns that the preset names but the table does not have.
+    /// Returns the configuration for SQL queries: without optional columns that the preset names but the table does not
+    /// have.
     ///
     /// # Errors
     ///

@@ -148,8 +148,8 @@ fn hint_at_init(checks: &mut [Check]) {
     }
 }
 
-/// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique without a unique index,
-/// and a relay that may not clean up can still publish.
+/// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique
+/// without a unique index, and a relay that may not clean up can still publish.
 fn soften(checks: &mut [Check]) -> Vec<Check> {
     let mut strict = Vec::new();
     for check in checks {

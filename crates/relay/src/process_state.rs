@@ -1,6 +1,7 @@
 //! State that lives as long as the process: the pause, and the recent history for `/status`.
 //!
-//! A process may run several relays, one after the other: a gap ends the first, the second is a catch-up, and then a normal relay follows.
+//! A process may run several relays, one after the other: a gap ends the first, the second is a catch-up, and then a
+//! normal relay follows.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};

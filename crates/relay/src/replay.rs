@@ -139,7 +139,8 @@ enum ReplayOrigin {
     Table(Box<TableSource>),
 }
 
-/// Finds the range and counts what is in it; publishes nothing. `on_progress` gets the LSN that is reached, and the end.
+/// Finds the range and counts what is in it; publishes nothing. `on_progress` gets the LSN that is reached, and the
+/// end.
 ///
 /// # Errors
 ///
@@ -243,14 +244,16 @@ fn wanted(request: &ReplayRequest) -> Result<From, Fault> {
     Ok(From::Wal)
 }
 
-/// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or if that is not known.
+/// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or
+/// if that is not known.
 async fn wal_covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
     let (nats, stream, space) = (&relay.nats, &relay.stream.stream, &relay.stream.subject_space);
     let slot = waljet_postgres::slot::show(&relay.source.connect, &relay.source.slot).await?;
     let Some(begins) = slot.and_then(|slot| slot.confirmed_flush) else { return Ok(None) };
     let client = waljet_jetstream::connect(nats).await?;
     let found = waljet_jetstream::seek(&client, nats, stream, space, SeekTarget::Time(since)).await?;
-    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may be gone.
+    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
+    // be gone.
     let tells = found.sequence > found.first_sequence && found.deleted == 0;
     if !tells && !waljet_jetstream::is_whole(&client, nats, stream).await? {
         return Ok(None);
@@ -312,7 +315,8 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
         let Some(order) = sequence.or_else(|| created_at.clone()).or_else(|| one.then(|| id.clone())) else {
             let what = format!("the order in which the rows of {name} were inserted is not known");
             return Err(halt(COLUMN_MISSING, what).hint(
-                "set outbox.columns.sequence to a column that grows with each insert, or outbox.columns.created_at to one with its time",
+                "set outbox.columns.sequence to a column that grows with each insert, or outbox.columns.created_at to \
+                 one with its time",
             ));
         };
         Ok(ReplayTable {
@@ -328,8 +332,8 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
     config.tables().map(read).collect()
 }
 
-/// Returns the configuration with the replay's own route, stream and lane. If the running relay prevents the replay, that is an error when
-/// publishing, and is only returned when counting.
+/// Returns the configuration with the replay's own route, stream and lane. If the running relay prevents the replay,
+/// that is an error when publishing, and is only returned when counting.
 async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<(RelayOptions, Option<Fault>), Fault> {
     let mut config = relay.clone();
     if let Some(template) = &request.subject {
@@ -369,7 +373,8 @@ pub fn routed(mut config: RelayOptions, template: &str) -> Result<RelayOptions, 
 /// How long PostgreSQL may take to notice that a relay has ended.
 const RELEASE: Duration = Duration::from_secs(3);
 
-/// Makes sure that a running relay keeps its order while copies go to its stream, too; waits for a relay that is just ending.
+/// Makes sure that a running relay keeps its order while copies go to its stream, too; waits for a relay that is just
+/// ending.
 async fn disturbs_nobody(relay: &RelayOptions, patience: Duration) -> Result<(), Fault> {
     let client = waljet_jetstream::connect(&relay.nats).await?;
     if waljet_jetstream::works_with_other_publishers(&client, &relay.nats, &relay.stream, relay.lane.mode).await? {
@@ -386,12 +391,13 @@ async fn disturbs_nobody(relay: &RelayOptions, patience: Duration) -> Result<(),
         tokio::time::sleep(RELEASE / 20).await;
     }
     let what = format!(
-        "the running relay has to be the only publisher of stream {:?}: otherwise the order of its events could be lost",
+        "the running relay has to be the only publisher of stream {:?}: otherwise the order of its events could be \
+         lost",
         relay.stream.stream
     );
     Err(halt(REPLAY, what).hint(
-        "stop the relay, replay, and start it again; or publish to another stream with --subject; or run the relay with publisher.mode = \"lanes\", \
-         which keeps the order of each aggregate only",
+        "stop the relay, replay, and start it again; or publish to another stream with --subject; or run the relay \
+         with publisher.mode = \"lanes\", which keeps the order of each aggregate only",
     ))
 }
 

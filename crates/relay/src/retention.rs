@@ -1,5 +1,5 @@
-//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in the stream,
-//! and the stream confirms that checkpoint.
+//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in
+//! the stream, and the stream confirms that checkpoint.
 
 use std::convert::Infallible;
 use std::future::pending;

@@ -1,9 +1,9 @@
-//! Traces: a span for each event, from its commit to its acknowledgement, and for each request of a webhook. They are sent
-//! to a collector by OTLP over HTTP.
+//! Traces: a span for each event, from its commit to its acknowledgement, and for each request of a webhook. They are
+//! sent to a collector by OTLP over HTTP.
 //!
-//! The pipeline reports each finished event to a [`Recorder`]. Sampled events go into a bounded queue. A separate thread makes spans of
-//! them (`record`) and sends these (`export`, `collector`). So the collector can never delay an event. If the queue is full, spans are
-//! dropped and counted.
+//! The pipeline reports each finished event to a [`Recorder`]. Sampled events go into a bounded queue. A separate
+//! thread makes spans of them (`record`) and sends these (`export`, `collector`). So the collector can never delay an
+//! event. If the queue is full, spans are dropped and counted.
 
 mod collector;
 mod context;

@@ -151,7 +151,8 @@ impl Requests {
         }))
     }
 
-    /// Reads the first message of a selection without a consumer, which would count as a real one in a stream that removes consumed messages.
+    /// Reads the first message of a selection without a consumer, which would count as a real one in a stream that
+    /// removes consumed messages.
     ///
     /// # Errors
     ///

@@ -86,7 +86,8 @@ impl Authority {
         self.openssl(&[&sign[..], &["-enddate", to, "-in", &request, "-out", &certificate]].concat())
     }
 
-    /// Revokes certificates by the names under which they were issued, and writes the list of all revoked ones: `ca.crl`.
+    /// Revokes certificates by the names under which they were issued, and writes the list of all revoked ones:
+    /// `ca.crl`.
     ///
     /// # Errors
     ///

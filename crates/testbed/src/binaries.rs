@@ -1,7 +1,7 @@
 //! Chooses the PostgreSQL and the nats-server for tests.
 //!
-//! Two pairs are used: the newest versions, and the oldest supported ones. `tools.sh` in the root of the repository downloads both, and
-//! prints the variables that are read here.
+//! Two pairs are used: the newest versions, and the oldest supported ones. `tools.sh` in the root of the repository
+//! downloads both, and prints the variables that are read here.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -34,8 +34,8 @@ impl Pair {
         })
     }
 
-    /// Finds the oldest supported pair: `WALJET_OLD_PG_BIN` and `WALJET_OLD_NATS_SERVER`, otherwise the oldest installed programs, which
-    /// may also be the newest.
+    /// Finds the oldest supported pair: `WALJET_OLD_PG_BIN` and `WALJET_OLD_NATS_SERVER`, otherwise the oldest
+    /// installed programs, which may also be the newest.
     ///
     /// # Errors
     ///

@@ -12,8 +12,8 @@ use futures_util::{StreamExt, TryStreamExt};
 use crate::addresses;
 use crate::workload::connect;
 
-/// The result of the comparison. Everything is correct if all numbers but the first two are 0. Copies that a replay published do not
-/// count.
+/// The result of the comparison. Everything is correct if all numbers but the first two are 0. Copies that a replay
+/// published do not count.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Comparison {
     /// Events in the outbox table.
@@ -99,7 +99,8 @@ impl fmt::Display for Comparison {
         let Self { committed, stored, lost, duplicated, reordered, unexpected, .. } = self;
         write!(
             f,
-            "committed {committed}, stored {stored}, lost {lost}, duplicated {duplicated}, reordered {reordered}, unexpected {unexpected}"
+            "committed {committed}, stored {stored}, lost {lost}, duplicated {duplicated}, reordered {reordered}, \
+             unexpected {unexpected}"
         )
     }
 }
@@ -187,7 +188,8 @@ async fn stored(url: &str, name: &str) -> Result<Vec<Stored>> {
     let config = pull::Config { ack_policy: AckPolicy::None, headers_only: true, ..pull::Config::default() };
     let consumer = stream.create_consumer(config).await.context("create a consumer")?;
     loop {
-        // The server removes a consumer that asks for nothing for 5 s. On a busy machine, a larger batch takes that long.
+        // The server removes a consumer that asks for nothing for 5 s. On a busy machine, a larger batch takes that
+        // long.
         let mut batch = consumer.fetch().max_messages(500).expires(Duration::from_secs(30)).messages().await?;
         let mut any = false;
         while let Some(message) = batch.next().await {

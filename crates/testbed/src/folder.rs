@@ -1,4 +1,5 @@
-//! Temporary folders. They are removed together with their server; after a crash, the next process that uses this crate removes them.
+//! Temporary folders. They are removed together with their server; after a crash, the next process that uses this crate
+//! removes them.
 //!
 //! ```text
 //! $TMPDIR/waljet-<uid>/

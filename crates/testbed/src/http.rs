@@ -23,7 +23,8 @@ pub struct HttpResponse {
 
 /// Sends a GET request to a port on loopback, and reads the whole answer, which must not be chunked.
 ///
-/// Blocks for at most half a minute. With HTTP/1.0, the server closes the connection after the body and sends no chunks.
+/// Blocks for at most half a minute. With HTTP/1.0, the server closes the connection after the body and sends no
+/// chunks.
 ///
 /// # Errors
 ///

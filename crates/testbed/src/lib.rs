@@ -1,11 +1,11 @@
 //! Private, throw-away PostgreSQL and NATS servers and a faulty proxy, for the demo and the tests.
 //!
-//! The testbed must not depend on the product. It starts the servers that the product connects to, and causes failures. It runs the relay
-//! between them as a program, and sees only what users see.
+//! The testbed must not depend on the product. It starts the servers that the product connects to, and causes failures.
+//! It runs the relay between them as a program, and sees only what users see.
 //!
-//! Every server is a child process with its own folder, its own leased port and its own log. It ends together with the process that
-//! started it, however that ends, and its folder is removed. As root, the servers run as `postgres` or `nobody`, because PostgreSQL
-//! refuses root.
+//! Every server is a child process with its own folder, its own leased port and its own log. It ends together with the
+//! process that started it, however that ends, and its folder is removed. As root, the servers run as `postgres` or
+//! `nobody`, because PostgreSQL refuses root.
 //!
 //! The types in the order in which a test uses them:
 //!
@@ -17,8 +17,8 @@
 //! - [`Proxy`]: a TCP proxy that delays, stalls, cuts, resets or refuses.
 //! - [`Pooler`]: PgBouncer in transaction mode.
 //! - [`Program`]: any other program, such as the relay.
-//! - [`Workload`], [`Comparison`] and [`Rig`]: a service that writes an outbox, the comparison of committed with stored events, and a setup of
-//!   all these parts.
+//! - [`Workload`], [`Comparison`] and [`Rig`]: a service that writes an outbox, the comparison of committed with stored
+//!   events, and a setup of all these parts.
 //! - [`wait_for`]: waits for a condition, and fails with its name if it does not become true.
 //!
 //! ```no_run

@@ -199,7 +199,8 @@ impl Nats {
         self.with(Server::thaw).await
     }
 
-    /// Starts the lame duck mode, in which the server disconnects its clients before it stops, as in a rolling upgrade. Returns at once.
+    /// Starts the lame duck mode, in which the server disconnects its clients before it stops, as in a rolling upgrade.
+    /// Returns at once.
     ///
     /// # Errors
     ///

@@ -29,8 +29,10 @@ impl Pooler {
             std::env::var_os("WALJET_PGBOUNCER").context("WALJET_PGBOUNCER is not set: see ./tools.sh --pairs")?;
         let (folder, port) = (Folder::create("pooler")?, PortLease::take()?);
         let config = format!(
-            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\n\
-             auth_type = trust\nauth_file = roles\npool_mode = transaction\nserver_round_robin = 1\ndefault_pool_size = 3\n\
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = \
+             {}\nunix_socket_dir =\n\
+             auth_type = trust\nauth_file = roles\npool_mode = transaction\nserver_round_robin = 1\ndefault_pool_size \
+             = 3\n\
              min_pool_size = 3\nserver_login_retry = 1\nignore_startup_parameters = extra_float_digits\n",
             postgres.port(),
             port.port()

@@ -1,8 +1,8 @@
 //! Ports that stay reserved for as long as a test needs them.
 //!
-//! If a port is found by binding port 0 and closing it, another process may get the same port, and a restarted server could not use it
-//! again. So ports are taken from below the kernel's range for outgoing connections, and are reserved by a lock on one file for each
-//! port.
+//! If a port is found by binding port 0 and closing it, another process may get the same port, and a restarted server
+//! could not use it again. So ports are taken from below the kernel's range for outgoing connections, and are reserved
+//! by a lock on one file for each port.
 
 use std::fs::{self, File};
 use std::net::TcpListener;

@@ -93,7 +93,8 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// The programs do not run, the cluster cannot be created, or the server does not start; the error then contains the end of its log.
+    /// The programs do not run, the cluster cannot be created, or the server does not start; the error then contains
+    /// the end of its log.
     pub async fn start(options: PostgresOptions) -> Result<Postgres> {
         off_thread(move || {
             let pid = Arc::new(AtomicU32::new(0));
@@ -160,8 +161,8 @@ impl Postgres {
 
     /// Stops the server normally, as for a planned restart, and returns how long that took.
     ///
-    /// PostgreSQL waits for each walsender until its client has received and confirmed all WAL, so the time shows whether a relay
-    /// releases its connection.
+    /// PostgreSQL waits for each walsender until its client has received and confirmed all WAL, so the time shows
+    /// whether a relay releases its connection.
     ///
     /// # Errors
     ///

@@ -207,7 +207,8 @@ mod tests {
         assert!(!children(std::process::id()).contains(&sleeper.id()));
     }
 
-    /// This guard is only needed on other systems, but tested here: closing its pipe has the same effect as the end of this process.
+    /// This guard is only needed on other systems, but tested here: closing its pipe has the same effect as the end of
+    /// this process.
     #[test]
     fn a_guard_ends_the_process_it_was_given_and_no_other() {
         for (mark, ends) in [("60.25", true), ("something else", false)] {

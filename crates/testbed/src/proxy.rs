@@ -67,8 +67,8 @@ pub enum Mode {
     Reset,
     /// Resets each connection and closes the port, so that new ones are refused.
     Refuse,
-    /// Closes the connections to the server, but keeps those of the clients open: clients receive nothing, and what they send is
-    /// discarded. The next mode resets them.
+    /// Closes the connections to the server, but keeps those of the clients open: clients receive nothing, and what
+    /// they send is discarded. The next mode resets them.
     HalfOpen,
 }
 
@@ -172,8 +172,8 @@ impl Proxy {
 
     /// Resets the existing clients, but leaves the server with connections that still look alive.
     ///
-    /// This is the state of a server after a network failure: a walsender still holds its slot. The proxy keeps these connections until
-    /// [`Proxy::reset_connections`]; new clients are served normally.
+    /// This is the state of a server after a network failure: a walsender still holds its slot. The proxy keeps these
+    /// connections until [`Proxy::reset_connections`]; new clients are served normally.
     ///
     /// # Errors
     ///

@@ -208,8 +208,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Returns how the relay is started, for a test that starts a second one: that needs another admin endpoint in its environment, and
-    /// another log.
+    /// Returns how the relay is started, for a test that starts a second one: that needs another admin endpoint in its
+    /// environment, and another log.
     #[must_use]
     pub fn program_options(&self, args: &[&str]) -> ProgramOptions {
         ProgramOptions {
@@ -342,8 +342,8 @@ impl Rig {
         stored(&self.broker).await
     }
 
-    /// Waits until the stream contains as many messages as the table has rows, and the slot's confirmed position has reached the end of
-    /// the WAL at the time of the call. Of a polling relay, the checkpoint must show all rows.
+    /// Waits until the stream contains as many messages as the table has rows, and the slot's confirmed position has
+    /// reached the end of the WAL at the time of the call. Of a polling relay, the checkpoint must show all rows.
     ///
     /// # Errors
     ///

@@ -1,7 +1,8 @@
 //! Starts servers as the right user, and so that they end with this process.
 //!
-//! On Linux, the kernel ends the server when the *thread* that started it ends. So one thread starts all servers, and exists as long as
-//! the process; the thread of a test ends with its test. On other systems, a guard process does this, see [`crate::process`].
+//! On Linux, the kernel ends the server when the *thread* that started it ends. So one thread starts all servers, and
+//! exists as long as the process; the thread of a test ends with its test. On other systems, a guard process does this,
+//! see [`crate::process`].
 
 use std::ffi::{CStr, CString, OsString};
 use std::fs::{self, File};
@@ -65,8 +66,8 @@ pub(crate) fn is_root() -> bool {
 
 fn look_up(name: &CStr) -> Option<Account> {
     let name = CString::from(name);
-    // SAFETY: the name ends with a zero byte. The result is read at once, and no other thread calls this, because the only caller runs
-    // inside `OnceLock::get_or_init`.
+    // SAFETY: the name ends with a zero byte. The result is read at once, and no other thread calls this, because the
+    // only caller runs inside `OnceLock::get_or_init`.
     unsafe {
         let entry = libc::getpwnam(name.as_ptr());
         (!entry.is_null()).then(|| Account { uid: (*entry).pw_uid, gid: (*entry).pw_gid })
@@ -130,8 +131,8 @@ impl ServerCommand {
 #[cfg(target_os = "linux")]
 pub(crate) fn die_with_parent(command: &mut Command, signal: i32) {
     let parent = std::process::id() as i32;
-    // SAFETY: the closure only calls functions that are safe between fork and exec. The standard library runs it after it has changed the
-    // user, which would reset the setting.
+    // SAFETY: the closure only calls functions that are safe between fork and exec. The standard library runs it after
+    // it has changed the user, which would reset the setting.
     unsafe {
         command.pre_exec(move || {
             if libc::prctl(libc::PR_SET_PDEATHSIG, signal) != 0 {
@@ -167,8 +168,8 @@ pub(crate) fn on_spawner<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
 
 /// Runs a blocking job in a separate thread, and awaits it.
 ///
-/// If a job blocked a worker of the caller's runtime, it could delay tasks that it waits for itself: for example, a relay must answer
-/// before a walsender ends.
+/// If a job blocked a worker of the caller's runtime, it could delay tasks that it waits for itself: for example, a
+/// relay must answer before a walsender ends.
 ///
 /// # Cancel safety
 ///

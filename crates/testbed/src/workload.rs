@@ -1,7 +1,7 @@
 //! An orders service that writes its rows and its outbox in one transaction, like a real application.
 //!
-//! Its committed events are read from the outbox table afterwards ([`Comparison`](crate::Comparison)): if a server is killed during a commit, only
-//! the table shows whether it succeeded.
+//! Its committed events are read from the outbox table afterwards ([`Comparison`](crate::Comparison)): if a server is
+//! killed during a commit, only the table shows whether it succeeded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -207,8 +207,8 @@ impl Shared {
         self.options.transactions.is_none_or(|all| number < all)
     }
 
-    /// Executes one transaction. Most have one to five events, some have fifty. A tenth is rolled back, and a tenth has a savepoint that
-    /// is rolled back.
+    /// Executes one transaction. Most have one to five events, some have fifty. A tenth is rolled back, and a tenth has
+    /// a savepoint that is rolled back.
     async fn transaction(&self, client: &Client, random: &mut fastrand::Rng, counters: &Counters) -> Result<()> {
         let events = if random.u8(0..50) == 0 { 50 } else { random.i64(1..=5) };
         let key = random.i32(1..=self.options.keys as i32);

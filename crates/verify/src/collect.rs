@@ -19,7 +19,8 @@ pub(super) struct Collector {
     pub(super) schemas: Option<Schemas>,
     /// The messages by subject, if the stream has a limit for each subject.
     pub(super) subjects: Option<Subjects>,
-    /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own way.
+    /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own
+    /// way.
     pub(super) other_relay: bool,
     /// Whether payloads are inside CloudEvents.
     pub(super) structured: bool,
@@ -139,7 +140,8 @@ impl Collector {
             kind: kind.into(),
             sequence: i64::try_from(message.sequence).ok(),
             time: message.stored_at.map(|at| at.0),
-            // Without a position, it comes from a replay or another publisher, which choose their own subjects and headers.
+            // Without a position, it comes from a replay or another publisher, which choose their own subjects and
+            // headers.
             content: Some(self.content(data, position.map(|_| (message.subject, digest)))),
             position,
             violation,

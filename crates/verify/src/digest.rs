@@ -44,7 +44,8 @@ impl HeaderDigest {
         }
     }
 
-    /// Adds the attributes of a CloudEvent in structured mode, and returns its data. Any other body is returned as it is.
+    /// Adds the attributes of a CloudEvent in structured mode, and returns its data. Any other body is returned as it
+    /// is.
     pub(super) fn open_envelope<'a>(&mut self, body: &'a [u8]) -> &'a [u8] {
         let members = serde_json::from_slice::<BTreeMap<&str, &RawValue>>(body).ok();
         let Some(mut members) = members.filter(|members| members.contains_key("specversion")) else { return body };

@@ -1,4 +1,5 @@
-//! What is kept of a row or a message for the comparison. It contains no payload, and is encoded only for the temporary file.
+//! What is kept of a row or a message for the comparison. It contains no payload, and is encoded only for the temporary
+//! file.
 
 use prost::{Enumeration, Message};
 

@@ -1,8 +1,8 @@
 //! Interrupts the comparison for a moment, thousands of times a second.
 //!
-//! `verify` often runs on the database's machine. A commit wakes several threads, and the kernel may let each of them wait on a busy core
-//! until the running thread has used its time slice: some milliseconds. A lower priority does not prevent that, but a thread that sleeps
-//! does.
+//! `verify` often runs on the database's machine. A commit wakes several threads, and the kernel may let each of them
+//! wait on a busy core until the running thread has used its time slice: some milliseconds. A lower priority does not
+//! prevent that, but a thread that sleeps does.
 
 use std::cell::Cell;
 use std::thread;

@@ -1,4 +1,5 @@
-//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, or are dead letters.
+//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, or
+//! are dead letters.
 
 use std::time::Duration;
 
@@ -44,7 +45,8 @@ pub(super) async fn in_slot(
     added
 }
 
-/// Returns the relay's position if it is still before `end` after the wait; `None` if no event before `end` will be published any more.
+/// Returns the relay's position if it is still before `end` after the wait; `None` if no event before `end` will be
+/// published any more.
 async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
     let (connect, began) = (&config.source.connect, Instant::now());
     let (store, history) = (Store::new(config, SharedControl::default()), Box::pin(identify(connect)).await?);
@@ -68,7 +70,8 @@ async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Op
     }
 }
 
-/// Waits for a polling relay to confirm the rows that are committed now. If it does not, adds those that it has yet to publish.
+/// Waits for a polling relay to confirm the rows that are committed now. If it does not, adds those that it has yet to
+/// publish.
 pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: &mut Collector) -> Result<(), Fault> {
     let (database, began) = (PolledDatabase::new(config.source.clone()), Instant::now());
     let (history, now) = (Box::pin(identify(&config.source.connect)).await?, database.snapshot().await?);

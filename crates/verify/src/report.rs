@@ -200,7 +200,8 @@ impl Report {
             (self.overdue > 0, "the relay is stopped or far behind; to see why: waljet status"),
             (
                 lost && own,
-                "to publish a missing event: waljet replay --id ID; --since omits rows from before the relay's first start",
+                "to publish a missing event: waljet replay --id ID; --since omits rows from before the relay's first \
+                 start",
             ),
             (lost && !own, "if the other output begins later or ends earlier than the table, set --since and --until"),
             (

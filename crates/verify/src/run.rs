@@ -1,7 +1,7 @@
 //! Reads the sides of a comparison.
 //!
-//! An event moves from its row to the slot, from there perhaps to the dead letters, and then to the stream. They are read in this order, so
-//! an event that moves meanwhile is found at least once.
+//! An event moves from its row to the slot, from there perhaps to the dead letters, and then to the stream. They are
+//! read in this order, so an event that moves meanwhile is found at least once.
 
 use std::time::Duration;
 
@@ -118,7 +118,11 @@ async fn read_and_compare(
         );
     }
     if report.rows.replayed > 0 {
-        report.notes.push("some events are only there as replayed copies: webhooks and the consumer crate ignore these unless they name the run".into());
+        report.notes.push(
+            "some events are only there as replayed copies: webhooks and the consumer crate ignore these \
+                           unless they name the run"
+                .into(),
+        );
     }
     if report.rows.total == 0 {
         report.notes.push(
@@ -153,7 +157,8 @@ impl Run<'_> {
         if let Some(start) = self.read_tables().await? {
             reader.skip_to(start).await?;
         }
-        // All rows that were read were committed before this position. The relay can reach it while most of the stream is read.
+        // All rows that were read were committed before this position. The relay can reach it while most of the stream
+        // is read.
         let end = if config.polls() { None } else { Some(end_of_wal(&config.source.connect).await?) };
         self.read_stream(&mut reader).await?;
         match end {
@@ -227,20 +232,23 @@ impl Run<'_> {
                 RowTime::Local => {
                     self.zone_margin = ZONE_MARGIN;
                     self.report.notes.push(format!(
-                        "the times in {name} have no time zone and are read as UTC: if they are local times, begin --since earlier by the \
-                         difference"
+                        "the times in {name} have no time zone and are read as UTC: if they are local times, begin \
+                         --since earlier by the difference"
                     ));
                 }
                 RowTime::Unknown => {
                     start = None;
                     self.report.notes.push(format!(
-                        "{name} has no column with the time of the insert (outbox.columns.created_at): all its rows are compared, and if \
-                         the stream has removed old messages, missing events count as expired"
+                        "{name} has no column with the time of the insert (outbox.columns.created_at): all its rows \
+                         are compared, and if the stream has removed old messages, missing events count as expired"
                     ));
                 }
             }
             if self.collector.other_relay && table.columns.sequence.is_none() {
-                self.report.notes.push(format!("{name} has no column with the order of its rows (outbox.columns.sequence): the order is not checked"));
+                self.report.notes.push(format!(
+                    "{name} has no column with the order of its rows \
+                    (outbox.columns.sequence): the order is not checked"
+                ));
             }
             let mut progress = self.reporter.begin("reading the outbox (pages)");
             while scan.read(&mut |row| self.collector.row(number, row)).await? {

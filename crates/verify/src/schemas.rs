@@ -66,8 +66,8 @@ impl Schemas {
         Ok(schemas)
     }
 
-    /// Returns how a payload violates its schema: an empty text if it is valid, `None` if there is no schema. If the version is not known,
-    /// any version of the type is sufficient.
+    /// Returns how a payload violates its schema: an empty text if it is valid, `None` if there is no schema. If the
+    /// version is not known, any version of the type is sufficient.
     pub(super) fn violation(
         &self,
         (aggregate_type, event_type): (&str, &str),

@@ -169,9 +169,10 @@ fn temporary_file() -> io::Result<File> {
 }
 
 fn failed(error: impl Into<io::Error>) -> Fault {
-    halt(VERIFY, format!("could not use a temporary file in {:?}", folder()))
-        .cause(error.into())
-        .hint("set the variable TMPDIR to a writable folder with 400 bytes of space for each event, or compare fewer with --since")
+    halt(VERIFY, format!("could not use a temporary file in {:?}", folder())).cause(error.into()).hint(
+        "set the variable TMPDIR to a writable folder with 400 bytes of space for each event, or compare fewer \
+               with --since",
+    )
 }
 
 #[cfg(test)]

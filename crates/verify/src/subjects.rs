@@ -1,4 +1,5 @@
-//! Decides which missing events a stream's limit for each subject has removed: the subject is full, and its messages are newer.
+//! Decides which missing events a stream's limit for each subject has removed: the subject is full, and its messages
+//! are newer.
 
 use waljet_fault::Fault;
 

@@ -161,7 +161,8 @@ pub(crate) enum Command {
     Seek(seek::Seek),
     /// Show lag, owner and waiting events of the consumers of workers and of the crate waljet-consumer; change one
     Consumers(consumers::Consumers),
-    /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if not
+    /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if
+    /// not
     TestConsumer(test_consumer::TestConsumer),
     /// Give the events of the stream to the workers of all declared consumers, until a signal stops it
     Dispatch,
@@ -240,8 +241,8 @@ fn until_stopped<T>(work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>) -> R
     result
 }
 
-/// Creates a runtime on this thread only. The relay is one task, and the other tasks have little to do. With several threads, wake-ups
-/// would cost more than the work.
+/// Creates a runtime on this thread only. The relay is one task, and the other tasks have little to do. With several
+/// threads, wake-ups would cost more than the work.
 fn runtime() -> Result<Runtime, Fault> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
     built.map_err(|error| halt(START, "start the runtime").cause(error))

@@ -14,11 +14,13 @@ pub(crate) const DEMO: Code = Code::halt("demo-failed");
 pub(crate) const CODES: &[(Code, &str)] = &[
     (
         DEMO,
-        "The demo or its servers could not start, or a step took too long. The cause says which one. With `WALJET_KEEP=1`, the logs of the servers are kept.",
+        "The demo or its servers could not start, or a step took too long. The cause says which one. With \
+         `WALJET_KEEP=1`, the logs of the servers are kept.",
     ),
     (
         PANIC,
-        "waljet ended because of a bug. Nothing is lost: PostgreSQL sends again what was not confirmed. Report the line with its `location`. With the environment variable `RUST_BACKTRACE=1`, it says more.",
+        "waljet ended because of a bug. Nothing is lost: PostgreSQL sends again what was not confirmed. Report the \
+         line with its `location`. With the environment variable `RUST_BACKTRACE=1`, it says more.",
     ),
     (OUTPUT, "The result could not be written to standard output. The cause says why. Usually the disk is full."),
 ];

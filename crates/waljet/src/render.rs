@@ -21,7 +21,8 @@ const WIDEST_COLUMN: usize = 120;
 
 /// Prints the outcome of an operation: its report as JSON or as `text`, then its remarks.
 ///
-/// The text may have colours. So each text of users in it has to be [plain](plain_text), as the cells of a [`table`] are.
+/// The text may have colours. So each text of users in it has to be [plain](plain_text), as the cells of a [`table`]
+/// are.
 pub(crate) fn print<R: Serialize>(
     outcome: Outcome<R>,
     json: bool,
@@ -185,7 +186,8 @@ mod tests {
 
     #[test]
     fn a_fault_prints_error_cause_and_hint() {
-        let text = "error: slot \"waljet\" is in use by PID 12 [slot-active]\ncause: ERROR 55006\nhint: stop the other relay\n";
+        let text = "error: slot \"waljet\" is in use by PID 12 [slot-active]\ncause: ERROR 55006\nhint: stop the other \
+                    relay\n";
         assert_eq!(fault_text(&fault(), Style::Plain), text);
         assert!(fault_text(&fault(), Style::Colour).starts_with("\u{1b}[1;31merror:\u{1b}[0m slot"));
     }

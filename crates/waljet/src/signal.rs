@@ -1,5 +1,5 @@
-//! SIGTERM, SIGINT and SIGQUIT: the first signal drains, the second aborts. SIGHUP, SIGUSR1 and SIGUSR2 do not stop the process, because
-//! tools send them when they rotate logs or renew certificates. The standard library ignores SIGPIPE.
+//! SIGTERM, SIGINT and SIGQUIT: the first signal drains, the second aborts. SIGHUP, SIGUSR1 and SIGUSR2 do not stop the
+//! process, because tools send them when they rotate logs or renew certificates. The standard library ignores SIGPIPE.
 
 use std::io::{self, IsTerminal};
 
@@ -47,8 +47,8 @@ pub(crate) fn listen() -> Result<Shutdown, Fault> {
 }
 
 /// Explains why a signal to reload needs no action.
-const NOTHING_TO_DO: &str = "signal ignored: certificates and files with secrets are read again at each connection, the log goes to standard \
- error, and other settings need a restart";
+const NOTHING_TO_DO: &str = "signal ignored: certificates and files with secrets are read again at each connection, \
+                             the log goes to standard error, and other settings need a restart";
 
 /// Returns whether the process is connected to a terminal that is still open.
 fn has_terminal() -> bool {

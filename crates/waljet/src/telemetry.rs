@@ -73,8 +73,8 @@ fn is_json(format: &str, terminal: bool) -> bool {
     }
 }
 
-/// Added if only a level is given. The NATS client logs each connection in detail, and logs an error when it gives up. The relay handles
-/// reconnects itself, and our crates already log them.
+/// Added if only a level is given. The NATS client logs each connection in detail, and logs an error when it gives up.
+/// The relay handles reconnects itself, and our crates already log them.
 const QUIETER: &str = "async_nats=warn,async_nats::connector=off";
 
 /// Reads the filter. `RUST_LOG` has priority over the setting, as in other programs.
@@ -99,7 +99,8 @@ fn end_on_panic(info: &PanicHookInfo<'_>) {
     std::process::exit(Exit::Failed as i32);
 }
 
-/// Returns the panic's message if it is a literal. A formatted message may contain row data, so it is shown only with `RUST_BACKTRACE`.
+/// Returns the panic's message if it is a literal. A formatted message may contain row data, so it is shown only with
+/// `RUST_BACKTRACE`.
 fn panic_reason<'a>(info: &'a PanicHookInfo<'_>) -> &'a str {
     let payload = info.payload();
     let formatted = || payload.downcast_ref::<String>().filter(|_| std::env::var_os("RUST_BACKTRACE").is_some());

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// Ports on which nothing listens. A port that was just bound and released is not safe: another process may have it by now, or a connection
-/// to it may connect to itself.
+/// Ports on which nothing listens. A port that was just bound and released is not safe: another process may have it by
+/// now, or a connection to it may connect to itself.
 const CLOSED: [u16; 2] = [1, 2];
 
 /// Makes a command in an empty folder, with an empty environment.
@@ -70,7 +70,8 @@ fn all_faults_of_the_configuration_are_reported_at_once_and_end_with_2() {
     assert_eq!((code, out.as_str()), (2, ""));
     for part in [
         "WALJET_POSTGRES__SLTO: no such key [config-unknown-key]\nhint: did you mean WALJET_POSTGRES__SLOT?",
-        "window.max_events (environment WALJET_WINDOW__MAX_EVENTS): expected a whole number from 1 to 4096, found \"0\" [config-value]",
+        "window.max_events (environment WALJET_WINDOW__MAX_EVENTS): expected a whole number from 1 to 4096, found \
+         \"0\" [config-value]",
         "outbox.message_prefix (environment WALJET_OUTBOX__MESSAGE_PREFIX): expected another prefix",
         "postgres.url is not set",
     ] {

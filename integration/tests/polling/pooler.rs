@@ -43,7 +43,8 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     stored(&rig, 9).await?;
     let log = rig.log_path().with_file_name("dispatch.log");
     let mut dispatcher = Program::start(ProgramOptions { log, ..rig.program_options(&["dispatch"]) })?;
-    wait_for("the dispatcher to refuse", LIMIT, async || anyhow::Ok(dispatcher.log().contains("dispatch-pooler"))).await?;
+    wait_for("the dispatcher to refuse", LIMIT, async || anyhow::Ok(dispatcher.log().contains("dispatch-pooler")))
+        .await?;
     dispatcher.terminate(LIMIT)?;
     fails(&rig, &["replay", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
     ensure!(done(&rig, &["status"]).await?.contains("polling"));

@@ -1,7 +1,8 @@
 //! URLs and connection strings as they may be printed.
 //!
-//! A password that was not percent-encoded or quoted may contain any character, so its end is not certain. Text after the start of a secret
-//! is shown only if it cannot be part of the secret: after the last `@`, or as an option that libpq knows.
+//! A password that was not percent-encoded or quoted may contain any character, so its end is not certain. Text after
+//! the start of a secret is shown only if it cannot be part of the secret: after the last `@`, or as an option that
+//! libpq knows.
 
 use super::HIDDEN;
 use crate::spelling::distance;
@@ -253,7 +254,8 @@ fn value_end(value: &str) -> Option<usize> {
     (!is_quoted).then_some(value.len())
 }
 
-/// Returns the URLs of a list as they may be printed. One with a comma in its password was split there, and is shown as one.
+/// Returns the URLs of a list as they may be printed. One with a comma in its password was split there, and is shown as
+/// one.
 pub fn printable_urls(urls: &[String]) -> Vec<String> {
     groups(urls).into_iter().map(|group| Printable::new(&group.join(",")).shown).collect()
 }
@@ -268,8 +270,8 @@ pub fn has_split_url(urls: &[String]) -> bool {
     })
 }
 
-/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all of them if there are
-/// options.
+/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all
+/// of them if there are options.
 fn groups(urls: &[String]) -> Vec<&[String]> {
     let mut groups = Vec::new();
     for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
@@ -356,7 +358,8 @@ mod tests {
         }
     }
 
-    /// Some characters that only passwords use in these tests, then those that are special in a URL or a connection string.
+    /// Some characters that only passwords use in these tests, then those that are special in a URL or a connection
+    /// string.
     const CHARACTERS: &str = "XYZÄ789:/?#[]@!$&'()*+,;=% \\\"-._~";
 
     #[test]

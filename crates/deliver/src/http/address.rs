@@ -1,6 +1,7 @@
 //! Which addresses may get a request: public unicast addresses, and the networks that the operator allows.
 //!
-//! The tables follow IANA's registries of special-purpose addresses. The standard library's `is_global` is not stable yet.
+//! The tables follow IANA's registries of special-purpose addresses. The standard library's `is_global` is not stable
+//! yet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
@@ -48,7 +49,8 @@ fn is_public(address: IpAddr) -> bool {
     !NOT_PUBLIC.iter().any(|network| network.contains(&address))
 }
 
-/// Returns the IPv4 address that a NAT64 gateway would connect to. A machine with only IPv6 reaches most hosts in this way.
+/// Returns the IPv4 address that a NAT64 gateway would connect to. A machine with only IPv6 reaches most hosts in this
+/// way.
 fn translated(address: Ipv6Addr) -> Option<Ipv4Addr> {
     matches!(address.segments(), [0x64, 0xff9b, 0, 0, 0, 0, _, _])
         .then(|| Ipv4Addr::from_bits(address.to_bits() as u32))
@@ -65,15 +67,16 @@ mod tests {
 
     #[test]
     fn only_public_unicast_addresses_are_allowed() {
-        let others = "0.0.0.0 10.1.2.3 100.100.100.200 127.9.9.9 169.254.169.254 172.31.255.255 192.168.0.1 192.0.0.192 224.0.0.1 \
-                      255.255.255.255 :: ::1 fe80::1 fec0::1 fd00:ec2::254 ff02::1 2001:db8::1";
+        let others = "0.0.0.0 10.1.2.3 100.100.100.200 127.9.9.9 169.254.169.254 172.31.255.255 192.168.0.1 \
+                      192.0.0.192 224.0.0.1 255.255.255.255 :: ::1 fe80::1 fec0::1 fd00:ec2::254 ff02::1 2001:db8::1";
         assert_eq!(allowed(others, &[]), [""; 0]);
         assert_eq!(allowed("11.0.0.0 172.32.0.0 100.128.0.0 223.255.255.255 2600::1 2001:200::1", &[]).len(), 6);
     }
 
     #[test]
     fn hd38_an_ipv4_address_is_not_hidden_by_ipv6() {
-        let hidden = "::ffff:127.0.0.1 ::127.0.0.1 ::ffff:0:10.0.0.1 64:ff9b::169.254.169.254 64:ff9b:1::11.0.0.1 2002:7f00:1:: 2001::80ff:fffe";
+        let hidden = "::ffff:127.0.0.1 ::127.0.0.1 ::ffff:0:10.0.0.1 64:ff9b::169.254.169.254 64:ff9b:1::11.0.0.1 \
+                      2002:7f00:1:: 2001::80ff:fffe";
         assert_eq!(allowed(hidden, &[]), [""; 0]);
         assert_eq!(allowed("::ffff:11.0.0.1 64:ff9b::11.0.0.1", &[]).len(), 2);
     }

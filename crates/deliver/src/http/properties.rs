@@ -5,7 +5,8 @@ use url::Url;
 use super::syntax::{check_proxy, check_url, without_blanks};
 use crate::options::Access;
 
-/// A URL is checked with one parser and requested with another. Both must see the same server. Returns whether it is accepted.
+/// A URL is checked with one parser and requested with another. Both must see the same server. Returns whether it is
+/// accepted.
 pub(super) fn check(text: &str) -> bool {
     if let Ok((proxy, _)) = check_proxy(text) {
         assert!(proxy.scheme_str() == Some("http") && !proxy.to_string().contains('@'), "{text:?}");

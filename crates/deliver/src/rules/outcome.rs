@@ -14,7 +14,8 @@ pub(crate) enum Outcome {
     Delivered,
     /// It has not.
     Failed(Failure),
-    /// Nothing was sent, because the event cannot be read right now. Or it has failed at a URL that the target does not have any more.
+    /// Nothing was sent, because the event cannot be read right now. Or it has failed at a URL that the target does not
+    /// have any more.
     NotSent,
     /// Nothing was sent, because the target has another tenant or other types now.
     Unwanted,
@@ -104,13 +105,15 @@ impl Reason {
             Self::InvalidResponse => "the answer is not HTTP, or its headers have no end",
             Self::TlsCertificate => "the host's certificate is refused; the attempt's response says why",
             Self::TlsNoCommonCipher => {
-                "expected TLS 1.2 or 1.3 with a current cipher; put a proxy that terminates TLS in front of the endpoint"
+                "expected TLS 1.2 or 1.3 with a current cipher; put a proxy that terminates TLS in front of the \
+                 endpoint"
             }
             Self::Tls => "the TLS handshake failed; the port may not use TLS, or may need a client certificate",
             Self::Proxy => "the proxy did not open a tunnel to the host",
             Self::AddressNotAllowed => "expected a public address; allow_networks in the configuration allows others",
             Self::UrlNotAllowed => {
-                "expected an https URL without user and password, on port 443, 80 or above 1023; allow_http in the configuration allows http"
+                "expected an https URL without user and password, on port 443, 80 or above 1023; allow_http in the \
+                 configuration allows http"
             }
             Self::Credentials => {
                 "the URL has another origin than when its headers were set, or the master key has changed; \

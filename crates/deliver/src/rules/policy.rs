@@ -17,7 +17,8 @@ pub(crate) struct Policy {
     /// The statuses that make an event a dead letter at once.
     pub(crate) final_statuses: Statuses,
     pub(crate) paused: bool,
-    /// A digest of the conditions that select its events. If it changes, the waiting events are selected and counted again.
+    /// A digest of the conditions that select its events. If it changes, the waiting events are selected and counted
+    /// again.
     pub(crate) filter: i64,
 }
 
@@ -107,7 +108,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns the first pause, multiplied `steps` times by `factor`. A random part of up to a half separates what has failed together.
+    /// Returns the first pause, multiplied `steps` times by `factor`. A random part of up to a half separates what has
+    /// failed together.
     pub(super) fn pause(&self, factor: u32, steps: u32, random: &mut fastrand::Rng) -> Duration {
         // The longest pause needs its random part, too.
         let most = (self.longest_pause * 2 / 3).max(self.first_pause);

@@ -163,7 +163,8 @@ impl Session {
         }
     }
 
-    /// Takes this result and all others that are there. A task has none only if it was cancelled: a panic ends the process.
+    /// Takes this result and all others that are there. A task has none only if it was cancelled: a panic ends the
+    /// process.
     fn finish_all(&mut self, mut next: Option<Finished>) {
         self.advance();
         while let Some((request, outcome, attempt)) = next {
@@ -224,7 +225,8 @@ impl Session {
         self.scanner.close_unused();
     }
 
-    /// Waits for the requests in flight, saves, and gives up the lease. The next owner repeats only those that have not ended.
+    /// Waits for the requests in flight, saves, and gives up the lease. The next owner repeats only those that have not
+    /// ended.
     async fn stop(mut self, drain_timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + drain_timeout;
         let drained = async {

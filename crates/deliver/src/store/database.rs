@@ -25,7 +25,8 @@ impl Database {
         Self(Arc::new(SqlSession::for_webhooks(options)))
     }
 
-    /// Lets the next statement fail if row-level security hides rows. A session checks the policies only when it begins.
+    /// Lets the next statement fail if row-level security hides rows. A session checks the policies only when it
+    /// begins.
     pub(crate) async fn check_policies_again(&self) {
         self.0.disconnect().await;
     }

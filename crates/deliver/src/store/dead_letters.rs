@@ -119,7 +119,8 @@ impl Targets {
         self.0.run(&format!("{} dead letter {number}", decision.name()), &sql).await
     }
 
-    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was read.
+    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was
+    /// read.
     pub async fn edit(
         &self,
         before: &WaitingEvent,
@@ -128,7 +129,8 @@ impl Targets {
         entry: &HistoryEntry,
     ) -> Result<bool, Fault> {
         let sql = format!(
-            "UPDATE waljet.target_event SET head = {}, payload = {}, {} WHERE number = {} AND head = {} AND state = 'dead' RETURNING 1",
+            "UPDATE waljet.target_event SET head = {}, payload = {}, {} \
+             WHERE number = {} AND head = {} AND state = 'dead' RETURNING 1",
             bytes(head),
             payload.map_or_else(|| "payload".to_owned(), bytes),
             noted(entry),

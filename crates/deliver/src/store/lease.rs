@@ -52,7 +52,8 @@ pub(crate) struct Lease {
 impl Lease {
     /// Becomes the owner, unless there is one.
     pub(crate) async fn take(database: &Database, owner: &str) -> Result<Option<Self>, Fault> {
-        // The row is created here: a copy of the schema alone does not have it. A lease far in the future is from a clock that was set back.
+        // The row is created here: a copy of the schema alone does not have it. A lease far in the future is from a
+        // clock that was set back.
         let sql = format!(
             "INSERT INTO waljet.delivery SELECT WHERE NOT EXISTS (SELECT FROM waljet.delivery) ON CONFLICT DO NOTHING;
             WITH taken AS (

@@ -1,4 +1,5 @@
-//! The last deliveries of each target, for a page that a service shows to its customer. Their cost is limited, whatever the load.
+//! The last deliveries of each target, for a page that a service shows to its customer. Their cost is limited, whatever
+//! the load.
 
 use std::collections::BTreeMap;
 

@@ -67,7 +67,8 @@ pub struct TargetRow {
 }
 
 impl TargetRow {
-    /// Gives a target of the configuration its settings. If it is missing there, it has no URL and all events wait for it.
+    /// Gives a target of the configuration its settings. If it is missing there, it has no URL and all events wait for
+    /// it.
     #[must_use]
     pub fn with(mut self, options: &Options) -> Self {
         if self.configured {

@@ -100,8 +100,8 @@ impl Save {
 
     /// Saves, and reads what others have changed.
     ///
-    /// Returns `None` if another process has taken over, or if the database has lost an earlier save, as in a failover. A save contains only
-    /// differences, so the owner then has to begin again from what the database has.
+    /// Returns `None` if another process has taken over, or if the database has lost an earlier save, as in a failover.
+    /// A save contains only differences, so the owner then has to begin again from what the database has.
     pub(crate) async fn run(&self, database: &Database, lease: &Lease) -> Result<Option<Vec<Change>>, Fault> {
         match database.rows("save the state of the deliveries", &self.statement(lease)).await?.pop() {
             None => Ok(None),

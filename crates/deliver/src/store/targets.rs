@@ -119,7 +119,9 @@ impl Targets {
 
     pub(super) async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
         let sql = format!(
-            "SET LOCAL jit = off; SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) FROM ({TARGETS} WHERE {condition}) t"
+            "SET LOCAL jit = off; \
+             SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) \
+             FROM ({TARGETS} WHERE {condition}) t"
         );
         self.0.rows("read the targets", &sql).await
     }

@@ -4,13 +4,13 @@
 //! Aggregate-Id: =?UTF-8?Q?Zo=C3=AB_M.?=      is      Zoë M.
 //! ```
 //!
-//! NATS headers are ASCII (ADR-4): some clients drop all headers of a message with other characters, and servers and clients remove
-//! blanks at the ends of a value. Such values are sent as one encoded word (RFC 2047, form Q) of any length. E-mail uses the same form,
-//! so standard libraries can decode it. All other values are sent unchanged, except those that contain an encoded word themselves,
-//! because decoding would change them.
+//! NATS headers are ASCII (ADR-4): some clients drop all headers of a message with other characters, and servers and
+//! clients remove blanks at the ends of a value. Such values are sent as one encoded word (RFC 2047, form Q) of any
+//! length. E-mail uses the same form, so standard libraries can decode it. All other values are sent unchanged, except
+//! those that contain an encoded word themselves, because decoding would change them.
 //!
-//! Each text has exactly one form, and no two texts have the same, so two ids are equal for the broker only if they are equal in the
-//! database.
+//! Each text has exactly one form, and no two texts have the same, so two ids are equal for the broker only if they are
+//! equal in the database.
 
 use std::borrow::Cow;
 
@@ -27,8 +27,8 @@ static PLAIN: [bool; 256] = {
     plain
 };
 
-/// Returns whether a text certainly needs no encoding: it is printable ASCII without blanks at its ends, and has no question mark, which
-/// every encoded word contains. Nearly all values are like this.
+/// Returns whether a text certainly needs no encoding: it is printable ASCII without blanks at its ends, and has no
+/// question mark, which every encoded word contains. Nearly all values are like this.
 #[must_use]
 #[inline]
 pub fn is_plain(value: &str) -> bool {
@@ -49,7 +49,8 @@ pub fn encoded(value: &str) -> Cow<'_, str> {
     for byte in value.bytes() {
         match byte {
             b' ' => word.push('_'),
-            // The percent sign is encoded, too. So any URL decoder can read the word, after `=` is replaced by `%` and `_` by a blank.
+            // The percent sign is encoded, too. So any URL decoder can read the word, after `=` is replaced by `%` and
+            // `_` by a blank.
             b'=' | b'?' | b'_' | b'%' => push_hex(&mut word, byte),
             _ if byte.is_ascii_graphic() => word.push(char::from(byte)),
             _ => push_hex(&mut word, byte),
@@ -59,8 +60,8 @@ pub fn encoded(value: &str) -> Cow<'_, str> {
     word.into()
 }
 
-/// Returns the value that was sent in this form. A text that is not an encoded word of [`encoded`] is the value itself, as in messages of
-/// earlier versions, which sent UTF-8.
+/// Returns the value that was sent in this form. A text that is not an encoded word of [`encoded`] is the value itself,
+/// as in messages of earlier versions, which sent UTF-8.
 #[must_use]
 pub fn decoded(sent: &str) -> Cow<'_, str> {
     if is_word(sent) { decode(sent).map_or(sent.into(), Cow::Owned) } else { sent.into() }
@@ -95,7 +96,8 @@ fn has_other_characters(value: &str) -> bool {
     value.starts_with(' ') || value.ends_with(' ') || !value.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }
 
-/// Returns whether a value contains a text that decoders regard as an encoded word: `=?charset?Q?text?=`, or B instead of Q.
+/// Returns whether a value contains a text that decoders regard as an encoded word: `=?charset?Q?text?=`, or B instead
+/// of Q.
 fn has_word(value: &str) -> bool {
     let after_first_beginning = value.match_indices("=?").find_map(|(at, begin)| {
         let mut parts = value[at + begin.len()..].splitn(3, '?').skip(1);

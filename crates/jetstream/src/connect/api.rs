@@ -1,7 +1,7 @@
 //! Requests to the JetStream API in plain JSON.
 //!
-//! async-nats parses replies into types that servers before 2.10 do not fill completely. So the few necessary fields are parsed here,
-//! each with a default.
+//! async-nats parses replies into types that servers before 2.10 do not fill completely. So the few necessary fields
+//! are parsed here, each with a default.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -244,8 +244,8 @@ impl Api {
         Ok(())
     }
 
-    /// Reads one message from the stream's leader. A marker that the server wrote for a removed message belongs to no publisher; it is
-    /// returned as an unreadable message.
+    /// Reads one message from the stream's leader. A marker that the server wrote for a removed message belongs to no
+    /// publisher; it is returned as an unreadable message.
     pub(crate) async fn message(&self, stream: &str, sequence: u64) -> Result<Option<StoredHeaders>, ApiError> {
         let Some(found) = self.head(stream, sequence).await? else { return Ok(None) };
         let block = found.headers();
@@ -285,7 +285,8 @@ impl Api {
         Ok(Some((seq, body(&data)?)))
     }
 
-    /// Reads the sequence, subject and body of the first message that matches `filter`, at or after a sequence, from the stream's leader.
+    /// Reads the sequence, subject and body of the first message that matches `filter`, at or after a sequence, from
+    /// the stream's leader.
     pub(crate) async fn next_value(
         &self,
         stream: &str,
@@ -405,7 +406,8 @@ impl Api {
         parse(&self.request_raw(subject, body).await?)
     }
 
-    /// Sends a request, and waits for the answer, the time limit, or the server's error that the user lacks the permission.
+    /// Sends a request, and waits for the answer, the time limit, or the server's error that the user lacks the
+    /// permission.
     fn request_raw<'a>(&'a self, request: &'a str, body: Bytes) -> BoxFuture<'a, Result<Bytes, ApiError>> {
         Box::pin(async move {
             let subject = format!("{}.{request}", self.prefix);
@@ -451,7 +453,8 @@ async fn refused(events: Option<watch::Receiver<ConnectionEvents>>, request: &st
                 Some(violation) if violation.permission == "subscribe" => {
                     return violation.fault(&inbox_filter(&violation.subject));
                 }
-                // The server of a domain knows the subject without the domain, and its permissions must name that subject.
+                // The server of a domain knows the subject without the domain, and its permissions must name that
+                // subject.
                 Some(violation) if violation.subject.ends_with(request) => return violation.fault(&violation.subject),
                 _ => {}
             }

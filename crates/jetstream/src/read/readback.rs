@@ -6,8 +6,8 @@
 //!                  └─ headers of all messages from here to the tail ─► ids
 //! ```
 //!
-//! In lanes mode, only the events of one key are in order, so that up to a full window of later events may be before an event. The read
-//! range is extended at both ends accordingly.
+//! In lanes mode, only the events of one key are in order, so that up to a full window of later events may be before an
+//! event. The read range is extended at both ends accordingly.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
@@ -258,8 +258,8 @@ impl Collected {
         StoredIds { ids: self.ids, ..StoredIds::default() }
     }
 
-    /// Returns the result if the stream contains more. An event that was not read may be after later ones, so only the positions before
-    /// those that may be out of order are complete.
+    /// Returns the result if the stream contains more. An event that was not read may be after later ones, so only the
+    /// positions before those that may be out of order are complete.
     fn part(mut self) -> StoredIds {
         self.ids.extend(self.unplaced);
         let through = self.latest.peek().map(|Reverse(ByPosition(position))| *position);

@@ -1,4 +1,5 @@
-//! The waiting events of a consumer or a target in the form of the relay's dead letters, so that the same commands work on all.
+//! The waiting events of a consumer or a target in the form of the relay's dead letters, so that the same commands work
+//! on all.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,8 @@ use waljet_postgres::consumers::WaitingEvent;
 use crate::error::DEAD_LETTER;
 use waljet_job::halt;
 
-/// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so they stay.
+/// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so
+/// they stay.
 const EDITABLE: [(&str, &str); 3] = [
     ("event_type", headers::EVENT_TYPE),
     ("tenant_id", headers::TENANT_ID),
@@ -41,7 +43,8 @@ impl Head {
         self.headers.iter().find(|(name, _)| name == wanted).map(|(_, value)| headers::decoded(value).into_owned())
     }
 
-    /// Returns the headers that are not shown as fields. `dead_letter.redact` knows the others by the names of their fields only.
+    /// Returns the headers that are not shown as fields. `dead_letter.redact` knows the others by the names of their
+    /// fields only.
     fn other_headers(&self) -> Value {
         let is_field = |name: &str| {
             [headers::MSG_ID, headers::REPLAY_ID, headers::AGGREGATE_TYPE, headers::AGGREGATE_ID].contains(&name)

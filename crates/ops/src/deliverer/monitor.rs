@@ -123,7 +123,8 @@ impl WebhooksStatus {
     }
 }
 
-/// Reads the targets in a task of its own, more often while somebody asks for the relay's status. Neither events nor requests wait for it.
+/// Reads the targets in a task of its own, more often while somebody asks for the relay's status. Neither events nor
+/// requests wait for it.
 #[derive(Clone, Default)]
 pub(crate) struct TargetMonitor {
     last: Arc<Mutex<Option<(WebhooksStatus, Instant)>>>,

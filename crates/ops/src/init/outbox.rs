@@ -10,7 +10,8 @@ use waljet_relay::{RelayOptions, gap};
 
 use super::{Roles, Step, StepReporter};
 
-/// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not send.
+/// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
+/// send.
 pub(super) async fn check(
     relay: &RelayOptions,
     options: &ProvisionOptions,

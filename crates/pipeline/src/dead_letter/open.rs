@@ -9,8 +9,8 @@ use super::{DeadLetterOrder, DeadLetterState, OpenDeadLetter};
 
 /// The dead letters of a slot that are not settled.
 ///
-/// New events of an ordering key are parked while a dead letter of that key is outside the lane. Once the last one is in the lane, new
-/// events follow it there.
+/// New events of an ordering key are parked while a dead letter of that key is outside the lane. Once the last one is
+/// in the lane, new events follow it there.
 #[derive(Debug, Default)]
 pub(crate) struct OpenLetters {
     order: DeadLetterOrder,
@@ -212,7 +212,8 @@ impl OpenLetters {
         false
     }
 
-    /// Takes dead letters that are ready for the lane, at most `most` and `bytes`. One larger dead letter is taken alone.
+    /// Takes dead letters that are ready for the lane, at most `most` and `bytes`. One larger dead letter is taken
+    /// alone.
     pub(crate) fn release(&mut self, most: usize, bytes: usize) -> Vec<u64> {
         let mut released = Vec::new();
         let mut room = bytes;
@@ -236,8 +237,8 @@ impl OpenLetters {
         released
     }
 
-    /// Returns the dead letters of a key that are ready: first the retried one alone, because the retry may fail; after that, the events
-    /// parked behind it.
+    /// Returns the dead letters of a key that are ready: first the retried one alone, because the retry may fail; after
+    /// that, the events parked behind it.
     fn free(&self, queue: &KeyQueue) -> Vec<u64> {
         let dead_letter = |number: &u64| self.dead_letters.get(number).map(|dead_letter| (*number, dead_letter));
         let mut all =
@@ -301,7 +302,8 @@ impl OpenLetters {
         self.set_stage(number, Stage::Stored);
     }
 
-    /// Removes all dead letters from the lane. Before one is sent again, the relay checks whether it is already in the stream.
+    /// Removes all dead letters from the lane. Before one is sent again, the relay checks whether it is already in the
+    /// stream.
     pub(crate) fn recall(&mut self) {
         let in_lane =
             |(number, dead_letter): (&u64, &Open)| matches!(dead_letter.stage, Stage::InLane(_)).then_some(*number);

@@ -78,8 +78,8 @@ impl<D: DeadLetters> Worker<D> {
         self.running.is_none()
     }
 
-    /// Starts a request; the one before must have ended. The request runs in a task of its own, whatever the lane waits for: a request
-    /// that stops in the middle would hold locks.
+    /// Starts a request; the one before must have ended. The request runs in a task of its own, whatever the lane waits
+    /// for: a request that stops in the middle would hold locks.
     pub(crate) fn begin(&mut self, job: Job) {
         let store = Arc::clone(&self.store);
         self.running = Some(tokio::spawn(async move {

@@ -30,8 +30,8 @@ pub(crate) enum Readiness {
 
 /// Decides which entries are stored together.
 ///
-/// A transaction waits in the window until its end is received, or until it is larger than a batch or the window. Then it is sent in
-/// several parts, and no part counts as whole.
+/// A transaction waits in the window until its end is received, or until it is larger than a batch or the window. Then
+/// it is sent in several parts, and no part counts as whole.
 #[derive(Debug, Default)]
 pub(crate) struct Grouping {
     /// How many entries can be stored together.

@@ -6,9 +6,10 @@
 //!  found   ── A ── X ── Y ── Z       it has another transaction there, or none: it went back to A
 //! ```
 //!
-//! A database that was restored, or whose volume went back to a snapshot, soon has as much WAL as before, so positions do not show this.
-//! But its slot went back, too. So if the slot is before the last known transaction, reading begins with that transaction, and nothing is
-//! confirmed until it was received. If the slot is past it, the relay had confirmed it, so the transaction existed.
+//! A database that was restored, or whose volume went back to a snapshot, soon has as much WAL as before, so positions
+//! do not show this. But its slot went back, too. So if the slot is before the last known transaction, reading begins
+//! with that transaction, and nothing is confirmed until it was received. If the slot is past it, the relay had
+//! confirmed it, so the transaction existed.
 
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::Fault;
@@ -37,7 +38,8 @@ impl KnownHistory {
     ///
     /// # Errors
     ///
-    /// The slot is before the end of a catch-up. No transaction is known that could prove that the WAL up to there is the same.
+    /// The slot is before the end of a catch-up. No transaction is known that could prove that the WAL up to there is
+    /// the same.
     pub(crate) fn connected(&mut self, slot_confirmed: Lsn) -> Result<(), Fault> {
         self.expected = self.last.filter(|last| !last.is_proven_by(slot_confirmed));
         match self.expected {
@@ -98,7 +100,8 @@ fn went_back(last: LastCommit) -> Fault {
 pub fn database_went_back(what: &str) -> Fault {
     let message = format!("the database went back to an earlier time: {what}");
     Fault::new(error::DATABASE_CHANGED, message).hint(
-        "waljet run --catch-up publishes what the database has and the stream lacks; events that the database lost stay in the stream",
+        "waljet run --catch-up publishes what the database has and the stream lacks; events that the database lost \
+         stay in the stream",
     )
 }
 

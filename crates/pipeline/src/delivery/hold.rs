@@ -1,12 +1,13 @@
-//! The replay window: how far the slot stays behind the confirmed position, so that the WAL of that time stays readable.
+//! The replay window: how far the slot stays behind the confirmed position, so that the WAL of that time stays
+//! readable.
 //!
 //! ```text
 //!  slot ◄──── window ────► confirmed ◄─ in flight ─► received
 //!   └─ the server may remove the WAL up to here
 //! ```
 //!
-//! Any position at or before the confirmed one is safe to report: the server sends again whatever was committed past it. See
-//! `docs/decisions/0008`.
+//! Any position at or before the confirmed one is safe to report: the server sends again whatever was committed past
+//! it. See `docs/decisions/0008`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -56,8 +57,8 @@ impl Hold {
         self.window.is_on()
     }
 
-    /// Starts in a history, at a position that was confirmed before. If an earlier process confirmed it, the time is that of its
-    /// checkpoint.
+    /// Starts in a history, at a position that was confirmed before. If an earlier process confirmed it, the time is
+    /// that of its checkpoint.
     pub(crate) fn begin(&mut self, start: Confirmed, stored: Option<&Checkpoint>, clock: Timestamp, now: Instant) {
         // Positions of another timeline must not be reported to the slot of this one.
         self.marks.retain(|(_, lsn)| *lsn <= start.lsn);

@@ -46,7 +46,8 @@ pub(crate) struct Intake<S, C> {
     /// Decides which confirmed position is reported to the server.
     pub(crate) hold: Hold,
     pub(crate) clock: fn() -> Timestamp,
-    /// Whether the source waits for an operator to fix a fault, once it has run. A source that ends by itself must end with the fault.
+    /// Whether the source waits for an operator to fix a fault, once it has run. A source that ends by itself must end
+    /// with the fault.
     pub(crate) waits_for_fix: bool,
     /// Why it ended although it was not asked to stop.
     pub(crate) gap: Option<Fault>,
@@ -60,7 +61,8 @@ async fn new_request(requests: &mut watch::Receiver<Requests>, takeovers: u64, p
     drop(requests.wait_for(|now| now.takeovers > takeovers || now.paused.is_some() != paused).await);
 }
 
-/// The items of frames that were received together. The lane gets them together, too: many items then cost the channel no more than one.
+/// The items of frames that were received together. The lane gets them together, too: many items then cost the channel
+/// no more than one.
 struct Batch<'a> {
     items: Vec<Item>,
     lane: &'a mpsc::Sender<Vec<Item>>,
@@ -85,7 +87,8 @@ impl Batch<'_> {
 }
 
 impl<S: Source, C: Checkpoints> Intake<S, C> {
-    /// Reads until it is asked to stop, and reconnects without limit. Dropping `items` at the end tells the lane that nothing more comes.
+    /// Reads until it is asked to stop, and reconnects without limit. Dropping `items` at the end tells the lane that
+    /// nothing more comes.
     ///
     /// # Errors
     ///
@@ -108,8 +111,8 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
                 if fault.code != PUBLICATION_CHANGED {
                     self.keeper.end_at(&fault).await;
                 }
-                // Events that were received before the gap are still stored: the missing ones must follow them, and no other relay may
-                // send these again.
+                // Events that were received before the gap are still stored: the missing ones must follow them, and no
+                // other relay may send these again.
                 self.gap = Some(fault);
                 return Ok(());
             }
@@ -272,15 +275,15 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         batch.items.extend(item);
     }
 
-    /// Returns a confirmed position with its history. It is at least the position where the last connection resumed, since a slot may
-    /// lose a reported position.
+    /// Returns a confirmed position with its history. It is at least the position where the last connection resumed,
+    /// since a slot may lose a reported position.
     pub(crate) fn confirmed_as(&self, lsn: Option<Lsn>) -> Option<Confirmed> {
         let Confirmed { history, lsn: resumed } = self.resume?;
         Some(Confirmed { history, lsn: lsn.map_or(resumed, |lsn| lsn.max(resumed)) })
     }
 
-    /// Returns the last position to report to the server, in the form of [`confirmed_as`](Self::confirmed_as). There is none
-    /// after a lost connection: the database may have gone back since.
+    /// Returns the last position to report to the server, in the form of [`confirmed_as`](Self::confirmed_as). There is
+    /// none after a lost connection: the database may have gone back since.
     pub(crate) fn last_reported(&mut self, lsn: Option<Lsn>) -> Option<Confirmed> {
         let last = self.confirmed_as(lsn).filter(|_| self.keeper.is_proven())?;
         let now = Instant::now();

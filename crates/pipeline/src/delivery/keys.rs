@@ -6,7 +6,8 @@ use waljet_event::OrderingKey;
 
 /// The keys that have a message in flight, with the entries that wait behind it.
 ///
-/// Each entry is offered once, in window order. It can be sent at once, or waits until the entry before it is acknowledged.
+/// Each entry is offered once, in window order. It can be sent at once, or waits until the entry before it is
+/// acknowledged.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     busy: HashMap<OrderingKey, VecDeque<u64>>,
@@ -28,7 +29,8 @@ impl Keys {
         }
     }
 
-    /// Notes that the message of a key is stored. The next entry of the key becomes ready; if there is none, the key is free.
+    /// Notes that the message of a key is stored. The next entry of the key becomes ready; if there is none, the key is
+    /// free.
     pub(crate) fn stored(&mut self, key: OrderingKey) {
         match self.busy.get_mut(&key).and_then(VecDeque::pop_front) {
             Some(next) => self.ready.push_back(next),

@@ -42,7 +42,8 @@ enum End {
 }
 
 impl<K: Sink, D: DeadLetters> Lane<K, D> {
-    /// Publishes until no more items come and all events are stored, or until the drain timeout is over. Returns whether all are stored.
+    /// Publishes until no more items come and all events are stored, or until the drain timeout is over. Returns
+    /// whether all are stored.
     ///
     /// # Errors
     ///
@@ -173,7 +174,8 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                 items = queue.items.recv(), if queue.deadline.is_none() => queue.take(items, Instant::now())?,
                 // 4. If the window has no space for the rest of a transaction, waiting for it is useless.
                 () = queue.budget.starving(), if queue.generation.groups() => {}
-                // 5. The loop runs at least this often: to show that it is alive, to retry refused events, and to check the dead letters.
+                // 5. The loop runs at least this often: to show that it is alive, to retry refused events, and to check
+                //    the dead letters.
                 _ = tick.tick() => {
                     queue.mark_alive();
                     queue.skipped.tick();
@@ -183,8 +185,8 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
         }
     }
 
-    /// Lets dead letters return to the lane, unless an earlier attempt stored them in the stream. This is checked as late as possible: a
-    /// message that is stored after the check would be a duplicate.
+    /// Lets dead letters return to the lane, unless an earlier attempt stored them in the stream. This is checked as
+    /// late as possible: a message that is stored after the check would be a duplicate.
     async fn return_dead_letters(&mut self) -> Result<Result<(), Fault>, Fault> {
         if let Some((ids, sequence)) = self.queue.may_be_stored() {
             match self.queue.meanwhile(self.sink.find(&ids, sequence)).await? {
@@ -197,7 +199,8 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
         Ok(Ok(()))
     }
 
-    /// Sends the entries that are ready, as many as may be in flight. Returns the end of the generation if there is one.
+    /// Sends the entries that are ready, as many as may be in flight. Returns the end of the generation if there is
+    /// one.
     async fn send(&mut self) -> Result<Option<End>, Fault> {
         let queue = &mut self.queue;
         let (mut any, now) = (false, Instant::now());
@@ -265,7 +268,8 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     if queue.refuse(number, fault) {
                         continue;
                     }
-                    // The part of its transaction that was already sent to the sink waits for the rest, which will not come.
+                    // The part of its transaction that was already sent to the sink waits for the rest, which will not
+                    // come.
                     if !(placement.first && placement.last) && queue.becomes_dead_letter(number) {
                         return Err(Fault::acting(code, Action::Retry, what));
                     }
@@ -283,7 +287,8 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
 
 fn no_progress(from: &Position) -> Fault {
     let what = format!(
-        "the stream was read back from {from}, but the messages that were read do not show whether the events there are stored"
+        "the stream was read back from {from}, but the messages that were read do not show whether the events there \
+         are stored"
     );
     Fault::new(READ_BACK, what)
         .hint("report this as a bug, with the positions of the neighbouring messages in the stream")

@@ -267,7 +267,8 @@ impl Queue {
         debug!(events, "the end of a transaction was not received: the next start publishes it");
     }
 
-    /// Returns the next entry to send, if there is one. If it cannot be sent, the caller must return it with [`hold`](Self::hold).
+    /// Returns the next entry to send, if there is one. If it cannot be sent, the caller must return it with
+    /// [`hold`](Self::hold).
     pub(crate) fn next(&mut self) -> Option<u64> {
         self.generation.next(&self.window)
     }

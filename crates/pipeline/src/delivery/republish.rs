@@ -1,7 +1,8 @@
 //! Events that are published again by a replay: which ones, in which form, and how fast.
 //!
-//! A copy is a message of its own. Its id says which event it copies in which run. It has no [`Position`](waljet_event::Position) in the
-//! header where a relay looks for one, so that a read-back does not regard it as the event itself. See `docs/decisions/0008`.
+//! A copy is a message of its own. Its id says which event it copies in which run. It has no
+//! [`Position`](waljet_event::Position) in the header where a relay looks for one, so that a read-back does not regard
+//! it as the event itself. See `docs/decisions/0008`.
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
@@ -131,7 +132,8 @@ impl Republisher {
         }
         if let Some(rate) = self.republish.rate {
             tokio::time::sleep_until(self.next).await;
-            // A timer is late by about a millisecond, and the replay catches up with that; after a longer pause it does not.
+            // A timer is late by about a millisecond, and the replay catches up with that; after a longer pause it does
+            // not.
             let earliest = Instant::now().checked_sub(CREDIT).unwrap_or_else(Instant::now);
             self.next = self.next.max(earliest) + Duration::from_secs(1) / rate.get();
         }

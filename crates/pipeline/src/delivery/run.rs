@@ -119,8 +119,8 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
         self
     }
 
-    /// Runs until `stop` becomes true. Then it receives nothing more, waits up to the drain timeout for acknowledgements, and confirms
-    /// the result.
+    /// Runs until `stop` becomes true. Then it receives nothing more, waits up to the drain timeout for
+    /// acknowledgements, and confirms the result.
     ///
     /// # Errors
     ///

@@ -59,8 +59,8 @@ impl Skipped {
         }
     }
 
-    /// Checks an event that is being sent: is it certain that it is not stored? No other relay has sent events that were committed at or
-    /// after `others_end`.
+    /// Checks an event that is being sent: is it certain that it is not stored? No other relay has sent events that
+    /// were committed at or after `others_end`.
     pub(crate) fn sent(&mut self, entry: &Entry, others_end: Lsn, now: impl FnOnce() -> Timestamp, monitor: &Monitor) {
         let (Some(missing), Some(message)) = (&self.read_back.missing, &entry.message) else { return };
         let known = entry.attempts == 0 && entry.position.commit_lsn >= others_end;
@@ -110,8 +110,8 @@ mod tests {
     fn an_event_is_only_unsure_if_an_earlier_process_may_have_sent_it() {
         let all = Some(Missing::Everything);
         assert!(unsure(all, 99, 0, 60));
-        // The cases: nothing is missing; it was committed after this relay started; this relay sent it before; the broker still knows the
-        // id.
+        // The cases: nothing is missing; it was committed after this relay started; this relay sent it before; the
+        // broker still knows the id.
         assert!(!unsure(None, 99, 0, 60));
         assert!(!unsure(all, 100, 0, 60));
         assert!(unsure(all, 100, 1, 60));

@@ -81,7 +81,8 @@ impl Operation {
 
 /// Follows the transactions of all connections.
 ///
-/// Transactions are not buffered: the source sends only committed ones (`streaming` off), and `Begin` contains the commit LSN.
+/// Transactions are not buffered: the source sends only committed ones (`streaming` off), and `Begin` contains the
+/// commit LSN.
 #[derive(Debug)]
 pub struct Assembler {
     composer: Composer,
@@ -118,10 +119,11 @@ struct Transaction {
     commit_time: Timestamp,
     xid: Xid,
     ordinal: u64,
-    /// The last row that was deleted from a partitioned table, with the index of its origin. An UPDATE that moves a row to another
-    /// partition deletes it and then inserts it again.
+    /// The last row that was deleted from a partitioned table, with the index of its origin. An UPDATE that moves a row
+    /// to another partition deletes it and then inserts it again.
     removed: Option<(usize, Tuple)>,
-    /// Whether the transaction proves that the publication contained the tables: by a row, or by a message if there are no tables.
+    /// Whether the transaction proves that the publication contained the tables: by a row, or by a message if there are
+    /// no tables.
     events: bool,
 }
 
@@ -337,14 +339,16 @@ impl Known {
         self.moves != Moves::Never
     }
 
-    /// Returns whether an UPDATE has moved a row to another partition: then its event was already published when it was written. If this
-    /// is not certain, the row counts as a new event, because it may have been copied or restored, and one warning is logged.
+    /// Returns whether an UPDATE has moved a row to another partition: then its event was already published when it was
+    /// written. If this is not certain, the row counts as a new event, because it may have been copied or restored, and
+    /// one warning is logged.
     fn was_moved(&self, row: &Tuple, open: &mut Transaction, origin: &EventOrigin, warned: &mut bool) -> bool {
         let Ok(mapping) = &self.mapping else { return false };
         let key = open.removed.take().filter(|(origin, _)| *origin == self.origin).map(|(_, key)| key);
         let removed = key.as_ref().map(|key| mapping.has_id_of(row, key));
         if let (Some(key), Some(Some(true))) = (&key, removed) {
-            // A DELETE and an INSERT with the same id arrive in the same form. But a moved row still names the transaction that wrote it.
+            // A DELETE and an INSERT with the same id arrive in the same form. But a moved row still names the
+            // transaction that wrote it.
             let writer = mapping.writer(row, open.xid);
             if writer != Writer::Unknown {
                 return writer == Writer::Another;
@@ -357,7 +361,8 @@ impl Known {
                 warn!(
                     table = origin.name,
                     hint,
-                    "a row was moved to another partition, or deleted and inserted again with the same id: it is not published again"
+                    "a row was moved to another partition, or deleted and inserted again with the same id: it is not \
+                     published again"
                 );
             }
             return changed;
@@ -370,14 +375,14 @@ impl Known {
         let what = match mapping.writer(row, open.xid) {
             Writer::Itself => return false,
             Writer::Another => {
-                "a row was inserted that another transaction wrote, and is published: if an UPDATE moved it to another partition, it is \
-                 published twice"
+                "a row was inserted that another transaction wrote, and is published: if an UPDATE moved it to another \
+                 partition, it is published twice"
             }
             Writer::Unknown => "a row that an UPDATE moves to another partition is published again",
         };
         *warned = true;
-        let hint = "add deletes to the publication, so that the relay can detect moved rows (publish = 'insert, delete'; the table needs a primary \
-                    key with the event id)";
+        let hint = "add deletes to the publication, so that the relay can detect moved rows (publish = 'insert, \
+                    delete'; the table needs a primary key with the event id)";
         warn!(table = origin.name, hint, "{what}");
         false
     }
@@ -393,8 +398,8 @@ fn is_new(given_out: &mut Option<(Lsn, u64)>, position: Position) -> bool {
     new
 }
 
-/// The most memory that an event may hold beside its own data. Its values are slices of the socket's read buffer. The rest of that buffer
-/// counts for the next event, so that the bytes of the window are the memory that it holds.
+/// The most memory that an event may hold beside its own data. Its values are slices of the socket's read buffer. The
+/// rest of that buffer counts for the next event, so that the bytes of the window are the memory that it holds.
 const BUFFER: usize = 64 * 1024;
 
 fn broken(what: &str) -> Fault {

@@ -10,8 +10,9 @@ use waljet_fault::Fault;
 
 use crate::{LastCommit, OutboundMessage, RawEvent, RefusedEvent};
 
-/// The default maximum of unacknowledged events. The broker pauses between two batches, so that this number is an eighth faster than
-/// 1,024 on a local connection. Over a network, it must be at least the event rate times the round-trip time.
+/// The default maximum of unacknowledged events. The broker pauses between two batches, so that this number is an
+/// eighth faster than 1,024 on a local connection. Over a network, it must be at least the event rate times the
+/// round-trip time.
 pub const DEFAULT_MAX_EVENTS: usize = 4096;
 
 /// The default maximum of their bytes: a full window of events of 2 KiB.
@@ -22,8 +23,8 @@ pub const DEFAULT_MAX_BYTES: usize = 8 * 1024 * 1024;
 pub struct WindowOptions {
     /// Events, at least 1.
     pub max_events: usize,
-    /// The bytes that events keep in memory: received data, subjects and headers. A single larger event is allowed if the window is
-    /// empty.
+    /// The bytes that events keep in memory: received data, subjects and headers. A single larger event is allowed if
+    /// the window is empty.
     pub max_bytes: usize,
 }
 
@@ -60,7 +61,8 @@ pub(crate) struct Entry {
     pub(crate) attempts: u32,
     /// Whether it is stored. It stays in the window while an earlier entry is not.
     pub(crate) done: bool,
-    /// Whether the broker already had an id at the last attempt. Then this event is stored, or another one with the same id.
+    /// Whether the broker already had an id at the last attempt. Then this event is stored, or another one with the
+    /// same id.
     pub(crate) known_id: Option<KnownId>,
     size: usize,
 }
@@ -105,8 +107,8 @@ pub(crate) struct Refusal {
 
 /// The window of one lane, in order.
 ///
-/// Entries are numbered from 0 in the order in which they are added, for the whole life of the window. Marks are between entries: when
-/// all entries before a mark are stored, its position may be confirmed.
+/// Entries are numbered from 0 in the order in which they are added, for the whole life of the window. Marks are
+/// between entries: when all entries before a mark are stored, its position may be confirmed.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     entries: VecDeque<Entry>,
@@ -200,8 +202,8 @@ impl Window {
         self.left
     }
 
-    /// Removes the marks after a position that have no event after them, when a connection starts there. The server sends these
-    /// positions again if it still has them. If it does not, it may have gone back to an earlier time.
+    /// Removes the marks after a position that have no event after them, when a connection starts there. The server
+    /// sends these positions again if it still has them. If it does not, it may have gone back to an earlier time.
     pub(crate) fn forget_marks(&mut self, from: Lsn) {
         let newest =
             self.entries.iter().rev().find(|entry| entry.dead_letter.is_none()).map(|entry| entry.position.commit_lsn);

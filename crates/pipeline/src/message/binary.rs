@@ -1,8 +1,8 @@
 //! Converts values in binary form to PostgreSQL's text form.
 //!
-//! The relay requests text. But the server cannot send a row whose text is longer than 1 GB. For such a row, the relay reconnects and
-//! requests binary values, for all rows of that connection. So only the types that ids, keys, headers and payloads can have are supported
-//! here.
+//! The relay requests text. But the server cannot send a row whose text is longer than 1 GB. For such a row, the relay
+//! reconnects and requests binary values, for all rows of that connection. So only the types that ids, keys, headers
+//! and payloads can have are supported here.
 
 use std::borrow::Cow;
 

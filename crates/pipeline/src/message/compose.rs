@@ -96,7 +96,8 @@ impl Composer {
         Self { origins: EventOrigin::all(outbox), route, headers, simple, stamp: Stamp::default(), text, buffer }
     }
 
-    /// Creates the message of a dead letter that an operator retries, even if a rule drops its event; `subject` replaces the route's.
+    /// Creates the message of a dead letter that an operator retries, even if a rule drops its event; `subject`
+    /// replaces the route's.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! Turns the id of a row into the id of its event.
 //!
-//! The broker and all consumers identify an event by its id alone, in the whole stream. Tables that number their rows all begin at 1. So
-//! the number is prefixed with the name of the table, except for the first table: its ids stay as they are, so that adding a table
-//! changes no id.
+//! The broker and all consumers identify an event by its id alone, in the whole stream. Tables that number their rows
+//! all begin at 1. So the number is prefixed with the name of the table, except for the first table: its ids stay as
+//! they are, so that adding a table changes no id.
 
 use std::borrow::Cow;
 

@@ -9,8 +9,8 @@ pub(crate) use self::stamp::Stamp;
 
 /// The headers of a message: `Name: value\r\n` each, which is the form of NATS and HTTP.
 ///
-/// They are written once, when the event is received, and sent unchanged. The sink adds the line before them and the empty line after
-/// them.
+/// They are written once, when the event is received, and sent unchanged. The sink adds the line before them and the
+/// empty line after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers {
     lines: ByteString,
@@ -43,8 +43,8 @@ impl Headers {
 
     /// Creates headers from lines that were written with [`line`] and [`Values`]; `count` is their number.
     ///
-    /// `None` if a value contains a line break, which could add a header that the broker obeys. Names and values were checked before, but
-    /// this second check costs almost nothing.
+    /// `None` if a value contains a line break, which could add a header that the broker obeys. Names and values were
+    /// checked before, but this second check costs almost nothing.
     pub(crate) fn written(lines: ByteString, count: usize, values: Values) -> Option<Self> {
         (ends(lines.as_bytes()) == 2 * count).then(|| Self { lines, values: values.0.into() })
     }
@@ -66,8 +66,8 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Headers {
     }
 }
 
-/// Counts the characters that end a line. It works in pieces whose count fits into a byte, so that the processor compares many bytes at
-/// once.
+/// Counts the characters that end a line. It works in pieces whose count fits into a byte, so that the processor
+/// compares many bytes at once.
 fn ends(text: &[u8]) -> usize {
     let of_piece = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count + u8::from(matches!(byte, b'\r' | b'\n')));
     text.chunks(224).map(|piece| usize::from(of_piece(piece))).sum()
@@ -99,7 +99,8 @@ impl Values {
     }
 }
 
-/// Returns whether a header is an attribute of a CloudEvent with an encoded value, in which blanks and non-ASCII characters are `%XX`.
+/// Returns whether a header is an attribute of a CloudEvent with an encoded value, in which blanks and non-ASCII
+/// characters are `%XX`.
 fn is_attribute(name: &str, value: &str) -> bool {
     name.get(..3).is_some_and(|begin| begin.eq_ignore_ascii_case("ce-")) && value.bytes().all(|b| b.is_ascii_graphic())
 }

@@ -1,6 +1,7 @@
 //! Turns the content of a logical message (`pg_logical_emit_message`) into an event.
 //!
-//! The content is a JSON object. Its members are the columns of the table that `waljet init` creates; `payload` is any JSON value:
+//! The content is a JSON object. Its members are the columns of the table that `waljet init` creates; `payload` is any
+//! JSON value:
 //!
 //! ```text
 //! {"id": "…", "aggregate_type": "order", "aggregate_id": "42", "event_type": "paid", "payload": {"total": 12}}
@@ -34,8 +35,8 @@ use crate::{EventError, PackedRow, RawEvent};
 /// The first line of a block.
 const BLOCK: &[u8] = b"waljet/1\n";
 
-/// Reads the event, and returns what is wrong with it, if anything. If the content has neither form, it becomes the payload of a dead
-/// letter.
+/// Reads the event, and returns what is wrong with it, if anything. If the content has neither form, it becomes the
+/// payload of a dead letter.
 pub(crate) fn parse(content: &Bytes, origin: &EventOrigin) -> (PackedRow, Option<EventError>) {
     let event = match content.strip_prefix(BLOCK) {
         Some(rest) => block(rest, origin),

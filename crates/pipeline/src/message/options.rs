@@ -90,8 +90,8 @@ pub struct Columns {
     pub created_at: Option<String>,
     /// Further columns that are used in subjects or headers. If the table lacks one, its value is NULL.
     pub further: Vec<String>,
-    /// Renamed columns, each with an earlier name. Rows that were written before have the earlier name. An empty earlier name means that
-    /// such rows lack the column.
+    /// Renamed columns, each with an earlier name. Rows that were written before have the earlier name. An empty
+    /// earlier name means that such rows lack the column.
     pub earlier: Vec<(String, String)>,
 }
 

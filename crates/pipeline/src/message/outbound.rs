@@ -25,8 +25,8 @@ pub struct OutboundMessage {
     pub payload: Bytes,
     /// The columns of its row: if it becomes a dead letter, they are stored.
     pub row: PackedRow,
-    /// The size of the buffers that the row keeps in memory: its own data, and data that was received between the previous event and this
-    /// one.
+    /// The size of the buffers that the row keeps in memory: its own data, and data that was received between the
+    /// previous event and this one.
     pub received: usize,
 }
 

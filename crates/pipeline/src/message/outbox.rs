@@ -74,8 +74,8 @@ pub struct RawEvent<T = Bytes> {
     pub tenant_id: Option<T>,
     /// The version of the payload's schema.
     pub schema_version: Option<T>,
-    /// Further information that its message needs, as a JSON object: `table` if there are several origins, and `columns`, an object of
-    /// further columns. `None` if there is none.
+    /// Further information that its message needs, as a JSON object: `table` if there are several origins, and
+    /// `columns`, an object of further columns. `None` if there is none.
     pub context: Option<T>,
 }
 
@@ -113,8 +113,8 @@ impl<'a> RawEvent<&'a [u8]> {
         self.read_texts(names).map(|(event, _)| event)
     }
 
-    /// Reads the event like [`read`](Self::read), and returns whether all of its texts are [simple](headers::is_plain). This costs
-    /// nothing more, because the texts are checked anyway.
+    /// Reads the event like [`read`](Self::read), and returns whether all of its texts are [simple](headers::is_plain).
+    /// This costs nothing more, because the texts are checked anyway.
     pub(crate) fn read_texts(&self, names: &Columns) -> Result<(OutboxEvent<'a>, bool), EventError> {
         let mut simple = true;
         let event = OutboxEvent {

@@ -11,10 +11,11 @@ use waljet_event::{InvalidSubject, Subject};
 
 use crate::OutboxEvent;
 
-/// How subjects are made: a template such as `outbox.{aggregate_type}.{event_type}`, other templates for some tables, and rules that come
-/// first.
+/// How subjects are made: a template such as `outbox.{aggregate_type}.{event_type}`, other templates for some tables,
+/// and rules that come first.
 ///
-/// Whatever a row contains, the subject begins with the literal prefix of its template, and has as many tokens as the template.
+/// Whatever a row contains, the subject begins with the literal prefix of its template, and has as many tokens as the
+/// template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     template: Template,
@@ -43,8 +44,8 @@ pub struct Rule {
     pub subject: Option<Template>,
 }
 
-/// Which events a rule applies to. Each part is a list of texts, and one of them must match; `*` stands for any characters. An empty list
-/// matches every event.
+/// Which events a rule applies to. Each part is a list of texts, and one of them must match; `*` stands for any
+/// characters. An empty list matches every event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pattern {
     /// The table, by schema and name.
@@ -158,7 +159,8 @@ pub enum InvalidTemplate {
     Brace,
     /// A name that is not a field of an event.
     #[error(
-        "expected one of id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, column.NAME, header.NAME or partition:NUMBER in braces, found {0:?}"
+        "expected one of id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, column.NAME, \
+         header.NAME or partition:NUMBER in braces, found {0:?}"
     )]
     Field(String),
     /// A number of partitions that is none.
@@ -387,7 +389,8 @@ impl Route {
         if inside { Ok(subject) } else { Err(RouteError::Outside(space)) }
     }
 
-    /// Appends the subject of an event of a table to `text`. Returns `false` if a rule drops the event, unless it `must` be published.
+    /// Appends the subject of an event of a table to `text`. Returns `false` if a rule drops the event, unless it
+    /// `must` be published.
     ///
     /// # Errors
     ///
@@ -449,8 +452,9 @@ fn partitions(number: &str) -> Result<u32, InvalidTemplate> {
     of.ok_or_else(|| InvalidTemplate::Partitions(number.to_owned()))
 }
 
-/// Returns the partition of an event's ordering key. nats-server computes the same with `partition()` from the tokens `{aggregate_type}` and
-/// `{aggregate_id}` of a subject: the 32-bit FNV-1a hash of the two, one after the other, modulo the number of partitions.
+/// Returns the partition of an event's ordering key. nats-server computes the same with `partition()` from the tokens
+/// `{aggregate_type}` and `{aggregate_id}` of a subject: the 32-bit FNV-1a hash of the two, one after the other, modulo
+/// the number of partitions.
 fn partition(event: &OutboxEvent<'_>, of: u32) -> u32 {
     let mut hash: u32 = 0x811c_9dc5;
     for value in [event.aggregate_type, event.aggregate_id] {

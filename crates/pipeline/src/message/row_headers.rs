@@ -44,8 +44,8 @@ pub type RowHeader<'a> = (Cow<'a, str>, Cow<'a, str>);
 
 /// Reads the JSON object of a row's headers column.
 ///
-/// Strings are used unchanged, numbers and booleans as JSON writes them. Null members are skipped. Of several members with the same name,
-/// the last one counts.
+/// Strings are used unchanged, numbers and booleans as JSON writes them. Null members are skipped. Of several members
+/// with the same name, the last one counts.
 ///
 /// # Errors
 ///
@@ -119,8 +119,8 @@ pub(crate) fn texts(json: &[u8]) -> Option<Vec<(String, String)>> {
     members(json)?.into_iter().map(text).collect()
 }
 
-/// Writes headers as the JSON object that [`parse_row_headers`] reads. The result is ASCII: a database whose encoding is not UTF-8 may
-/// have stored an escaped character that it cannot store directly.
+/// Writes headers as the JSON object that [`parse_row_headers`] reads. The result is ASCII: a database whose encoding
+/// is not UTF-8 may have stored an escaped character that it cannot store directly.
 #[must_use]
 pub fn to_json(headers: &[(String, String)]) -> Vec<u8> {
     struct Object<'a>(&'a [(String, String)]);

@@ -76,8 +76,8 @@ pub trait Lease: Send + Sync + 'static {
     /// Lets another relay take the lease at once.
     fn release(&self) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Moves the checkpoint to the end and the snapshot of a round, and removes the rounds up to there. Does nothing if there is no such
-    /// round, a gap is stored, or the lease was lost.
+    /// Moves the checkpoint to the end and the snapshot of a round, and removes the rounds up to there. Does nothing if
+    /// there is no such round, a gap is stored, or the lease was lost.
     fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Stores a gap in a [`POLLED`] checkpoint that has none. Does nothing if the lease was lost.
@@ -158,9 +158,11 @@ pub trait Tables: Send + Sync + 'static {
     /// Reads the current snapshot. It is not durable: after a crash, the server may use its transaction ids again.
     fn snapshot(&self) -> impl Future<Output = Result<String, Fault>> + Send;
 
-    /// Takes a snapshot and records the round up to it, in one transaction whose commit makes everything before it durable.
+    /// Takes a snapshot and records the round up to it, in one transaction whose commit makes everything before it
+    /// durable.
     ///
-    /// Fails unless this relay has the lease, the server has this history, and `after` is the last round or the checkpoint.
+    /// Fails unless this relay has the lease, the server has this history, and `after` is the last round or the
+    /// checkpoint.
     fn record(
         &self,
         history: History,

@@ -20,7 +20,8 @@ use crate::{Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume
 /// How long a relay that ends tries to release its lease.
 const RELEASE: Duration = Duration::from_secs(1);
 
-/// A [`Source`] that polls the outbox tables. Its pipeline must store checkpoints in [`checkpoints`](Self::checkpoints).
+/// A [`Source`] that polls the outbox tables. Its pipeline must store checkpoints in
+/// [`checkpoints`](Self::checkpoints).
 #[derive(Debug)]
 pub struct PollSource<D, S> {
     database: Arc<D>,
@@ -82,8 +83,8 @@ impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
         }
         let mut first = claim.first()?;
         if self.epoch != Some(claim.epoch) {
-            // Only the stream shows what other relays have published. The rounds are read after it, since one of them may have
-            // taken over meanwhile.
+            // Only the stream shows what other relays have published. The rounds are read after it, since one of them
+            // may have taken over meanwhile.
             let stream = self.stream.mark().await?;
             claim = self.database.claim().await?;
             first = claim.first()?;

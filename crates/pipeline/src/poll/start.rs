@@ -29,7 +29,8 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     let before = checkpoint.confirmed.history;
     if before.system_id != now.system_id {
         let what = format!(
-            "expected the cluster of system identifier {}, found {}: the transaction ids of one mean nothing in the other",
+            "expected the cluster of system identifier {}, found {}: the transaction ids of one mean nothing in the \
+             other",
             before.system_id, now.system_id
         );
         let hint = format!("correct postgres.url; if the database was restored into this cluster, {CATCH_UP}");
@@ -45,7 +46,8 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     };
     if before.timeline != now.timeline {
         let what = format!(
-            "expected timeline {}, found {}: after a failover or a restore, the database may lack rounds that were published",
+            "expected timeline {}, found {}: after a failover or a restore, the database may lack rounds that were \
+             published",
             before.timeline, now.timeline
         );
         return Err(Fault::new(DATABASE_CHANGED, what).hint(CATCH_UP));
@@ -59,7 +61,8 @@ fn polled(checkpoint: &Checkpoint) -> Option<&str> {
 }
 
 impl Claim {
-    /// Returns the server's identity. The checkpoint is in the database, so its position is part of the server's history.
+    /// Returns the server's identity. The checkpoint is in the database, so its position is part of the server's
+    /// history.
     #[must_use]
     pub fn identity(&self) -> Identity {
         let Confirmed { history, lsn } = self.checkpoint.confirmed;
@@ -99,7 +102,8 @@ impl Claim {
         Err(database_went_back(&format!("it has no record of the round at {end}, which a relay has read")))
     }
 
-    /// Checks that the database knows the round of the stream's last event. The lane reports an event of another cluster.
+    /// Checks that the database knows the round of the stream's last event. The lane reports an event of another
+    /// cluster.
     pub(super) fn check_stream(&self, now: &StreamMark) -> Result<(), Fault> {
         let Some(tail) = now.event.filter(|tail| tail.position.history.system_id == self.history.system_id) else {
             return Ok(());
@@ -154,7 +158,8 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
     }
     counts.retain(|(_, rows)| *rows > 0);
     if counts != round.counts {
-        // Dead letters are known by position and time. Another event may have the position of one now, and must not be taken for it.
+        // Dead letters are known by position and time. Another event may have the position of one now, and must not be
+        // taken for it.
         round.at = Timestamp(round.at.0 + 1);
         round.counts = counts;
     }

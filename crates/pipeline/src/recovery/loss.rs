@@ -42,12 +42,14 @@ impl Loss<'_> {
             Some(0) => info!(stream, lost, "the outbox has the rows of all messages that the stream lost"),
             Some(missing) => warn!(
                 %code, stream, lost, not_restored = missing,
-                "{missing} of the {lost} messages that the stream lost cannot be restored: the outbox has no rows for them. \
-                 Clean-up has deleted these rows, or the messages came from another publisher, or had expired before"
+                "{missing} of the {lost} messages that the stream lost cannot be restored: the outbox has no rows for \
+                 them. Clean-up has deleted these rows, or the messages came from another publisher, or had expired \
+                 before"
             ),
             None => warn!(
                 %code, stream, lost,
-                "the stream lost {lost} messages; those whose rows were deleted cannot be restored, and their number is not known"
+                "the stream lost {lost} messages; those whose rows were deleted cannot be restored, and their number \
+                 is not known"
             ),
         }
     }

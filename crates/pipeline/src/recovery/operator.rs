@@ -1,4 +1,5 @@
-//! What an operator's commands for the slot do to the stored checkpoint. Each rule returns the checkpoint that replaces it, if any.
+//! What an operator's commands for the slot do to the stored checkpoint. Each rule returns the checkpoint that replaces
+//! it, if any.
 
 use waljet_event::{Lsn, Timestamp};
 
@@ -6,8 +7,8 @@ use crate::error::{DATABASE_CHANGED, STREAM_WENT_BACK};
 use crate::poll::POLLED;
 use crate::{Checkpoint, Confirmed, LastCommit, gap_text};
 
-/// The slot was created at a position. If that is not past the checkpoint, the database has gone back, and a gap is stored: later, this
-/// slot would look like the old one, which has all rows since the restore.
+/// The slot was created at a position. If that is not past the checkpoint, the database has gone back, and a gap is
+/// stored: later, this slot would look like the old one, which has all rows since the restore.
 ///
 /// Only a checkpoint outside the database needs this. One inside goes back with it.
 #[must_use]
@@ -31,7 +32,8 @@ pub fn after_lost_checkpoint(slot: Confirmed, at: Timestamp) -> Checkpoint {
     Checkpoint { last_commit: Some(LastCommit::NONE), gap, ..Checkpoint::new(slot, at) }
 }
 
-/// The slot was moved on purpose. The next start does not treat this as a gap, and continues after a gap that was found earlier.
+/// The slot was moved on purpose. The next start does not treat this as a gap, and continues after a gap that was found
+/// earlier.
 #[must_use]
 pub fn after_advance(stored: Checkpoint, to: Confirmed) -> Option<Checkpoint> {
     // A polling relay does not read the slot.

@@ -36,7 +36,8 @@ pub(super) struct StoredCheckpoint<'a> {
     pub(super) checkpoint: &'a Checkpoint,
     /// How far the slot may be past the stored position: see [`Checkpoints::own_wal`](crate::Checkpoints::own_wal).
     pub(super) own_wal: u64,
-    /// Whether it is restored together with the database: see [`Checkpoints::in_database`](crate::Checkpoints::in_database).
+    /// Whether it is restored together with the database: see
+    /// [`Checkpoints::in_database`](crate::Checkpoints::in_database).
     pub(super) in_database: bool,
     /// Whether the publication contains the same tables as at the time of the checkpoint.
     pub(super) same_tables: bool,
@@ -122,8 +123,8 @@ pub(super) fn plan(
     let mut held = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
         slot = slot.filter(|position| may_have_confirmed(*position, checkpoint, server, own_wal));
-        // Other transactions may have the numbers of the lost ones now. Everything up to the slot's position is stored, whatever happened
-        // to that history.
+        // Other transactions may have the numbers of the lost ones now. Everything up to the slot's position is stored,
+        // whatever happened to that history.
         held.confirmed = Confirmed { history: server.history, lsn: slot.unwrap_or(Lsn::ZERO) };
         held.visible = None;
     }
@@ -172,7 +173,8 @@ pub(super) fn plan(
     Ok(Plan::Tables { held: Some(Box::new(held)), kept, may_be_nothing, history })
 }
 
-/// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created or moved later.
+/// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created
+/// or moved later.
 fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
     position.bytes_since(lsn) <= own_wal
@@ -183,13 +185,15 @@ fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own
 /// Returns whether a slot is still where its relay left it.
 fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
-    // A standby copies the slot and the checkpoint separately. It may have been promoted when it had only the newer slot.
+    // A standby copies the slot and the checkpoint separately. It may have been promoted when it had only the newer
+    // slot.
     let promoted = history.timeline != server.history.timeline && server.includes(Confirmed { history, lsn: position });
     position.bytes_since(lsn) <= own_wal || promoted
 }
 
-/// Returns whether the check of the rows may show that a gap from an earlier run has no missing events. This is not possible after an
-/// unfinished recovery, because its events have other positions in the stream than the slot's; nor after WAL that cannot be decoded.
+/// Returns whether the check of the rows may show that a gap from an earlier run has no missing events. This is not
+/// possible after an unfinished recovery, because its events have other positions in the stream than the slot's; nor
+/// after WAL that cannot be decoded.
 fn may_be_nothing(text: &str) -> bool {
     !text.starts_with("a catch-up") && !gap_text::has_code(text, PUBLICATION_MISSING)
 }
@@ -278,7 +282,8 @@ mod tests {
     #[test]
     fn a_database_that_went_back_sends_again_from_the_position_of_its_slot() {
         let gap = checkpoint(5000, Some(DATABASE_CHANGED));
-        // Transactions that were lost have left their numbers to others: a snapshot that is kept elsewhere says nothing.
+        // Transactions that were lost have left their numbers to others: a snapshot that is kept elsewhere says
+        // nothing.
         assert_eq!(planned(&found(1, Some(800)), &gap, false), "slot from 0/320, rows known: false");
         let gap = checkpoint(1000, Some(DATABASE_CHANGED));
         assert_eq!(planned(&found(1, Some(1000)), &gap, true), "slot from 0/3E8, rows known: true");

@@ -23,7 +23,8 @@ const FIRST_TRANSACTION: u64 = 3;
 /// What a stream has after the last message that it removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remains {
-    /// The ids of the events, in the order of the stream. Former dead letters are left out: their rows may be far older.
+    /// The ids of the events, in the order of the stream. Former dead letters are left out: their rows may be far
+    /// older.
     pub events: Vec<IdDigest>,
     /// The ids of the dead letters that were published after the removed message, and that the stream lacks.
     pub lost_dead_letters: HashSet<IdDigest>,

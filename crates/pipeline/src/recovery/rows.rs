@@ -1,7 +1,7 @@
 //! Decides which rows of the outbox tables count as stored.
 //!
-//! A row counts as stored if the snapshot of the checkpoint shows it, or if the stream has its id. Both can be wrong: a database that
-//! went back uses transaction ids and serial numbers again, and a table may have the same id twice.
+//! A row counts as stored if the snapshot of the checkpoint shows it, or if the stream has its id. Both can be wrong: a
+//! database that went back uses transaction ids and serial numbers again, and a table may have the same id twice.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -15,12 +15,14 @@ use super::{KeptSlot, Remains};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
 
-/// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A restore takes longer.
+/// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A
+/// restore takes longer.
 const CLOCK_DIFFERENCE: i64 = 100_000;
 
-/// The remedy for rows that seem to have the ids of lost events. A wrong or missing time can make a stored row look like that.
-const COMPARE: &str = "compare these rows with the messages of the same ids (waljet tail); delete a row that is the same event, and give \
-    the others new ids";
+/// The remedy for rows that seem to have the ids of lost events. A wrong or missing time can make a stored row look
+/// like that.
+const COMPARE: &str = "compare these rows with the messages of the same ids (waljet tail); delete a row that is the \
+                       same event, and give the others new ids";
 
 /// What follows after the ids were corrected.
 const REPEAT: &str = "then repeat: waljet run --catch-up; or continue without them: waljet run --accept-gap";
@@ -47,7 +49,8 @@ pub struct KnownId {
     pub committed_at: Timestamp,
 }
 
-/// Facts about the rows of the tables and the events of the stream. Rows that are visible in `stored` are always left out.
+/// Facts about the rows of the tables and the events of the stream. Rows that are visible in `stored` are always left
+/// out.
 pub trait Rows {
     /// Returns the names of the stream and of the tables, for messages.
     fn names(&self) -> (&str, String);
@@ -74,7 +77,8 @@ pub trait Rows {
     /// Returns whether a transaction id that a snapshot shows as ended may have been used after the snapshot's time.
     fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> impl Future<Output = Result<bool, Fault>>;
 
-    /// Returns whether rows that a snapshot shows were updated after it, or came from another cluster. These two cases look the same.
+    /// Returns whether rows that a snapshot shows were updated after it, or came from another cluster. These two cases
+    /// look the same.
     fn has_copied_rows(&self, snapshot: &Visible) -> impl Future<Output = Result<bool, Fault>>;
 
     /// Reads the ids of the rows, once the transactions that are writing to the tables have ended.
@@ -94,7 +98,8 @@ pub trait Rows {
     -> impl Future<Output = Result<(), Fault>>;
 }
 
-/// Returns the snapshot of a checkpoint, if every row that it shows is stored. Otherwise only the ids in the stream can show that.
+/// Returns the snapshot of a checkpoint, if every row that it shows is stored. Otherwise only the ids in the stream can
+/// show that.
 pub(super) async fn certainly_stored(
     site: &impl Rows,
     checkpoint: &Checkpoint,
@@ -112,8 +117,8 @@ pub(super) async fn certainly_stored(
         }
         warn!(
             table = site.names().1,
-            "rows were updated or copied from another cluster, and the stream no longer holds all events: rows whose transaction id is \
-             covered by the checkpoint are treated as stored"
+            "rows were updated or copied from another cluster, and the stream no longer holds all events: rows whose \
+             transaction id is covered by the checkpoint are treated as stored"
         );
     }
     Ok(Some(snapshot.clone()))
@@ -147,7 +152,8 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
     }
     let (stream, tables) = site.names();
     let what = format!(
-        "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows of {tables} are stored"
+        "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows \
+         of {tables} are stored"
     );
     Err(Fault::new(CATCH_UP_BLIND, what).hint(
         "find out since when consumers lack events, publish these with waljet replay --since TIME --yes (webhooks \
@@ -164,8 +170,9 @@ pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>)
     Err(Fault::acting(SAME_ID, Action::Gap, what).hint(format!("give these rows different ids, {REPEAT}")))
 }
 
-/// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers would take them
-/// for those events. Changing the rows does not help, because the slot sends them as they were inserted.
+/// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
+/// would take them for those events. Changing the rows does not help, because the slot sends them as they were
+/// inserted.
 pub(super) async fn check_ids_in_slot(
     site: &impl Rows,
     server: &Identity,
@@ -175,7 +182,8 @@ pub(super) async fn check_ids_in_slot(
     let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
     ids.find(site, stored).await?.map_or(Ok(()), |fault| {
         Err(fault.hint(format!(
-            "{COMPARE}; drop the slot, which has the old ids: waljet slot drop --yes; then repeat: waljet run --catch-up"
+            "{COMPARE}; drop the slot, which has the old ids: waljet slot drop --yes; then repeat: waljet run \
+             --catch-up"
         )))
     })
 }
@@ -208,8 +216,8 @@ impl ReusedIds<'_> {
         site.known_ids(stored, count).await?;
         Ok(first.map(|RowId { table, id }| {
             let what = format!(
-                "{rows} rows of table {table} seem to be other events than those with the same ids in the stream, the first is {id:?}: a \
-                 database that lost events uses their ids again"
+                "{rows} rows of table {table} seem to be other events than those with the same ids in the stream, the \
+                 first is {id:?}: a database that lost events uses their ids again"
             );
             Fault::acting(SAME_ID, Action::Gap, what)
         }))
@@ -244,7 +252,8 @@ mod tests {
 
     use super::*;
 
-    /// Judges a row, for a server that was promoted at 3000 and is proven up to 4000. The event was committed in second 10.
+    /// Judges a row, for a server that was promoted at 3000 and is proven up to 4000. The event was committed in second
+    /// 10.
     fn is_reused(history: Past, (timeline, lsn): (u32, u64), created_in_second: Option<i64>) -> bool {
         let server = Identity {
             history: History { system_id: 1, timeline: 2 },

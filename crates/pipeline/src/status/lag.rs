@@ -10,8 +10,8 @@ use std::collections::VecDeque;
 
 use waljet_event::{Lsn, Timestamp};
 
-/// Transactions that were written within the last 10 s (in microseconds) may still be on their way: a position counts only after the
-/// source has checked that the server skipped no rows before it.
+/// Transactions that were written within the last 10 s (in microseconds) may still be on their way: a position counts
+/// only after the source has checked that the server skipped no rows before it.
 const ON_ITS_WAY: i64 = 10_000_000;
 
 /// Two readings are at least this fraction of the whole period apart, so that a few hundred cover months.
@@ -108,7 +108,8 @@ impl Lag {
         received.max(self.ends.back().map_or(Lsn::ZERO, |(_, end)| *end)).bytes_since(confirmed)
     }
 
-    /// Returns the time since the commit of the oldest event that is not confirmed as stored; `None` before the first connection.
+    /// Returns the time since the commit of the oldest event that is not confirmed as stored; `None` before the first
+    /// connection.
     pub(super) fn seconds(&self, now: Timestamp) -> Option<f64> {
         let micros = now.0.saturating_sub(self.oldest.or(self.complete)?.0).max(0);
         match self.connection {

@@ -32,8 +32,8 @@ pub struct BrokerFaults {
     pub other_publisher: f64,
 }
 
-/// How the simulated stream keeps the order. Without [`ExpectedSequence`](Self::ExpectedSequence) or an equivalent, the simulation must
-/// find violations.
+/// How the simulated stream keeps the order. Without [`ExpectedSequence`](Self::ExpectedSequence) or an equivalent, the
+/// simulation must find violations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
     /// Each message names the expected last sequence. Only correct without other publishers.

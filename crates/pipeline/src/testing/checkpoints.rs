@@ -37,7 +37,8 @@ struct State {
 }
 
 impl MemoryCheckpoints {
-    /// Creates an empty store. `failing` is the fraction of requests that fail; half of the failing saves are stored nevertheless.
+    /// Creates an empty store. `failing` is the fraction of requests that fail; half of the failing saves are stored
+    /// nevertheless.
     #[must_use]
     pub fn new(failing: f64, seed: u64) -> Self {
         let state = State {
@@ -61,7 +62,8 @@ impl MemoryCheckpoints {
         self
     }
 
-    /// Makes the store wrong on purpose: it forgets everything that proves a history, so that only numbers are compared.
+    /// Makes the store wrong on purpose: it forgets everything that proves a history, so that only numbers are
+    /// compared.
     #[must_use]
     pub fn with_numbers_only(self) -> Self {
         self.lock().numbers_only = true;

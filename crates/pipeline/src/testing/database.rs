@@ -1,4 +1,5 @@
-//! A simulated database that commits according to a schedule, and a source that loses its connection according to a seed.
+//! A simulated database that commits according to a schedule, and a source that loses its connection according to a
+//! seed.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -82,8 +83,8 @@ pub(super) struct State {
 }
 
 impl Database {
-    /// Creates a database that commits these transactions. For each confirmed position, it checks that the broker has stored all earlier
-    /// events.
+    /// Creates a database that commits these transactions. For each confirmed position, it checks that the broker has
+    /// stored all earlier events.
     #[must_use]
     pub fn new(transactions: Vec<Transaction>, broker: Broker, faults: SourceFaults, seed: u64) -> Self {
         Self(Arc::new(Mutex::new(State {
@@ -109,7 +110,8 @@ impl Database {
         })))
     }
 
-    /// Sets the store of dead letters, which may have events instead of the stream, and the rows that cannot be published.
+    /// Sets the store of dead letters, which may have events instead of the stream, and the rows that cannot be
+    /// published.
     pub fn set_dead_letters(&self, to: MemoryDeadLetters, malformed: impl IntoIterator<Item = String>) {
         let mut state = self.lock();
         state.dead_letters = Some(to);
@@ -178,8 +180,8 @@ impl Database {
         state.disconnects += 1;
     }
 
-    /// Takes the database back to its state at about a position, including its slot. Services write again at once: the database soon has
-    /// as much WAL as before, with other transactions. Returns the position.
+    /// Takes the database back to its state at about a position, including its slot. Services write again at once: the
+    /// database soon has as much WAL as before, with other transactions. Returns the position.
     pub fn go_back(&self, about: Lsn) -> Lsn {
         let mut state = self.lock();
         let visible = state.visible();
@@ -220,7 +222,8 @@ impl Database {
         state.disconnects += 1;
     }
 
-    /// Renames the outbox table, and publishes a new table under its name. The rows of the old one are only in the slot then.
+    /// Renames the outbox table, and publishes a new table under its name. The rows of the old one are only in the slot
+    /// then.
     pub fn rename_table(&self) {
         let mut state = self.lock();
         state.renamed_at = state.wal_end();

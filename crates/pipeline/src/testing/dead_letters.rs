@@ -56,8 +56,8 @@ fn id(event: &RawEvent) -> String {
 }
 
 impl MemoryDeadLetters {
-    /// Creates an empty store. `failing` is the fraction of requests that fail; half of the failing writes are stored nevertheless. Each
-    /// request takes as long as `slow`.
+    /// Creates an empty store. `failing` is the fraction of requests that fail; half of the failing writes are stored
+    /// nevertheless. Each request takes as long as `slow`.
     #[must_use]
     pub fn new(failing: f64, slow: Duration, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);

@@ -1,4 +1,5 @@
-//! Seeded runs of polling relays, with writers, a server that crashes, a faulty broker and a clean-up that waits for nothing.
+//! Seeded runs of polling relays, with writers, a server that crashes, a faulty broker and a clean-up that waits for
+//! nothing.
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
@@ -221,8 +222,9 @@ fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
     }
     let [skips, reorders, loses, undone] = found;
     println!(
-        "{runs} runs, {events} events, no fault of the relay. `id > last` lost events in {skips} runs, the xmin horizon reordered them in \
-         {reorders}; snapshots that are not durable lost events in {loses}, and published undone ones in {undone}"
+        "{runs} runs, {events} events, no fault of the relay. `id > last` lost events in {skips} runs, the xmin \
+         horizon reordered them in {reorders}; snapshots that are not durable lost events in {loses}, and published \
+         undone ones in {undone}"
     );
     assert!(runs < SEEDS || skips.min(reorders).min(loses + undone) > runs / 5, "the simulation sees too little");
 }

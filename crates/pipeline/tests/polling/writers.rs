@@ -1,4 +1,5 @@
-//! Services that write events. Each locks an aggregate before it inserts its events, and does everything else at random.
+//! Services that write events. Each locks an aggregate before it inserts its events, and does everything else at
+//! random.
 
 use std::sync::MutexGuard;
 use std::time::Duration;

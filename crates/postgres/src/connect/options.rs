@@ -55,7 +55,8 @@ pub struct ConnectOptions {
     pub(crate) tcp_user_timeout: Duration,
     /// When the kernel checks an idle connection; `None` for never.
     pub(crate) keepalives: Option<Keepalives>,
-    /// Whether a pooler may give each transaction another session. Then nothing is left in a session, and only SQL is used.
+    /// Whether a pooler may give each transaction another session. Then nothing is left in a session, and only SQL is
+    /// used.
     pub(crate) pooled: bool,
 }
 
@@ -151,7 +152,8 @@ impl ConnectOptions {
     ///
     /// # Errors
     ///
-    /// An option is unknown or has an invalid value, two options contradict each other, or the host or the user is missing.
+    /// An option is unknown or has an invalid value, two options contradict each other, or the host or the user is
+    /// missing.
     pub fn new(conninfo: &Conninfo) -> Result<Self, Fault> {
         let missing = |what: &str| {
             invalid(format!("the connection options name no {what}")).hint("add one: postgres://user@host:5432/db")
@@ -256,7 +258,10 @@ impl ConnectOptions {
         if conninfo.get("sslrootcert") == Some(SYSTEM) && self.ssl_mode != SslMode::VerifyFull {
             if let Some(mode) = conninfo.get("sslmode") {
                 let what = format!("sslrootcert=system: expected sslmode=verify-full, found {mode:?}");
-                return Err(invalid(what).hint("anybody can get a certificate of a public authority for another name, so the name must be verified"));
+                return Err(invalid(what).hint(
+                    "anybody can get a certificate of a public authority for another name, \
+                    so the name must be verified",
+                ));
             }
             self.ssl_mode = SslMode::VerifyFull;
         }

@@ -17,7 +17,8 @@ const RETRY: &str = "
     UPDATE waljet.consumer_event SET dead = false, due = now(), changed_at = now(), history = history || $3
     WHERE consumer = $1 AND number = $2 AND dead RETURNING 1";
 
-/// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one of its aggregate becomes due.
+/// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one
+/// of its aggregate becomes due.
 const DISCARD: &str = "
     WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
     woken AS (
@@ -147,7 +148,8 @@ impl ConsumerTables {
         self.0.lock().await.rows("delete old discarded events", &sql).await.map(drop)
     }
 
-    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was read.
+    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was
+    /// read.
     ///
     /// # Errors
     ///

@@ -100,8 +100,8 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
     all.0
 }
 
-/// Returns what the role of a service needs to write events. `ids` are the outbox tables with their columns of the event id, which the service
-/// may read: `INSERT … RETURNING id` and `ON CONFLICT (id)` need that.
+/// Returns what the role of a service needs to write events. `ids` are the outbox tables with their columns of the
+/// event id, which the service may read: `INSERT … RETURNING id` and `ON CONFLICT (id)` need that.
 #[must_use]
 pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) -> Vec<Grant> {
     let mut all = Grants::default();
@@ -197,14 +197,16 @@ impl Grants {
 }
 
 impl Grant {
-    /// Makes the expression that checks whether a role has a privilege; `role` is SQL, too. It is NULL if the object is not known.
+    /// Makes the expression that checks whether a role has a privilege; `role` is SQL, too. It is NULL if the object is
+    /// not known.
     fn has(&self, role: &str, privilege: &str) -> String {
         match &self.object {
             Object::Database => format!("has_database_privilege({role}, current_database(), '{privilege}')"),
             Object::Schema(schema) => {
                 let schema = quote_literal(schema);
                 format!(
-                    "has_schema_privilege({role}, (SELECT oid FROM pg_namespace WHERE nspname = {schema}), '{privilege}')"
+                    "has_schema_privilege({role}, (SELECT oid FROM pg_namespace WHERE nspname = {schema}), \
+                     '{privilege}')"
                 )
             }
             Object::Table(table) => format!("has_table_privilege({role}, {}, '{privilege}')", table.oid()),
@@ -219,8 +221,10 @@ impl Grant {
             Object::Role(name) => format!("pg_has_role({role}, '{name}', '{privilege}')"),
             // A cast to regprocedure would need a privilege on the schema.
             Object::Function(name, types) => format!(
-                "has_function_privilege({role}, (SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
-                 WHERE nspname = '{OWN_SCHEMA}' AND proname = '{name}' AND oidvectortypes(proargtypes) = '{types}'), '{privilege}')"
+                "has_function_privilege({role}, (SELECT p.oid FROM pg_proc p \
+                 JOIN pg_namespace n ON n.oid = p.pronamespace \
+                 WHERE nspname = '{OWN_SCHEMA}' AND proname = '{name}' AND oidvectortypes(proargtypes) = '{types}'), \
+                 '{privilege}')"
             ),
         }
     }
@@ -253,8 +257,8 @@ impl Grant {
         self.without(control, |privilege| format!("coalesce({}, {if_missing})", self.has(role, privilege))).await
     }
 
-    /// Returns the part of it that a role lacks and the connected role may not grant. `role` is SQL. The connected role will own the
-    /// objects that do not exist yet.
+    /// Returns the part of it that a role lacks and the connected role may not grant. `role` is SQL. The connected role
+    /// will own the objects that do not exist yet.
     async fn not_grantable(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
         let may_grant = |privilege: &str| self.has("current_user", &format!("{privilege} WITH GRANT OPTION"));
         self.without(control, |privilege| {
@@ -362,8 +366,8 @@ pub fn grant<'a>(
     })
 }
 
-/// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is granted if that is
-/// possible; returns whether it was missing.
+/// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is
+/// granted if that is possible; returns whether it was missing.
 pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) -> Result<bool, Fault> {
     let managed =
         "EXISTS (SELECT FROM pg_roles m WHERE m.rolname = 'rds_replication' AND pg_has_role(r.oid, m.oid, 'MEMBER'))";
@@ -442,7 +446,8 @@ async fn may_clean_up(
     for table in tables {
         // A table that does not exist is a fault of its own.
         let sql = format!(
-            "SELECT pg_has_role({name}, relowner, 'USAGE') AS owns, pg_get_userbyid(relowner) AS owner FROM pg_class WHERE oid = {}",
+            "SELECT pg_has_role({name}, relowner, 'USAGE') AS owns, pg_get_userbyid(relowner) AS owner \
+             FROM pg_class WHERE oid = {}",
             table.oid()
         );
         let rows = control.rows(&format!("read the owner of {table}"), &sql).await?;
@@ -450,7 +455,8 @@ async fn may_clean_up(
         if cleans_up == CleansUp::Partitions {
             if !flag(row, "owns") {
                 let what = format!(
-                    "retention.mode is \"partitions\", and table {table} belongs to role {:?}: role {role:?} may not create or drop its partitions",
+                    "retention.mode is \"partitions\", and table {table} belongs to role {:?}: role {role:?} may not \
+                     create or drop its partitions",
                     text(row, "owner")
                 );
                 let hint = format!("ALTER TABLE {} OWNER TO {};", table.quoted(), quote_ident(role));

@@ -216,8 +216,8 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
     plan
 }
 
-/// Creates missing objects, and reports each step to `each` as soon as it is done. Existing objects are checked and not changed.
-/// [`check_init`](crate::check_init) finds out beforehand whether all steps are possible.
+/// Creates missing objects, and reports each step to `each` as soon as it is done. Existing objects are checked and not
+/// changed. [`check_init`](crate::check_init) finds out beforehand whether all steps are possible.
 ///
 /// # Errors
 ///
@@ -273,7 +273,8 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> R
 }
 
 /// The hint for a missing table that waljet does not create.
-pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table create it: waljet init creates only tables with the columns of preset \"waljet\"";
+pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table create it: waljet init creates only \
+    tables with the columns of preset \"waljet\"";
 
 /// Runs the statements of a step in one transaction.
 async fn create(control: &Control, step: &Statement) -> Result<(), Fault> {
@@ -355,20 +356,22 @@ async fn create_checkpoint(control: &Control, step: &mut Statement) -> Result<Ou
     }
 }
 
-/// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it. Without a policy, it hides all rows
-/// from everybody except the owner.
+/// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it.
+/// Without a policy, it hides all rows from everybody except the owner.
 async fn disable_row_security(control: &Control) -> Result<(), Fault> {
     let sql = "SELECT format('ALTER TABLE %s DISABLE ROW LEVEL SECURITY', c.oid::regclass) AS sql FROM pg_class c \
-               JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = 'waljet' AND c.relkind = 'r' AND c.relrowsecurity \
-               AND (c.relname IN ('checkpoint', 'round') OR starts_with(c.relname, 'dead_letter')) AND pg_has_role(c.relowner, 'USAGE') \
-               AND NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = c.oid)";
+               JOIN pg_namespace n ON n.oid = c.relnamespace \
+               WHERE n.nspname = 'waljet' AND c.relkind = 'r' AND c.relrowsecurity \
+               AND (c.relname IN ('checkpoint', 'round') OR starts_with(c.relname, 'dead_letter')) \
+               AND pg_has_role(c.relowner, 'USAGE') AND NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = c.oid)";
     for row in control.rows("check row-level security of the relay's tables", sql).await? {
         control.rows("disable row-level security of the relay's tables", text(&row, "sql")).await?;
     }
     Ok(())
 }
 
-/// Creates the functions that write logical messages, or replaces older ones. Existing functions must use the configured prefix.
+/// Creates the functions that write logical messages, or replaces older ones. Existing functions must use the
+/// configured prefix.
 async fn create_emit(control: &Control, options: &ProvisionOptions, step: &mut Statement) -> Result<Outcome, Fault> {
     let bodies = "SELECT p.proname AS name, p.prosrc AS body, pg_get_function_sqlbody(p.oid) AS expression \
                   FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
@@ -430,7 +433,8 @@ fn table_sql(table: &TableName, form: TableForm) -> String {
 /// Returns the statement that defines the prefix of messages.
 fn prefix_sql(prefix: &str) -> String {
     format!(
-        "CREATE OR REPLACE FUNCTION waljet.message_prefix() RETURNS text LANGUAGE sql IMMUTABLE PARALLEL SAFE RETURN {}::text;",
+        "CREATE OR REPLACE FUNCTION waljet.message_prefix() RETURNS \
+         text LANGUAGE sql IMMUTABLE PARALLEL SAFE RETURN {}::text;",
         quote_literal(prefix)
     )
 }
@@ -486,8 +490,8 @@ mod tests {
         assert_eq!(suffixed("outbox", "_seq"), "outbox_seq");
     }
 
-    /// A database with another encoding rejects characters that it does not have, even in comments. And a table name may contain a line break, which
-    /// would end a comment.
+    /// A database with another encoding rejects characters that it does not have, even in comments. And a table name
+    /// may contain a line break, which would end a comment.
     #[test]
     fn migrations_are_ascii_and_name_the_table_in_statements_only() {
         for migration in

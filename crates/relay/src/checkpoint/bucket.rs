@@ -1,4 +1,5 @@
-//! The checkpoint in JetStream. A broker that is wiped loses it together with the events, which looks like a first start.
+//! The checkpoint in JetStream. A broker that is wiped loses it together with the events, which looks like a first
+//! start.
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::{CheckpointBucket, Done, NatsOptions, StreamOptions};

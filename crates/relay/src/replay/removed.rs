@@ -20,12 +20,13 @@ const COUNT_LIMIT: Duration = Duration::from_secs(3);
 /// Events of the range whose rows were removed.
 #[derive(Clone, Copy, Debug)]
 pub struct Removed {
-    /// Their estimated number. `None` if it is not known how many of the removed rows belong to the selected aggregates.
+    /// Their estimated number. `None` if it is not known how many of the removed rows belong to the selected
+    /// aggregates.
     pub events: Option<u64>,
 }
 
-/// Returns the events of the range that the stream has and the table does not; `None` if there are none, or if that is not known. `rows`
-/// is the number of selected rows in the table.
+/// Returns the events of the range that the stream has and the table does not; `None` if there are none, or if that is
+/// not known. `rows` is the number of selected rows in the table.
 pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Option<Removed> {
     if !request.ids.is_empty() {
         return None;
@@ -89,7 +90,8 @@ impl Range {
         Ok(None)
     }
 
-    /// Counts the events of these aggregates, from `first` on. `None` if the stream cannot be read, or the headers lack the aggregate type.
+    /// Counts the events of these aggregates, from `first` on. `None` if the stream cannot be read, or the headers lack
+    /// the aggregate type.
     async fn count_of(&mut self, first: Arrived, aggregates: &[(String, String)]) -> Option<u64> {
         let (mut next, mut count) = (Some(first), 0);
         while let Some(message) = next {

@@ -1,4 +1,5 @@
-//! Reports to systemd, if it asks for that (`sd_notify(3)`): that the relay has started, its state, and that it responds.
+//! Reports to systemd, if it asks for that (`sd_notify(3)`): that the relay has started, its state, and that it
+//! responds.
 
 use std::ffi::OsString;
 use std::io;
@@ -38,7 +39,8 @@ async fn keep(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle) 
     }
 }
 
-/// Writes the report. `READY` means that the relay has started, not that events are published: an outage must not fail a start.
+/// Writes the report. `READY` means that the relay has started, not that events are published: an outage must not fail
+/// a start.
 fn report(dead: Option<&str>, not_ready: Option<&str>) -> String {
     let status = dead.or(not_ready).unwrap_or("events flow");
     // A line break would begin another variable.

@@ -1,7 +1,7 @@
 //! Makes a span of a finished event, following the OpenTelemetry conventions for messaging.
 //!
-//! The event keeps the context that its producer gave it, so that it is the same message whenever it is sent. The span is a child of that
-//! context, as the consumer's is, and of kind `CLIENT`, since nothing continues it.
+//! The event keeps the context that its producer gave it, so that it is the same message whenever it is sent. The span
+//! is a child of that context, as the consumer's is, and of kind `CLIENT`, since nothing continues it.
 
 use std::hash::{BuildHasher, RandomState};
 

@@ -1,4 +1,5 @@
-//! Makes a span of a webhook's request, following the OpenTelemetry conventions for HTTP clients. Of the URL, it has only the host.
+//! Makes a span of a webhook's request, following the OpenTelemetry conventions for HTTP clients. Of the URL, it has
+//! only the host.
 
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;

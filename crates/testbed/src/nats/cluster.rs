@@ -81,8 +81,8 @@ impl NatsCluster {
 
     /// Waits until all members are running, have a leader, and have caught up with it.
     ///
-    /// Healthy members and a leader are not enough: streams with three replicas are refused for some more seconds. So the leader's own
-    /// information about the others decides.
+    /// Healthy members and a leader are not enough: streams with three replicas are refused for some more seconds. So
+    /// the leader's own information about the others decides.
     ///
     /// # Errors
     ///

@@ -27,8 +27,8 @@ const BASE: &[(&str, &str)] = &[
 
 /// Settings that make a cluster faster, but unsafe if the machine crashes.
 ///
-/// `synchronous_commit` and `full_page_writes` stay on: without them, a mere kill of the server could lose commits or leave incomplete
-/// pages.
+/// `synchronous_commit` and `full_page_writes` stay on: without them, a mere kill of the server could lose commits or
+/// leave incomplete pages.
 const VOLATILE: &[(&str, &str)] = &[("fsync", "off")];
 
 /// Returns our configuration file. Of two settings with the same name, PostgreSQL uses the later one.

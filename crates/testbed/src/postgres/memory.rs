@@ -1,7 +1,7 @@
 //! The shared memory segment of a PostgreSQL cluster.
 //!
-//! The postmaster keeps a small System V segment to detect backends of an earlier postmaster. After a `kill -9`, the testbed uses it for
-//! the same purpose, and must remove it.
+//! The postmaster keeps a small System V segment to detect backends of an earlier postmaster. After a `kill -9`, the
+//! testbed uses it for the same purpose, and must remove it.
 
 use std::ffi::c_int;
 use std::{mem, ptr};
@@ -35,8 +35,8 @@ impl Segment {
 
     /// Reads the segment's state; `None` if another segment has the same id now.
     fn stat(self) -> Option<libc::shmid_ds> {
-        // SAFETY: the struct contains only numbers and padding, for which zero is valid, and the call fills a struct of exactly this
-        // type.
+        // SAFETY: the struct contains only numbers and padding, for which zero is valid, and the call fills a struct of
+        // exactly this type.
         let (result, found) = unsafe {
             let mut found: libc::shmid_ds = mem::zeroed();
             (libc::shmctl(self.id, libc::IPC_STAT, &raw mut found), found)

@@ -218,8 +218,8 @@ impl Server {
 
     /// Waits for the answer to a new connection.
     ///
-    /// The postmaster handles one request after the other, and logs a reload before it executes it. So a connection that is answered
-    /// after that log line uses the new settings.
+    /// The postmaster handles one request after the other, and logs a reload before it executes it. So a connection
+    /// that is answered after that log line uses the new settings.
     fn served(&self) -> Result<()> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port()))?;
         stream.set_read_timeout(Some(RELOAD_LIMIT))?;
@@ -255,7 +255,8 @@ impl Drop for Server {
 
 /// Reads from `postmaster.pid` whether the postmaster with this id accepts connections.
 ///
-/// Line 1 is the process id, which may be that of an earlier postmaster; line 7 is the shared memory; line 8 is the state.
+/// Line 1 is the process id, which may be that of an earlier postmaster; line 7 is the shared memory; line 8 is the
+/// state.
 fn ready_segment(data: &Path, pid: u32) -> Option<Option<Segment>> {
     let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
     let lines: Vec<&str> = text.lines().map(str::trim).collect();

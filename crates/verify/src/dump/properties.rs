@@ -5,7 +5,8 @@ use serde_json::json;
 
 use super::line::parse;
 
-/// As a line, any bytes give a message with an id, or an error. As a payload, they are read back from the form of each tool.
+/// As a line, any bytes give a message with an id, or an error. As a payload, they are read back from the form of each
+/// tool.
 pub(super) fn check(input: &[u8]) {
     let read = parse(input);
     if let Ok(Some((block, _))) = &read {

@@ -97,8 +97,9 @@ impl Schema {
         }
     }
 
-    /// Returns whether all subschemas can be applied in this many steps. To decide, the validator remembers results. To explain, it
-    /// follows every alternative: with a recursive `oneOf`, each level of the payload multiplies its time and memory.
+    /// Returns whether all subschemas can be applied in this many steps. To decide, the validator remembers results. To
+    /// explain, it follows every alternative: with a recursive `oneOf`, each level of the payload multiplies its time
+    /// and memory.
     fn is_searched_within(&self, payload: &Value, steps: usize) -> bool {
         let (mut open, mut taken) = (vec![(0, payload)], 0);
         while let Some((node, value)) = open.pop() {

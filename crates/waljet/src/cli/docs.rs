@@ -1,4 +1,5 @@
-//! `waljet docs`: pages of `docs/`, man pages and completions. They are generated from the program, so they always match it.
+//! `waljet docs`: pages of `docs/`, man pages and completions. They are generated from the program, so they always
+//! match it.
 
 use std::path::{Path, PathBuf};
 
@@ -108,8 +109,8 @@ fn errors_page() -> String {
     text
 }
 
-/// Returns what a running relay does about this code, and which JetStream errors belong to it. `None` if the relay does not act
-/// on it: errors of commands, and of a relay that is ending anyway.
+/// Returns what a running relay does about this code, and which JetStream errors belong to it. `None` if the relay does
+/// not act on it: errors of commands, and of a relay that is ending anyway.
 fn effect(code: Code) -> Option<String> {
     // Only the process that runs a catch-up repeats it. For the next one, it is a gap.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
@@ -136,7 +137,8 @@ fn cli_page() -> String {
     let mut text = format!(
         "# Command line\n\nThis page is made by `waljet docs cli`.\n\n{}\n\n{EXIT_CODES}\n\n\
          Results go to standard output, everything else to standard error. An error is printed as `error:` with its\n\
-         [code](errors.md), then `cause:` and `hint:`. Colours are used only on a terminal, and only if `NO_COLOR` is not set.\n\n\
+         [code](errors.md), then `cause:` and `hint:`. Colours are used only on a terminal, and only if `NO_COLOR` is \
+         not set.\n\n\
          ## All commands\n\n",
         about(&root)
     );

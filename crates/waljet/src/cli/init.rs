@@ -24,7 +24,8 @@ pub(crate) struct Init {
     /// Also publish the rows that are in the table already
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
-    /// Create only the tables of webhooks; without this flag, they are created with the rest if deliver.master_key_file is set
+    /// Create only the tables of webhooks; without this flag, they are created with the rest if deliver.master_key_file
+    /// is set
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "consumer"])]
     deliver: bool,
     /// Create only the tables and SQL functions for a service that consumes events, with workers or without
@@ -33,7 +34,8 @@ pub(crate) struct Init {
     /// The database of that service, as a URL [default: postgres.url]
     #[arg(long, value_name = "URL", requires = "consumer")]
     database: Option<String>,
-    /// Grant this role the privileges that a relay with this configuration needs, and no others; with `--consumer`, those for its functions; with `--deliver`, the deliverer's
+    /// Grant this role the privileges that a relay with this configuration needs, and no others; with `--consumer`,
+    /// those for its functions; with `--deliver`, the deliverer's
     #[arg(long, value_name = "ROLE")]
     grant_to: Option<String>,
     /// Allow this role to insert events, and to manage the targets of webhooks; use it for the role of your service

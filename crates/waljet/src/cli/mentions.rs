@@ -139,7 +139,8 @@ fn what_does_not_exist_is_found() {
     ] {
         assert_eq!(unknown_commands(text), [""; 0], "{text}");
     }
-    let page = "```sh\nA=b waljet trace 'a b' | head  # c\ncargo run -p waljet\nwaljet route \\\n  --sample 2\n```\n`waljet x`";
+    let page = "```sh\nA=b waljet trace 'a b' | head  # c\ncargo run -p waljet\nwaljet route \\\n  --sample \
+                2\n```\n`waljet x`";
     assert_eq!(command_lines(page), [vec!["waljet", "trace", "a b"], vec!["waljet", "route", "--sample", "2"]]);
     assert_eq!(unknown_keys("set nats.tls.ca_file, or nats.tls.ca and nats.password_file"), ["nats.tls.ca_file"]);
     let code = "f(\"a \\\"b\\\" c\", 'x', '\"', r#\"raw \"x\"\"#) // \"comment\"\n\"two \\\n    lines\"";

@@ -24,7 +24,8 @@ pub(crate) struct Replay {
     /// Select events committed before this LSN
     #[arg(long, value_name = "LSN")]
     to_lsn: Option<Lsn>,
-    /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. For the table, the time in the row counts
+    /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. For the table, the time
+    /// in the row counts
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
     /// Select events committed before this time. For the table, the time in the row counts

@@ -1,7 +1,8 @@
 //! Who reads which part of the stream.
 //!
-//! The main reader serves all targets that keep up. One that has no room falls behind, and delays nobody. When it has room again, a scan
-//! reads the stream for it, page by page. A page serves every target whose position is on it, so targets that are close share their scans.
+//! The main reader serves all targets that keep up. One that has no room falls behind, and delays nobody. When it has
+//! room again, a scan reads the stream for it, page by page. A page serves every target whose position is on it, so
+//! targets that are close share their scans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -95,8 +96,8 @@ impl Reading {
 }
 
 impl<B: Clone> Dispatcher<B> {
-    /// Returns until when the main reader should wait. Besides for a large save, it only waits if no target could use another event:
-    /// reading on would make fast targets fall behind, and their events would be read twice.
+    /// Returns until when the main reader should wait. Besides for a large save, it only waits if no target could use
+    /// another event: reading on would make fast targets fall behind, and their events would be read twice.
     pub(crate) fn reader_waits_until(&self) -> Option<Time> {
         let is_useless = self.reading.more == 0 && self.reading.enough > 0 || self.permits.are_all_used();
         Some(self.reading.read_at + PATIENCE)

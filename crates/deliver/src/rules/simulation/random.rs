@@ -99,7 +99,8 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
     world
 }
 
-/// Lets all endpoints work. An operator resumes what is paused and retries dead letters; all else has to recover by itself.
+/// Lets all endpoints work. An operator resumes what is paused and retries dead letters; all else has to recover by
+/// itself.
 fn repaired(mut world: World) -> World {
     world.endpoint = Box::new(|_, _, _| Answer::Status(200));
     for _ in 0..200 {

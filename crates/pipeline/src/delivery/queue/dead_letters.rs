@@ -19,8 +19,8 @@ use crate::{
     PipelineOptions, PublisherMode, StreamMark,
 };
 
-/// How often to read the decisions of operators while there are dead letters. If reading takes longer, the pause is as long as the
-/// reading, so that other requests get their time.
+/// How often to read the decisions of operators while there are dead letters. If reading takes longer, the pause is as
+/// long as the reading, so that other requests get their time.
 const DECISIONS_EVERY: Duration = Duration::from_secs(1);
 
 /// How often old dead letters are removed.
@@ -57,8 +57,8 @@ pub(crate) struct DeadLetterTracker {
     pub(super) logged: FailureLog,
 }
 
-/// The dead letters between the lane and their store. After another relay had the slot, a new value replaces this one: that relay has
-/// handled them.
+/// The dead letters between the lane and their store. After another relay had the slot, a new value replaces this one:
+/// that relay has handled them.
 #[derive(Debug, Default)]
 pub(super) struct InTransit {
     /// Whether the content of the store was read.
@@ -160,7 +160,8 @@ impl DeadLetterTracker {
             || matches!(self.in_transit.failed, Some(Job::Put(..)))
     }
 
-    /// Returns the next request to the store. `sequence` is the stream's last one if dead letters may return to the lane.
+    /// Returns the next request to the store. `sequence` is the stream's last one if dead letters may return to the
+    /// lane.
     pub(super) fn next_job(&mut self, now: Instant, sequence: Option<u64>) -> Option<Job> {
         if self.in_transit.failed.is_some() {
             return if now >= self.not_before { self.in_transit.failed.take() } else { None };
@@ -231,7 +232,8 @@ impl Queue {
             .is_some_and(|entry| self.dead_letters.handling(number, entry, Instant::now()) == Handling::DeadLetter)
     }
 
-    /// Makes an event a dead letter, or parks it, if that is its [`Handling`]. `false` if it must wait; the status shows why.
+    /// Makes an event a dead letter, or parks it, if that is its [`Handling`]. `false` if it must wait; the status
+    /// shows why.
     pub(crate) fn make_dead_letter(&mut self, number: u64) -> bool {
         if !self.becomes_dead_letter(number) {
             self.blocked(number);
@@ -275,7 +277,8 @@ impl Queue {
         entry.to_dead_letters = true;
         let (message, raw, refusal) = (entry.message.take(), entry.raw.take(), entry.refusal.take());
         let park_reason = entry.key.and_then(|key| open.park_reason(key, number));
-        // A parked event that is not dead itself may have been sent, by this process or another, and may still arrive in the stream.
+        // A parked event that is not dead itself may have been sent, by this process or another, and may still arrive
+        // in the stream.
         let others =
             entry.position.commit_lsn < self.takeover.wal_end && entry.key.is_some_and(|key| open.is_free(key));
         let sent = refusal.is_none() && (entry.attempts > 0 || others);

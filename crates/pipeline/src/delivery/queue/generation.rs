@@ -41,10 +41,11 @@ pub(crate) struct Generation {
 
 /// Whether messages are sent without waiting for each other.
 ///
-/// A message of an earlier generation or process may arrive late, and take the sequence that another message expects. That message is
-/// refused. But the one after it is accepted, because it expects exactly the next sequence. As long as events are always sent in the same
-/// order, this does no harm: the late message contains the same event as the refused one. But dead letters can return at any time, and
-/// then it may contain another event. So a dead letter is sent alone, and so is the first message after one that may still be on its way.
+/// A message of an earlier generation or process may arrive late, and take the sequence that another message expects.
+/// That message is refused. But the one after it is accepted, because it expects exactly the next sequence. As long as
+/// events are always sent in the same order, this does no harm: the late message contains the same event as the refused
+/// one. But dead letters can return at any time, and then it may contain another event. So a dead letter is sent alone,
+/// and so is the first message after one that may still be on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pace {
     /// The next message, or the messages stored together with it, is sent alone.
@@ -76,7 +77,8 @@ impl Generation {
         }
     }
 
-    /// Creates the state from what the sink found. Everything committed before `checkpoint` is stored, whatever the stream contains.
+    /// Creates the state from what the sink found. Everything committed before `checkpoint` is stored, whatever the
+    /// stream contains.
     pub(super) fn new(opened: Opened, checkpoint: Option<Lsn>, window: &Window) -> Self {
         let Opened { mode, stored, last_sequence, read_back, max_in_flight, max_batch, .. } = opened;
         let max_in_flight = max_in_flight.max(1);
@@ -97,7 +99,8 @@ impl Generation {
             ..Self::none()
         };
         if mode == PublisherMode::Fast {
-            // Events leave the window only at the end of their batch. Meanwhile, the window needs space for the next one.
+            // Events leave the window only at the end of their batch. Meanwhile, the window needs space for the next
+            // one.
             generation.max_in_flight = max_in_flight.div_ceil(2);
             // In a replicated stream, a batch that contains only known ids is never confirmed.
             if window.oldest().is_some_and(|entry| entry.attempts > 0) {
@@ -112,7 +115,8 @@ impl Generation {
         self.mode == PublisherMode::Atomic
     }
 
-    /// Returns the next entry to send, if there is one. If it cannot be sent, the caller must return it with [`hold`](Self::hold).
+    /// Returns the next entry to send, if there is one. If it cannot be sent, the caller must return it with
+    /// [`hold`](Self::hold).
     pub(super) fn next(&mut self, window: &Window) -> Option<u64> {
         if self.in_flight.len() >= self.max_in_flight || self.pace == Pace::Waiting {
             return None;
@@ -147,8 +151,8 @@ impl Generation {
         self.grouping.place(number, &self.stored, view)
     }
 
-    /// If transactions are stored as a whole: returns the first entry of the one whose end was not received, unless a part of it was
-    /// sent.
+    /// If transactions are stored as a whole: returns the first entry of the one whose end was not received, unless a
+    /// part of it was sent.
     pub(super) fn unfinished(&self, window: &Window) -> Option<u64> {
         self.groups().then(|| self.grouping.unfinished(window)).flatten()
     }

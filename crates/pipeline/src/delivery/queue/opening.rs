@@ -1,4 +1,5 @@
-//! What happens when the source has connected or the sink has opened the stream: comparing the histories, and deciding where to resume.
+//! What happens when the source has connected or the sink has opened the stream: comparing the histories, and deciding
+//! where to resume.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// What is known since this relay took over the slot. After another relay had the slot, a new value replaces this one.
 #[derive(Debug, Default)]
 pub(super) struct Takeover {
-    /// The end of the WAL at the takeover. Other relays may have sent events that were committed before it, and these messages may still
-    /// arrive.
+    /// The end of the WAL at the takeover. Other relays may have sent events that were committed before it, and these
+    /// messages may still arrive.
     pub(super) wal_end: Lsn,
     /// The last event that was received.
     pub(super) last_admitted: Option<Position>,
@@ -94,8 +95,8 @@ impl Queue {
         self.begin_from.unwrap_or_else(|| self.resume_from())
     }
 
-    /// Waits until the server has the stream's last event, if it can get it: another relay, with another slot, may have published that
-    /// event after this connection was made.
+    /// Waits until the server has the stream's last event, if it can get it: another relay, with another slot, may have
+    /// published that event after this connection was made.
     pub(crate) async fn wait_for_tail(&mut self, opened: &Opened) -> Result<(), Fault> {
         let deadline = Instant::now() + TAIL_SHOWS_WITHIN;
         while !self.takeover.tail_checked && self.may_have(opened.tail) && Instant::now() < deadline {
@@ -172,7 +173,8 @@ impl Queue {
         let Identity { history, wal_end, .. } = identity;
         let stream = &opened.stream;
         let message = format!(
-            "the last event in stream {stream:?} is at {tail}, which is not part of the database's history {history} up to {wal_end}"
+            "the last event in stream {stream:?} is at {tail}, which is not part of the database's history {history} \
+             up to {wal_end}"
         );
         if self.accept_gap {
             warn!(code = %error::STREAM_AHEAD, error = message, "gap accepted by the operator");

@@ -22,8 +22,8 @@ use crate::{Ack, Confirmed, PublisherMode, Rejection, StoredEvent, StreamMark, e
 const SHOW_AFTER: Duration = Duration::from_secs(1);
 
 /// The hint for an event that can never be published if no dead letters are kept.
-const WITHOUT_DEAD_LETTERS: &str = "fix the service that writes the row; to continue without this event, set dead_letter.order = \"park\" and restart the relay, \
-                               which then keeps the event as a dead letter";
+const WITHOUT_DEAD_LETTERS: &str = "fix the service that writes the row; to continue without this event, set \
+    dead_letter.order = \"park\" and restart the relay, which then keeps the event as a dead letter";
 
 impl Queue {
     /// Keeps an event that cannot be published at the front, and reports that the lane is blocked there.
@@ -80,8 +80,8 @@ impl Queue {
         self.confirm();
     }
 
-    /// Notes that the message with this token is stored, according to its acknowledgement or a later one. Returns the number of its
-    /// entry, which must leave the window.
+    /// Notes that the message with this token is stored, according to its acknowledgement or a later one. Returns the
+    /// number of its entry, which must leave the window.
     fn settle(&mut self, token: u64, ack: Ack, now: (Instant, Timestamp)) -> Option<u64> {
         let number = self.generation.in_flight.stored(token)?;
         let duplicate = ack.duplicate && token == ack.token;
@@ -206,8 +206,8 @@ impl Queue {
     }
 }
 
-/// The durations of events until they are added to the metrics. Adding them one by one would cost more than everything else that is
-/// counted.
+/// The durations of events until they are added to the metrics. Adding them one by one would cost more than everything
+/// else that is counted.
 #[derive(Debug)]
 pub(super) struct Times {
     publish_to_ack: LocalHistogram,

@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl Queue {
-    /// Removes everything that was received: another relay has taken over the dead letters, and may have stored some of these events
-    /// there. The source reconnects.
+    /// Removes everything that was received: another relay has taken over the dead letters, and may have stored some of
+    /// these events there. The source reconnects.
     fn taken_over(&mut self) {
         let (events, bytes) = self.window.clear();
         self.budget.release(events, bytes);
@@ -31,7 +31,8 @@ impl Queue {
         }
     }
 
-    /// Waits for the connection that the source makes after a takeover. `false` if there is nothing left to do, or the time is over.
+    /// Waits for the connection that the source makes after a takeover. `false` if there is nothing left to do, or the
+    /// time is over.
     pub(crate) async fn wait_for_reconnect(&mut self) -> Result<bool, Fault> {
         while self.dead_letters.in_transit.taken_over {
             if self.meanwhile(sleep(LOOK_AGAIN)).await?.is_none() {
@@ -41,8 +42,8 @@ impl Queue {
         Ok(true)
     }
 
-    /// Reads the store of dead letters before anything is published: which events it contains, and which keys they block. `false` if
-    /// there is nothing left to do, or the time is over.
+    /// Reads the store of dead letters before anything is published: which events it contains, and which keys they
+    /// block. `false` if there is nothing left to do, or the time is over.
     pub(crate) async fn load_dead_letters<D: DeadLetters>(&mut self, store: &D) -> Result<bool, Fault> {
         if self.dead_letters.in_transit.loaded {
             return Ok(true);
@@ -149,8 +150,8 @@ impl Queue {
         !settled.is_empty() || mark_to_store.is_some() || failed.is_some()
     }
 
-    /// Forgets everything about dead letters, because another relay had the slot. That relay also stores those that this one was about to
-    /// store.
+    /// Forgets everything about dead letters, because another relay had the slot. That relay also stores those that
+    /// this one was about to store.
     pub(super) fn forget_dead_letters(&mut self) {
         self.dead_letters.handovers += 1;
         self.dead_letters.in_transit = InTransit::default();
@@ -163,8 +164,9 @@ impl Queue {
         self.dead_letters.next_job(Instant::now(), may_come.then_some(sequence))
     }
 
-    /// Returns whether everything was received that an earlier process may have sent. Until then, such a message could still arrive. In
-    /// the modes that name the expected sequence, it could take the sequence that a dead letter expects.
+    /// Returns whether everything was received that an earlier process may have sent. Until then, such a message could
+    /// still arrive. In the modes that name the expected sequence, it could take the sequence that a dead letter
+    /// expects.
     fn has_caught_up(&self) -> bool {
         let received = self.last_place().commit_lsn.max(self.window.last_mark());
         !matches!(self.generation.mode, PublisherMode::Chain | PublisherMode::Atomic)
@@ -250,15 +252,15 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns whether dead letters can enter the lane now. If transactions are stored as a whole, this is possible only between two of
-    /// them.
+    /// Returns whether dead letters can enter the lane now. If transactions are stored as a whole, this is possible
+    /// only between two of them.
     pub(crate) fn can_return(&self) -> bool {
         !self.dead_letters.in_transit.returning.is_empty()
             && (!self.generation.groups() || self.window.is_between_transactions())
     }
 
-    /// Returns the dead letters that may already be in the stream, and the sequence after which to look for them before they enter the
-    /// lane.
+    /// Returns the dead letters that may already be in the stream, and the sequence after which to look for them before
+    /// they enter the lane.
     pub(crate) fn may_be_stored(&self) -> Option<(HashSet<IdDigest>, u64)> {
         let sent = || {
             self.dead_letters.in_transit.returning.iter().filter(|(_, dead_letter)| dead_letter.sent_after.is_some())

@@ -87,13 +87,13 @@ impl EventError {
     pub fn hint(&self) -> Cow<'static, str> {
         match self {
             Self::NoColumn { column, key: None, .. } => format!(
-                "if the column was renamed after these rows were written, set renamed = [\"{column}|EARLIER_NAME\"] in [outbox.columns]; \
-                 if it was added, set renamed = [\"{column}|\"]"
+                "if the column was renamed after these rows were written, set renamed = [\"{column}|EARLIER_NAME\"] in \
+                 [outbox.columns]; if it was added, set renamed = [\"{column}|\"]"
             )
             .into(),
             Self::NoColumn { column, key: Some(key), .. } => format!(
-                "set {key} in [outbox.columns] to the column's name, or rename the column back; if it was renamed after these rows were \
-                 written, add the earlier name: {key} = \"{column}|EARLIER_NAME\""
+                "set {key} in [outbox.columns] to the column's name, or rename the column back; if it was renamed \
+                 after these rows were written, add the earlier name: {key} = \"{column}|EARLIER_NAME\""
             )
             .into(),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),

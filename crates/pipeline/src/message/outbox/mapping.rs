@@ -56,8 +56,8 @@ pub(crate) enum Writer {
 }
 
 impl Mapping {
-    /// Finds the mapped columns by their names: those at the time when the rows were written, or the present ones. Optional columns that
-    /// the table lacks are skipped.
+    /// Finds the mapped columns by their names: those at the time when the rows were written, or the present ones.
+    /// Optional columns that the table lacks are skipped.
     ///
     /// # Errors
     ///
@@ -128,8 +128,8 @@ impl Mapping {
         Some(Box::new(RowAge { time, xid }))
     }
 
-    /// Returns whether a row has the same id as a deleted one, of which only the replica identity is known; `None` if that does not
-    /// contain the id.
+    /// Returns whether a row has the same id as a deleted one, of which only the replica identity is known; `None` if
+    /// that does not contain the id.
     pub(crate) fn has_id_of(&self, row: &Tuple, removed: &Tuple) -> Option<bool> {
         let FieldSource::Column(index, _) = self.id else { return None };
         let id = removed.get(index)?.as_bytes()?;
@@ -189,7 +189,8 @@ impl Mapping {
         (PackedRow::new(row.data(), event), first)
     }
 
-    /// Returns the value of a field. `first` keeps the first error of the row. A call would cost more than the usual cases.
+    /// Returns the value of a field. `first` keeps the first error of the row. A call would cost more than the usual
+    /// cases.
     #[inline(always)]
     fn field<'a>(
         &self,

@@ -10,8 +10,8 @@ use super::RawEvent;
 
 /// The mapped columns of a row in one piece.
 ///
-/// Every event has one until it is stored, and few become dead letters. So its texts are only ranges in the received data. If they are
-/// needed separately, they are converted to a [`RawEvent`].
+/// Every event has one until it is stored, and few become dead letters. So its texts are only ranges in the received
+/// data. If they are needed separately, they are converted to a [`RawEvent`].
 #[derive(Clone, Default)]
 pub struct PackedRow {
     data: Bytes,

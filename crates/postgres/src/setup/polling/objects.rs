@@ -31,8 +31,10 @@ const INDEX_LIMIT: Duration = Duration::from_secs(24 * 3600);
 pub(crate) async fn is_migrated(control: &Control) -> Result<bool, Fault> {
     let [rounds, checkpoint] = ["round", "checkpoint"].map(|name| TableName::new("waljet", name).oid());
     let sql = format!(
-        "SELECT {rounds} IS NOT NULL AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'tables') \
-         AND EXISTS (SELECT FROM pg_proc WHERE proname = 'correct_xid' AND pronamespace = to_regnamespace('waljet')) AS present"
+        "SELECT {rounds} IS NOT NULL \
+         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = {checkpoint} AND attname = 'tables') \
+         AND EXISTS (SELECT FROM pg_proc WHERE proname = 'correct_xid' AND pronamespace = to_regnamespace('waljet')) \
+         AS present"
     );
     Ok(flag(&control.row(&format!("look for table {ROUND_TABLE}"), &sql).await?, "present"))
 }
@@ -62,7 +64,8 @@ fn trigger(table: &str, xid: &str) -> String {
     )
 }
 
-/// Creates the index and the triggers of a table, and turns off the cache of its sequence. Returns whether anything was changed.
+/// Creates the index and the triggers of a table, and turns off the cache of its sequence. Returns whether anything was
+/// changed.
 pub(crate) async fn prepare_table(control: &Control, table: &PolledTable, wants_index: bool) -> Result<bool, Fault> {
     let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
     if let Some(fault) = found.before_init().into_iter().next() {
@@ -105,15 +108,16 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
         control.rows(context, &format!("DROP INDEX {}", name.quoted())).await?;
     }
     if flag(&found, "large") {
-        // It runs outside a transaction, so the role's time limits apply. A plain SET would stay in a session of a pooler.
+        // It runs outside a transaction, so the role's time limits apply. A plain SET would stay in a session of a
+        // pooler.
         let sql = format!("CREATE INDEX CONCURRENTLY {}", index(table));
         return control.alone(context, &sql, INDEX_LIMIT).await.map(drop).map_err(|fault| {
             if !["57014", "55P03"].iter().any(|state| ServerError::is_behind(&fault, state)) {
                 return fault;
             }
             fault.hint(format!(
-                "run these one by one on a connection without a pooler, then repeat waljet init: SET statement_timeout = 0; \
-                 SET lock_timeout = 0; DROP INDEX CONCURRENTLY IF EXISTS {}; {sql};",
+                "run these one by one on a connection without a pooler, then repeat waljet init: SET statement_timeout \
+                 = 0; SET lock_timeout = 0; DROP INDEX CONCURRENTLY IF EXISTS {}; {sql};",
                 name.quoted()
             ))
         });
@@ -122,7 +126,8 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
     control.rows_within(context, &sql, INDEX_LIMIT).await.map(drop)
 }
 
-/// Returns the value for the checkpoint's column `tables`. Its type follows a table through a rename, a dump and `pg_upgrade`.
+/// Returns the value for the checkpoint's column `tables`. Its type follows a table through a rename, a dump and
+/// `pg_upgrade`.
 pub(crate) fn table_array(tables: &[PolledTable]) -> String {
     let oids: Vec<String> = tables.iter().map(|table| table.name.oid()).collect();
     format!("ARRAY[{}]::regclass[]", oids.join(", "))
@@ -130,7 +135,8 @@ pub(crate) fn table_array(tables: &[PolledTable]) -> String {
 
 /// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did.
 ///
-/// If a slot or the stream shows that a relay ran before, the checkpoint has a gap: rows may have been committed since that relay stopped.
+/// If a slot or the stream shows that a relay ran before, the checkpoint has a gap: rows may have been committed since
+/// that relay stopped.
 pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: bool) -> String {
     let (name, tables) = (quote_literal(name), table_array(tables));
     format!(
@@ -138,10 +144,12 @@ pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: b
          SELECT pg_current_snapshot() AS snapshot, {FIRST_POSITION} AS lsn WHERE NOT {stream_has_events}\n    \
          AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {name} AND database = current_database())\n\
          ), started AS (\n    \
-         INSERT INTO waljet.checkpoint (slot, system_id, timeline, publication, snapshot, confirmed_lsn, snapshot_after, tables, gap)\n    \
-         SELECT {name}, {SYSTEM_ID},\n        {TIMELINE}, '{POLLED}', snapshot, coalesce(lsn, '0/0'), lsn,\n        {tables},\n        \
-         CASE WHEN lsn IS NULL THEN 'a slot or the stream shows that a relay ran before this checkpoint was created [{POLL_START}]' END\n    \
-         FROM (SELECT) one LEFT JOIN beginning ON true ON CONFLICT DO NOTHING RETURNING slot\n\
+         INSERT INTO waljet.checkpoint (slot, system_id, timeline, publication, snapshot, confirmed_lsn, \
+         snapshot_after, tables, gap)\n    \
+         SELECT {name}, {SYSTEM_ID},\n        {TIMELINE}, '{POLLED}', snapshot, coalesce(lsn, '0/0'), \
+         lsn,\n        {tables},\n        \
+         CASE WHEN lsn IS NULL THEN 'a slot or the stream shows that a relay ran before this checkpoint was created \
+         [{POLL_START}]' END\n    FROM (SELECT) one LEFT JOIN beginning ON true ON CONFLICT DO NOTHING RETURNING slot\n\
          ), left_over AS (DELETE FROM {ROUND_TABLE} WHERE slot IN (TABLE started))\nTABLE started;"
     )
 }

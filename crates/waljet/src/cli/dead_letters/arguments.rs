@@ -94,7 +94,8 @@ pub(super) struct EditDeadLetter {
     /// The dead letter's number
     #[arg(value_name = "NUMBER")]
     pub(super) number: u64,
-    /// Set a field of the event: id, aggregate_type, aggregate_id, event_type, headers (a JSON object), tenant_id or schema_version
+    /// Set a field of the event: id, aggregate_type, aggregate_id, event_type, headers (a JSON object), tenant_id or
+    /// schema_version
     #[arg(long, value_name = "FIELD=VALUE", value_parser = field)]
     pub(super) set: Vec<(String, Option<String>)>,
     /// Set a field to NULL

@@ -1,4 +1,5 @@
-//! `waljet status --watch`: refreshes the status. A terminal is redrawn, any other output gets one line for each refresh.
+//! `waljet status --watch`: refreshes the status. A terminal is redrawn, any other output gets one line for each
+//! refresh.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};

@@ -1,10 +1,10 @@
 //! Handles ids that the broker already had: is the event itself in the stream, or another one with the same id?
 //!
-//! Within its duplicate window, the broker does not store a second message with the same id, and says so in its answer. Usually the first
-//! message was the same event, sent by an earlier generation or process. But if two rows have the same id, only one of the two events is
-//! stored. The stream shows which one: it is read back when a generation begins, and each event is identified there by its id and its
-//! transaction. So a duplicate ends the generation, and an event that is not in the stream then becomes a dead letter. Without
-//! duplicates, this costs nothing.
+//! Within its duplicate window, the broker does not store a second message with the same id, and says so in its answer.
+//! Usually the first message was the same event, sent by an earlier generation or process. But if two rows have the
+//! same id, only one of the two events is stored. The stream shows which one: it is read back when a generation begins,
+//! and each event is identified there by its id and its transaction. So a duplicate ends the generation, and an event
+//! that is not in the stream then becomes a dead letter. Without duplicates, this costs nothing.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -18,19 +18,22 @@ use crate::delivery::queue::Queue;
 use crate::delivery::window::KnownId;
 use crate::{Ack, PublisherMode, error};
 
-/// A running batch reports its progress more often than this. It is a little less than the time after which the relay is not ready.
+/// A running batch reports its progress more often than this. It is a little less than the time after which the relay
+/// is not ready.
 const BATCH_SILENCE: Duration = Duration::from_secs(8);
 
 /// The fault of an event whose id another event already has.
 pub(in crate::delivery::queue) fn same_id() -> Fault {
     let what = "the stream has another event of the same id, and the broker regards this one as its duplicate";
-    Fault::acting(error::SAME_ID, Action::DeadLetter, what)
-        .hint("make the ids unique, and give this event another one: waljet dead-letters edit NUMBER --set id=VALUE --reason TEXT")
+    Fault::acting(error::SAME_ID, Action::DeadLetter, what).hint(
+        "make the ids unique, and give this event another one: waljet dead-letters edit NUMBER --set id=VALUE \
+               --reason TEXT",
+    )
 }
 
 impl Queue {
-    /// Returns whether an acknowledgement only reports the progress of a batch, which the stream's sequence shows. The broker counts
-    /// duplicates in it, too; only the end of the batch shows whether there were any.
+    /// Returns whether an acknowledgement only reports the progress of a batch, which the stream's sequence shows. The
+    /// broker counts duplicates in it, too; only the end of the batch shows whether there were any.
     pub(super) fn is_only_progress(&mut self, ack: &Ack) -> bool {
         let known = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
         let progress =
@@ -42,19 +45,20 @@ impl Queue {
         progress
     }
 
-    /// Has the stream read back if a batch has ended but its end was never acknowledged. Beside other publishers, this happens when a
-    /// batch contains only duplicates.
+    /// Has the stream read back if a batch has ended but its end was never acknowledged. Beside other publishers, this
+    /// happens when a batch contains only duplicates.
     pub(crate) fn check_silent_batch(&mut self) {
         self.generation.void |= self.generation.batch_at.is_some_and(|at| at.elapsed() >= BATCH_SILENCE);
     }
 
-    /// Returns whether events are identified by more than their ids. This is not so in a replay, nor if they are read from the table.
+    /// Returns whether events are identified by more than their ids. This is not so in a replay, nor if they are read
+    /// from the table.
     fn identifies_by_position(&self) -> bool {
         !self.omits_refused && !self.dead_letters.options.by_id
     }
 
-    /// Ends the generation, so that the next one finds out which messages are stored, if the broker already had the id of one. `false` if
-    /// events are identified by their ids alone.
+    /// Ends the generation, so that the next one finds out which messages are stored, if the broker already had the id
+    /// of one. `false` if events are identified by their ids alone.
     pub(super) fn ends_to_check(&mut self, tokens: RangeInclusive<u64>) -> bool {
         if !self.identifies_by_position() {
             return false;
@@ -76,7 +80,8 @@ impl Queue {
         true
     }
 
-    /// Decides about an event that is not in the stream, although the broker knows its id. Returns whether it is still in the lane.
+    /// Decides about an event that is not in the stream, although the broker knows its id. Returns whether it is still
+    /// in the lane.
     pub(crate) fn shares_id(&mut self, number: u64) -> bool {
         let Some(entry) = self.window.get_mut(number) else { return false };
         entry.known_id = None;
