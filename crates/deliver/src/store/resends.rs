@@ -9,7 +9,7 @@ use super::dead_letters::noted;
 use super::rows::{ResentEvent, TargetRow};
 use super::targets::Targets;
 use crate::message::short;
-use crate::rules::{Sequence, Summary};
+use crate::rules::{Sequence, Summary, Time};
 
 /// Each method fails with any fault of the connection or of its statement.
 impl Targets {
