@@ -40,7 +40,7 @@ const CONSUMERS: &str = "
         CASE WHEN IS_OWNED THEN c.owner END AS owner
     FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id,
         LATERAL (SELECT count(*) FILTER (WHERE NOT dead) AS waiting, count(*) FILTER (WHERE dead) AS dead,
-                count(*) FILTER (WHERE NOT dead AND attempts > 0) AS failing
+                count(*) FILTER (WHERE NOT dead AND HAS_FAILED) AS failing
             FROM waljet.consumer_event WHERE consumer = c.id) e
     ORDER BY c.name";
 
@@ -100,7 +100,12 @@ impl ConsumerTables {
         if usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version == 0 {
             return Ok(Vec::new());
         }
-        self.query(context, &CONSUMERS.replace("IS_OWNED", IS_OWNED), &[&CONSUMER_LEASE.as_secs_f64()], consumer).await
+        // The grants for monitoring of release 0.1.0 do not have this column.
+        let may_count = "SELECT has_column_privilege('waljet.consumer_event', 'attempts', 'SELECT')";
+        let may_count = self.query(context, may_count, &[], |row| row.try_get::<_, bool>(0)).await? == [true];
+        let has_failed = if may_count { "attempts > 0" } else { "false" };
+        let sql = CONSUMERS.replace("IS_OWNED", IS_OWNED).replace("HAS_FAILED", has_failed);
+        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], consumer).await
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.

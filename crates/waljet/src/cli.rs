@@ -255,8 +255,6 @@ mod tests {
     use waljet_job::now;
 
     use clap::CommandFactory;
-    use waljet_event::Timestamp;
-    use waljet_job::now;
 
     use super::*;
 

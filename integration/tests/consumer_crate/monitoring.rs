@@ -8,7 +8,7 @@ use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use super::world::LIMIT;
 
-/// The grants of docs/consumers.md.
+/// The grants that the manual of release 0.1.0 gave.
 const GRANTS: &str = "
     CREATE ROLE watcher LOGIN;
     GRANT USAGE ON SCHEMA waljet TO watcher;
