@@ -137,24 +137,24 @@ impl Tests {
 
 #[test]
 fn the_architecture_lists_each_crate() -> Result<()> {
-    let page = read(&root().join("docs/architecture.md"))?;
+    let page = read(&root().join("docs/contributing/architecture.md"))?;
     let listed: HashSet<String> =
         page.lines().filter_map(|line| Some(line.strip_prefix("| `crates/")?.split_once('`')?.0.to_owned())).collect();
     let folders = std::fs::read_dir(root().join("crates"))?;
     let there = folders.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect::<Result<_>>()?;
-    ensure!(listed == there, "docs/architecture.md lists {listed:?}, and there are {there:?}");
+    ensure!(listed == there, "docs/contributing/architecture.md lists {listed:?}, and there are {there:?}");
     ensure!(page.lines().count() < 200, "the page is too long to be read at once");
     Ok(())
 }
 
 #[test]
 fn every_test_that_the_guarantees_rest_on_exists() -> Result<()> {
-    let page = read(&root().join("docs/testing.md"))?;
+    let page = read(&root().join("docs/contributing/testing.md"))?;
     let (_, shown) = page.split_once("\n## Tests of the guarantees\n").context("the section is missing")?;
     let tests = Tests::read()?;
     let names = spans(shown);
     let missing: Vec<&String> = names.iter().filter(|name| !tests.has(name)).collect();
-    ensure!(missing.is_empty(), "docs/testing.md names tests that do not exist: {missing:?}");
+    ensure!(missing.is_empty(), "docs/contributing/testing.md names tests that do not exist: {missing:?}");
     ensure!(names.len() > 20, "only {} names were found", names.len());
     Ok(())
 }

@@ -29,7 +29,7 @@ pub const KEYS: &[Key] = &[
     ),
     unset("postgres.host", Kind::List, "The host, or several that are tried in this order, instead of `postgres.url`."),
     unset("postgres.port", Kind::Ports, "The port: one for all hosts, or one for each. 5432 if it is not set."),
-    unset("postgres.user", Kind::Text, "The role to log in as. It needs `REPLICATION`."),
+    unset("postgres.user", Kind::Text, "The role to log in as. A relay with a slot needs `REPLICATION`."),
     unset("postgres.password", Kind::Secret, "The role's password."),
     unset(
         "postgres.passfile",

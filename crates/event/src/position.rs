@@ -27,7 +27,7 @@ impl fmt::Display for History {
 ///
 /// The commit LSN is the start of the commit record. `pgoutput` sends it before the first row, so that the positions of
 /// a transaction are known while it is still being read. The ordinal counts all changes of the transaction from 0,
-/// before any filter. See `docs/decisions/0004`.
+/// before any filter. See `docs/contributing/decisions/0004`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     /// The cluster and timeline.

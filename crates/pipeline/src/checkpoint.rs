@@ -3,7 +3,7 @@
 //!
 //! A slot has no identity: one that was dropped and created again, or moved, looks like one that was confirmed up to
 //! the same position. So each position is stored *before* it is reported to PostgreSQL, and a slot past the stored
-//! position was moved by somebody else. See `docs/decisions/0007`.
+//! position was moved by somebody else. See `docs/contributing/decisions/0007`.
 
 use std::future::{Future, ready};
 

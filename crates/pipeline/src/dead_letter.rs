@@ -10,7 +10,7 @@
 //!
 //! A dead letter is stored before its event counts as handled. Only the relay publishes or removes it; an operator only
 //! requests this. So one process knows which keys are blocked, and a retried event keeps the order of its key. See
-//! `docs/decisions/0011`.
+//! `docs/contributing/decisions/0011`.
 
 mod open;
 mod record;

@@ -10,7 +10,7 @@
 //! gives the order.
 //!
 //! Each round is recorded in the database before its events are published, and reaches the pipeline as one transaction.
-//! So a round that is read again has the same events at the same positions, as the WAL has. See `docs/decisions/0018`.
+//! So a round that is read again has the same events at the same positions, as the WAL has. See `docs/contributing/decisions/0018`.
 //!
 //! The servers are accessed through [`Lease`], [`Tables`] and [`StreamState`]. These decide nothing, so that all rules
 //! run in the simulation.

@@ -5,7 +5,7 @@
 //!        └─► outbox table, otherwise         ──┘
 //! ```
 //!
-//! See `docs/decisions/0008`.
+//! See `docs/contributing/decisions/0008`.
 
 mod removed;
 

@@ -1,4 +1,4 @@
-//! Compares the outbox tables with the stream, or with the output of another relay. See `docs/decisions/0016`.
+//! Compares the outbox tables with the stream, or with the output of another relay. See `docs/contributing/decisions/0016`.
 //!
 //! ```text
 //!  rows ───────────────┐

@@ -2,7 +2,7 @@
 //!
 //! There is no other task and no queue in between. A published message is in the [`Output`] at once, in its final form,
 //! so that it is known exactly what was written and what was lost with a connection. All other requests use a
-//! connection of the client library; see `docs/decisions/0013`.
+//! connection of the client library; see `docs/contributing/decisions/0013`.
 
 mod consumed;
 mod dial;

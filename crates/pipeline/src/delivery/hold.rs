@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Any position at or before the confirmed one is safe to report: the server sends again whatever was committed past
-//! it. See `docs/decisions/0008`.
+//! it. See `docs/contributing/decisions/0008`.
 
 use std::collections::VecDeque;
 use std::time::Duration;

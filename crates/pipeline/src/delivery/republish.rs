@@ -2,7 +2,7 @@
 //!
 //! A copy is a message of its own. Its id says which event it copies in which run. It has no
 //! [`Position`](waljet_event::Position) in the header where a relay looks for one, so that a read-back does not regard
-//! it as the event itself. See `docs/decisions/0008`.
+//! it as the event itself. See `docs/contributing/decisions/0008`.
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The copy starts at the slot's position, so earlier events cannot be replayed. With `replay.window`, the slot's
-//! position is older. See `docs/decisions/0008`.
+//! position is older. See `docs/contributing/decisions/0008`.
 
 use std::sync::Arc;
 

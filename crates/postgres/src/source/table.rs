@@ -7,7 +7,7 @@
 //!
 //! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the
 //! commits is not known any more. But for one ordering key, the sequence has the same order if its transactions wait
-//! for each other. See `docs/decisions/0009`.
+//! for each other. See `docs/contributing/decisions/0009`.
 
 mod rewrite;
 mod times;

@@ -81,14 +81,14 @@ const ERRORS: &str = "# Errors
 
 This page is made by `waljet docs errors`. `waljet docs errors CODE` prints one section.
 
-Each error has a code: in brackets at the end of a message, as `code` in the log and in `/status`, as `reason` in metrics. The last line of a
-section says what the relay does:
+Each error has a code: in brackets at the end of a message, as `code` in the log and in `/status`, as `reason` in metrics. If a section ends
+with one of these lines, it says what the relay does:
 
 | last line | meaning |
 | --- | --- |
 | The relay tries again by itself. | It does so for ever, with pauses up to `retry.max`, and skips no event. It continues once the cause is gone, without a restart unless the section asks for one. |
 | The event becomes a dead letter. | The error concerns one event, which can never be published as it is. [Dead letters](dead-letters.md) says how to fix it, and what happens to later events. |
-| A person has to fix this. | `waljet run` does not start before that. A relay that runs already waits, or ends with exit code 1. |
+| A person has to fix this. | `waljet run` does not start before that. A relay that runs already waits, or ends with exit code 1; with 4 if the section says so. |
 | The relay ends with exit code 4. | Events may be missing. A restart does not help: [recovery](recovery.md) says how to continue. |
 
 If a server answers with an error that waljet does not know, the relay tries again. The numbers after *JetStream* are error codes of NATS.
@@ -120,6 +120,7 @@ fn effect(code: Code) -> Option<String> {
     }
     let effect = match action {
         Action::Retry => "The relay tries again by itself.",
+        Action::DeadLetter if code.name() == "parked" => "The event waits.",
         Action::DeadLetter => "The event becomes a dead letter.",
         Action::Halt => "A person has to fix this.",
         Action::Gap => "The relay ends with exit code 4.",
