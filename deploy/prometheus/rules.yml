@@ -289,6 +289,19 @@ groups:
             All its events are waiting. Start its workers. If it is not needed any more: waljet consumers remove NAME.
           runbook: docs/monitoring.md#waljetnoworkers
 
+      - alert: WaljetWorkersFail
+        expr: >-
+          sum without (instance, pod) (increase(waljet_dispatch_failed_tasks_total[5m])) > 0
+          and sum without (instance, pod) (increase(waljet_dispatch_events_total[5m])) == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Every task of consumer {{ $labels.consumer }} fails
+          description: >-
+            No event takes effect. The log of its workers says why, such as a wrong password or a missing privilege.
+          runbook: docs/monitoring.md#waljetworkersfail
+
       - alert: WaljetTypeWithoutWorker
         expr: >-
           max without (instance, pod) (waljet_dispatch_unserved_type) == 1

@@ -177,7 +177,9 @@ fn is_exception(command: &str) -> bool {
 /// Returns the pages that have no test of their own.
 fn pages() -> Result<Vec<String>> {
     let mut pages = Vec::new();
-    for folder in ["docs", "docs/contributing", "docs/contributing/decisions", "examples/consumers", "examples/producers"] {
+    for folder in
+        ["docs", "docs/contributing", "docs/contributing/decisions", "examples/consumers", "examples/producers"]
+    {
         for entry in std::fs::read_dir(root().join(folder))? {
             pages.push(format!("{folder}/{}", entry?.file_name().display()));
         }

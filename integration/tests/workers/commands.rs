@@ -54,7 +54,12 @@ async fn types_count_from_their_declaration_and_wait_for_a_worker_until_they_are
     new.stop().await?;
     shop.until("(SELECT workers = 0 FROM waljet.consumer_dispatch)").await?;
     shop.run(&["consumers", "remove", "billing", "--yes"]).await?;
-    shop.until("NOT EXISTS (TABLE waljet.consumer_declaration) AND NOT EXISTS (TABLE waljet.consumer)").await
+    shop.until("NOT EXISTS (TABLE waljet.consumer_declaration) AND NOT EXISTS (TABLE waljet.consumer)").await?;
+
+    // The events of a type that stays were wanted since the wider pattern was declared.
+    sql_on(&shop.rig, "SELECT waljet.add_consumer('wide', '{a.*}'), waljet.add_consumer('wide', '{a.b,c}')").await?;
+    shop.run(&["consumers", "drop-type", "wide", "a.*", "--yes"]).await?;
+    shop.until("ARRAY(SELECT pattern FROM waljet.consumer_type WHERE name = 'wide' AND since IS NULL) = '{a.b}'").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use waljet_event::matches_pattern;
 use waljet_fault::{Fault, plain_text, shell_operand};
 use waljet_job::halt;
 use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
@@ -91,7 +92,8 @@ impl Consumers {
             }
             let dropped = effect.is_confirmed();
             if dropped {
-                tables.drop_type(name, &pattern).await?;
+                let narrower: Vec<_> = types.iter().filter(|other| matches_pattern(&pattern, other)).collect();
+                tables.drop_type(name, &pattern, &narrower).await?;
             }
             let what = format!("consumer {name:?} would skip the events of {pattern:?} that no other type matches");
             Ok(Outcome::of(TypeRemoval { name: name.to_owned(), pattern, types, dropped }).and(effect.confirm(&what)))

@@ -79,14 +79,18 @@ impl ConsumerTables {
         self.query("accept the gap", sql, &[&name, &gap, &replays], |_| Ok(())).await.map(drop)
     }
 
-    /// Removes a declared type.
+    /// Removes a declared type. The `narrower` ones count from its time on, if that is earlier: their events were
+    /// wanted since then.
     ///
     /// # Errors
     ///
     /// Any fault of the connection or the statement.
-    pub async fn drop_type(&self, name: &str, pattern: &str) -> Result<(), Fault> {
-        let sql = "DELETE FROM waljet.consumer_type WHERE name = $1 AND pattern = $2";
-        self.query("drop the type", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
+    pub async fn drop_type(&self, name: &str, pattern: &str, narrower: &[&String]) -> Result<(), Fault> {
+        let sql = "
+            WITH dropped AS (DELETE FROM waljet.consumer_type WHERE name = $1 AND pattern = $2 RETURNING since)
+            UPDATE waljet.consumer_type t SET since = d.since FROM dropped d
+            WHERE t.name = $1 AND t.pattern = ANY ($3) AND (d.since IS NULL OR d.since < t.since)";
+        self.query("drop the type", sql, &[&name, &pattern, &narrower], |_| Ok(())).await.map(drop)
     }
 
     /// Removes the declaration of a consumer that no dispatcher has served.
