@@ -273,6 +273,21 @@ tests:
           - { labels: '{alertname="WaljetConsumerGap"}', value: 1 }
           - { labels: '{alertname="WaljetConsumersUnreadable"}', value: 1 }
 
+  - name: some tasks fail, and then all
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_failed_tasks_total{instance="a:9466", consumer="billing", database="shop"}'
+        values: 0+5x40
+      - series: 'waljet_dispatch_events_total{instance="a:9466", consumer="billing", database="shop"}'
+        values: 0+100x20 2000x20
+    promql_expr_test:
+      - expr: &failing sum by (alertname) (ALERTS{alertstate="firing", alertname="WaljetWorkersFail"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: *failing
+        eval_time: 35m
+        exp_samples: [{ labels: '{alertname="WaljetWorkersFail"}', value: 1 }]
+
   - name: workers are deployed, then lack a handler, then end, and then the dispatcher stops and disappears
     interval: 1m
     input_series:

@@ -131,7 +131,11 @@ impl Keeper {
         loop {
             match self.perform_once(&job).await {
                 Ok(Reply::Locked(_)) => return Ok(Reply::Locked(Some(Box::new(job)))),
-                Ok(reply) => return Ok(reply),
+                Ok(Reply::NotOwner) => return Ok(Reply::NotOwner),
+                Ok(reply) => {
+                    job.log_dead_letters();
+                    return Ok(reply);
+                }
                 Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
                     tracing::warn!(error = failure::text(&error), "the consumer's database is unavailable; retrying");
                 }
@@ -174,6 +178,21 @@ impl fmt::Debug for Keeper {
 }
 
 impl Job {
+    /// The reason is left out: a handler's error may contain values of the event.
+    fn log_dead_letters(&self) {
+        let tried: Vec<_> = match self {
+            Self::Command(_, Command::Store(events)) => {
+                events.iter().filter_map(|event| event.tried.as_ref()).collect()
+            }
+            Self::Command(_, Command::Postpone(_, tried)) => vec![tried],
+            _ => return,
+        };
+        for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
+            let hint = "waljet dead-letters list --consumer NAME";
+            tracing::error!(attempts = dead.attempts, hint, "an event is a dead letter of a consumer");
+        }
+    }
+
     /// Returns the owner, if only the owner may do this.
     fn owned(&self) -> Option<Owned> {
         match self {

@@ -188,9 +188,10 @@ impl Overview {
     }
 
     /// Adds that a part of this process does not work.
-    pub(crate) fn add_stopped(&mut self, part: Part, reason: String) {
-        let problem = Problem::new(part, "", Condition::Stuck, "stopped", reason);
-        for stage in self.stages.iter_mut().filter(|stage| stage.part == part && part == Part::Webhooks) {
+    pub(crate) fn add_stopped(&mut self, problem: Problem) {
+        for stage in
+            self.stages.iter_mut().filter(|stage| stage.part == Part::Webhooks && problem.part == Part::Webhooks)
+        {
             (stage.condition, stage.state) = (problem.condition, problem.state);
         }
         self.problems.insert(0, problem);
@@ -216,6 +217,13 @@ impl fmt::Display for Problem {
 }
 
 impl Problem {
+    /// A part that `waljet run --with` has started does not work.
+    pub(crate) fn stopped(part: &str, reason: &str) -> Self {
+        let (part, name) =
+            if part == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
+        Self::new(part, "", Condition::Stuck, "stopped", format!("the {name} beside the relay: {reason}"))
+    }
+
     fn new(part: Part, name: &str, condition: Condition, state: &'static str, what: impl Into<String>) -> Self {
         let (name, what) = (name.to_owned(), what.into());
         Self { part, name, database: None, condition, what, hint: None, has_events: false, state }

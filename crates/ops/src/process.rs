@@ -196,8 +196,8 @@ impl Process {
         Box::pin(async move {
             let relay = self.relay().and_then(|relay| RelayReading::of(relay.views().snapshot()));
             let mut overview = self.observer.overview(relay, search).await;
-            for (part, reason) in self.companions.stopped() {
-                overview.add_stopped(part, reason);
+            for problem in self.companions.stopped() {
+                overview.add_stopped(problem);
             }
             let process = match self.main {
                 MainPart::Relay(_) => "relay",

@@ -87,7 +87,10 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let (relay, problems) = tokio::join!(relay_status(config), overview::problems(config));
         let problems = problems?.report;
-        Ok(relay?.map(|status| Status { problems, ..status }))
+        Ok(relay?.map(|mut status| {
+            status.problems.extend(problems);
+            status
+        }))
     })
 }
 
@@ -96,12 +99,11 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let why = match running_relay(config).await {
             Ok((relay, listen)) => {
-                let answer = Answer::Relay(Box::new(relay));
-                return Ok(Outcome::of(Status {
-                    from: format!("the relay at {listen}"),
-                    answer,
-                    problems: Vec::new(),
-                }));
+                let stopped = relay.details.parts.iter().filter(|part| !part.standby && part.code.is_some());
+                let problems =
+                    stopped.filter_map(|part| Some(Problem::stopped(&part.name, part.reason.as_ref()?))).collect();
+                let (from, answer) = (format!("the relay at {listen}"), Answer::Relay(Box::new(relay)));
+                return Ok(Outcome::of(Status { from, answer, problems }));
             }
             Err(why) => why,
         };

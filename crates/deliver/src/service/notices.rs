@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tracing::{error, info, warn};
+use waljet_fault::shell_option;
 
 use super::observer::Observer;
 use crate::error::{EXPIRED, PAUSED, REFUSED, UNHEALTHY};
@@ -29,7 +30,8 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
             }
             Notice::DeadLetter(sequence, failure) => {
                 observer.dead_letter();
-                let (error, hint) = (failure.reason.explain(failure.status), "waljet dead-letters list --target NAME");
+                let error = failure.reason.explain(failure.status);
+                let hint = format!("waljet dead-letters list {}", shell_option("--target", name));
                 error!(code = %REFUSED, name, host, sequence, error, hint, "an event is a dead letter of a target");
             }
             Notice::Expired(events) => *expired.entry(name).or_default() += events,

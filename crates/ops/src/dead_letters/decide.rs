@@ -149,9 +149,11 @@ impl DeadLetters<'_> {
                 ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
             }
             Store::Consumer(..) => ("processed", "failed", "check that the consumer runs: waljet consumers"),
-            Store::Target(..) => {
-                ("delivered", "failed", "check that the deliverer runs and the target is healthy: waljet targets")
-            }
+            Store::Target(..) => (
+                "delivered",
+                "failed",
+                "waljet targets says whether the deliverer runs; waljet targets resume NAME tries a failing event now",
+            ),
         };
         Box::pin(async move {
             let mut results = Decisions::new();

@@ -122,7 +122,10 @@ impl Store {
     }
 
     pub(super) fn missing(&self, number: u64) -> Fault {
-        halt(DEAD_LETTER, format!("there is no dead letter {number}")).hint(self.hint("waljet dead-letters list --all"))
+        let others =
+            if matches!(self, Self::Relay(_)) { "; for other parts, add --consumer NAME or --target NAME" } else { "" };
+        halt(DEAD_LETTER, format!("there is no dead letter {number}"))
+            .hint(self.hint("waljet dead-letters list --all") + others)
     }
 
     /// Returns a command for this store. Without `--consumer`, the same number would be a dead letter of the relay.

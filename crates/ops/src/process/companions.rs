@@ -14,7 +14,7 @@ use waljet_job::{Failure, Job, Shutdown, Trigger, halt};
 use super::Health;
 use crate::deliverer::{self, DelivererHandle};
 use crate::dispatcher;
-use crate::overview::Part;
+use crate::overview;
 
 /// Why a part has stopped for good, once it has.
 type Ending = Arc<OnceLock<Problem>>;
@@ -133,12 +133,9 @@ impl CompanionHandles {
     }
 
     /// Returns the parts that do not work, and why.
-    pub(super) fn stopped(&self) -> impl Iterator<Item = (Part, String)> {
-        self.status().parts.into_iter().filter(|part| !part.standby && part.code.is_some()).filter_map(|part| {
-            let (place, name) =
-                if part.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
-            Some((place, format!("the {name} of this process: {}", part.reason?)))
-        })
+    pub(super) fn stopped(&self) -> impl Iterator<Item = overview::Problem> {
+        let stopped = self.status().parts.into_iter().filter(|part| !part.standby && part.code.is_some());
+        stopped.filter_map(|part| Some(overview::Problem::stopped(part.name, &part.reason?)))
     }
 
     pub(super) fn status(&self) -> CompanionsStatus {

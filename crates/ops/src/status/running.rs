@@ -44,8 +44,9 @@ lenient! {
     RelayDetails {
         version: String, reason: Option<String>, hint: Option<String>, polling: bool, source: SourceEnd, sink: SinkEnd,
         window: Window, events: Events, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
-        dead_letter_store: DeadLetters, postgres: Database, nats: Broker
+        dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<OtherPart>
     }
+    OtherPart { name: String, standby: bool, reason: Option<String>, code: Option<String> }
     SourceEnd { state: String, fault: Option<Retries>, received_lsn: Option<String>, confirmed_lsn: Option<String> }
     SinkEnd {
         state: String, fault: Option<Retries>, mode: Option<String>, last_sequence: Option<u64>,
