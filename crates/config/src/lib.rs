@@ -1,7 +1,7 @@
 //! Configuration: reads the file, the environment and the flags, and builds checked options from them.
 //!
-//! `keys` is the one table of keys. [`mod@file`] and [`environment`] give values, [`resolve`] chooses and parses one
-//! value for each key, [`check`] checks combinations of keys, and [`Config`] is the result. Nothing here connects to
+//! `keys` is the one table of keys. `file` and `environment` give values, `resolve` chooses and parses one
+//! value for each key, `check` checks combinations of keys, and [`Config`] is the result. Nothing here connects to
 //! anything; the only files read are the configuration and those that hold secrets.
 
 mod build;

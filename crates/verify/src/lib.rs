@@ -6,9 +6,9 @@
 //!  slot, dead letters ─┘                        └─► events, sorted by aggregate ─► reordered
 //! ```
 //!
-//! [`run`] reads the sides in an order that causes no false alarms. [`collect`] turns each row and message into a small
-//! [`entry`] with [`digest`]s, [`sort`] orders the entries in bounded memory, and [`compare`] and [`order`] write their
-//! findings to the [`report`]. Every record passes [`sort`], so that is where [`pace`] leaves the core to producers.
+//! [`run`] reads the sides in an order that causes no false alarms. `collect` turns each row and message into a small
+//! `entry` with `digest`s, `sort` orders the entries in bounded memory, and `compare` and `order` write their
+//! findings to the [`report`]. Every record passes `sort`, so that is where `pace` leaves the core to producers.
 
 mod collect;
 mod compare;
