@@ -2,10 +2,12 @@
 
 #![no_main]
 
-#[path = "../../crates/pipeline/src/message/route/pattern.rs"]
+#[path = "../../crates/event/src/pattern.rs"]
 mod pattern;
 #[path = "../../crates/pipeline/src/message/route/properties.rs"]
 mod properties;
+
+use pattern::matches_pattern;
 
 libfuzzer_sys::fuzz_target!(|input: &str| {
     if let Some((pattern, text)) = input.split_once('\n') {

@@ -18,7 +18,7 @@ pub(super) struct Readers {
     database: Postgres,
     arrivals: Arc<Mutex<Vec<String>>>,
     _receiver: Receiver,
-    /// How many gaps the consumer and the deliverer may still report: one for each time that the stream lost messages.
+    /// How many gaps the consumer and the deliverer may still report: one for each time that something was lost.
     gaps: [u32; 2],
 }
 
@@ -84,6 +84,11 @@ impl Readers {
     /// Notes that the stream has lost messages.
     pub(super) fn expect_gap(&mut self) {
         self.gaps = self.gaps.map(|gaps| gaps + 1);
+    }
+
+    /// Notes that the database with the targets went back. The consumer has another one.
+    pub(super) fn expect_gap_of_targets(&mut self) {
+        self.gaps[1] += 1;
     }
 
     /// Accepts the gap of each that has ended with one.

@@ -113,6 +113,9 @@ impl Run {
         let loses_messages = matches!(change, Change::RestoreBroker | Change::RecreateStream);
         change.happen(relay, &mut self.bench, random).await?;
         self.may_report = true;
+        if matches!(change, Change::RestoreDatabase | Change::Failover) {
+            self.readers.expect_gap_of_targets();
+        }
         if loses_messages {
             self.readers.expect_gap();
             let rig = &mut self.bench.rig;

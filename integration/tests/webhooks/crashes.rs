@@ -118,6 +118,8 @@ async fn a_restored_database_is_a_gap_whether_it_lost_a_deletion_or_events() -> 
     let mut world = World::start(&[], &["a", "leaves"]).await?;
     world.applied().await?;
     world.stop()?;
+    // A relay that runs would end at the first restore, with a gap of its own.
+    world.rig.relay()?.terminate(LIMIT)?;
     let kept = keep_database(&world.rig).await?;
     for (deletes, lost) in [(true, "lacks changes of targets"), (false, "deliveries up to message 0")] {
         world.deliverer = world.rig.deliverer(&[], &[])?;
@@ -126,6 +128,7 @@ async fn a_restored_database_is_a_gap_whether_it_lost_a_deletion_or_events() -> 
             world.sql("DELETE FROM waljet.target WHERE name = 'leaves'").await?;
             world.applied().await?;
         } else {
+            world.rig.relay()?.start_again()?;
             world.commit("a", 1..=3, "1").await?;
             world.delivered("a", 3).await?;
         }
