@@ -11,7 +11,7 @@ use waljet_postgres::{PolledDatabase, SlotState, slot};
 use waljet_relay::RelayOptions;
 
 use self::running::RunningRelay;
-use crate::overview::{self, Problem};
+use crate::overview::{self, Condition, Problem};
 use crate::{Operation, Outcome};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
@@ -87,10 +87,11 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let (relay, problems) = tokio::join!(relay_status(config), overview::problems(config));
         let problems = problems?.report;
-        Ok(relay?.map(|mut status| {
-            status.problems.extend(problems);
-            status
-        }))
+        let mut relay = relay?;
+        // The faults already say that a server cannot be read.
+        let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
+        relay.report.problems.extend(problems.into_iter().filter(is_news));
+        Ok(relay)
     })
 }
 

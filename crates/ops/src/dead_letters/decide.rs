@@ -152,7 +152,7 @@ impl DeadLetters<'_> {
             Store::Target(..) => (
                 "delivered",
                 "failed",
-                "waljet targets says whether the deliverer runs; waljet targets resume NAME tries a failing event now",
+                "check that the deliverer runs; to try a failing event now: waljet targets resume NAME",
             ),
         };
         Box::pin(async move {

@@ -65,7 +65,7 @@ enum Command {
         #[arg(long)]
         cursor: Option<Cursor>,
     },
-    /// Store a customer's own secret or headers, encrypted: {"secret": "whsec_…", "headers": {"NAME": "VALUE"}}
+    /// Store a customer's own secret or headers, encrypted: {"secret": "whsec_...", "headers": {"NAME": "VALUE"}}
     Credentials {
         #[command(flatten)]
         target: Named,
