@@ -118,3 +118,9 @@ func sqlState(err error) string {
 	}
 	return ""
 }
+
+// isOutage reports whether the database cannot be reached, has no room, or is stopping or starting.
+func isOutage(err error) bool {
+	state := sqlState(err)
+	return state == "" || state[:2] == "08" || state[:2] == "53" || state[:2] == "57"
+}

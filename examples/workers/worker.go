@@ -35,6 +35,15 @@ type Worker struct {
 // Run works until ctx ends, and then lets the running handlers finish.
 func (w *Worker) Run(ctx context.Context, natsURL string) error {
 	subject, err := w.declare(ctx)
+	for err != nil && isOutage(err) {
+		log.Printf("declare consumer %s: %v; retrying", w.Name, err)
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(declareInterval):
+		}
+		subject, err = w.declare(ctx)
+	}
 	if err != nil {
 		return fmt.Errorf("declare consumer %s: %w", w.Name, err)
 	}
