@@ -37,7 +37,7 @@ def temporary_folder() -> Iterator[Path]:
 class Postgres:
     """A cluster that trusts every local role. Without `durable` it survives a crash of its processes only."""
 
-    def __init__(self, folder: Path, binaries: Path, *, durable: bool = False) -> None:
+    def __init__(self, folder: Path, binaries: Path, *more_settings: str, durable: bool = False) -> None:
         self.port = free_port()
         data, user = folder / "postgres", server_user()
         data.mkdir()
@@ -53,6 +53,7 @@ class Postgres:
             "--wal_level=logical",
             "--max_connections=400",
             f"--fsync={durable}",
+            *(f"--{setting}" for setting in more_settings),
         ]
         self._process = Process(data, [binaries / "postgres", "-D", data, *settings], user=user)
         self._process.wait_until("to accept connections", self._accepts)

@@ -28,13 +28,14 @@ class Setup:
     pooler: bool = False
     brokers: int = 1
     durable: bool = False
+    settings: tuple[str, ...] = ()
 
 
 class Service:
     def __init__(self, folder: Path, setup: Setup, cleanup: contextlib.ExitStack) -> None:
         self.folder, self._setup, self._cleanup = folder, setup, cleanup
         age = "OLD_" if setup.oldest else ""
-        self.postgres = Postgres(folder, program(f"WALJET_{age}PG_BIN"), durable=setup.durable)
+        self.postgres = Postgres(folder, program(f"WALJET_{age}PG_BIN"), *setup.settings, durable=setup.durable)
         cleanup.callback(self.postgres.crash)
         self.nats = Nats(folder, program(f"WALJET_{age}NATS_SERVER"), setup.brokers)
         cleanup.callback(self.nats.kill)

@@ -1,0 +1,118 @@
+/** The contestants in Node. Each works off the events of the table `outbox` until it is killed. */
+
+import { makeWorkerUtils, run } from "graphile-worker";
+import pg from "pg";
+import { PgBoss } from "pg-boss";
+import { type Event, Worker } from "waljet";
+import { database } from "waljet/pg";
+
+interface Order {
+  aggregate: string;
+  number: number;
+}
+
+const HANDLERS = 16;
+const INSERT = "INSERT INTO effect (aggregate, number) VALUES ($1, $2)";
+const INSERT_MANY = "INSERT INTO effect (aggregate, number) SELECT * FROM unnest($1::text[], $2::integer[])";
+
+const [contestant = "", consumer = ""] = process.argv.slice(2);
+const connectionString = process.env.DATABASE_URL ?? "";
+const pool = new pg.Pool({ connectionString, max: HANDLERS });
+
+function insert(tx: pg.Pool | pg.PoolClient, order: Order): Promise<unknown> {
+  return tx.query(INSERT, [order.aggregate, order.number]);
+}
+
+async function transaction(work: (tx: pg.PoolClient) => Promise<unknown>): Promise<void> {
+  const tx = await pool.connect();
+  await tx.query("BEGIN");
+  await work(tx);
+  await tx.query("COMMIT");
+  tx.release();
+}
+
+function repeatInEachHandler(step: () => Promise<unknown>): Promise<unknown> {
+  return Promise.all(
+    Array.from({ length: HANDLERS }, async () => {
+      for (;;) await step();
+    }),
+  );
+}
+
+/** Gives the backlog to a queue, and lets the planner know of it. */
+async function fill(add: (orders: Order[]) => Promise<unknown>): Promise<void> {
+  const { rows } = await pool.query<{ payload: Order }>("SELECT payload FROM outbox ORDER BY payload -> 'number'");
+  while (rows.length > 0) await add(rows.splice(0, 5000).map((row) => row.payload));
+  await pool.query("ANALYZE");
+}
+
+function alone(): Promise<unknown> {
+  let number = 0;
+  return repeatInEachHandler(() => transaction((tx) => insert(tx, { aggregate: "none", number: number++ })));
+}
+
+function single(name: string): Promise<void> {
+  const worker = new Worker(name, database(pool), { concurrency: HANDLERS });
+  return worker.on("order.created", (event: Event<Order>, tx) => insert(tx, event.data)).run();
+}
+
+function batch(): Promise<void> {
+  const handler = (events: Event<Order>[], tx: pg.PoolClient) =>
+    tx.query(INSERT_MANY, [events.map(({ data }) => data.aggregate), events.map(({ data }) => data.number)]);
+  const worker = new Worker(consumer, database(pool), { concurrency: HANDLERS });
+  return worker.on("order.created", handler, { batch: 100 }).run();
+}
+
+/** 20 consumers with 10 workers each. */
+function crowd(): Promise<unknown> {
+  process.setMaxListeners(0);
+  return Promise.all(Array.from({ length: 200 }, (_, n) => single(`${consumer}-${n % 20}`)));
+}
+
+async function graphile(settings: GraphileConfig.WorkerOptions, isOrdered = false): Promise<void> {
+  const utils = await makeWorkerUtils({ connectionString });
+  await utils.migrate();
+  const queue = (order: Order) => (isOrdered ? { queueName: order.aggregate } : {});
+  await fill((orders) => utils.addJobs(orders.map((payload) => ({ identifier: "bill", payload, ...queue(payload) }))));
+  await utils.release();
+  // Otherwise it writes a line for each job.
+  process.env.NO_LOG_SUCCESS = "1";
+  const worker = { connectionString, concurrentJobs: HANDLERS, maxPoolSize: HANDLERS + 1, ...settings };
+  const bill = async (order: unknown) => void (await insert(pool, order as Order));
+  await (await run({ preset: { worker }, taskList: { bill } })).promise;
+}
+
+/** Fetches many jobs at once, and completes each in the transaction of its effect. */
+async function boss(): Promise<unknown> {
+  const boss = await new PgBoss({ connectionString, max: HANDLERS }).start();
+  await boss.createQueue("bill");
+  await fill((orders) =>
+    boss.insert(
+      "bill",
+      orders.map((data) => ({ data })),
+    ),
+  );
+  return repeatInEachHandler(async () => {
+    for (const job of await boss.fetch<Order>("bill", { batchSize: 50 })) {
+      await transaction(async (tx) => {
+        await insert(tx, job.data);
+        await boss.complete("bill", job.id, null, { db: { executeSql: (text, values) => tx.query(text, values) } });
+      });
+    }
+  });
+}
+
+const contestants: Record<string, () => Promise<unknown>> = {
+  alone,
+  single: () => single(consumer),
+  batch,
+  crowd,
+  graphile: () => graphile({}),
+  // The settings of its page on performance.
+  "graphile-tuned": () => graphile({ localQueue: { size: 500 }, completeJobBatchDelay: 0, failJobBatchDelay: 0 }),
+  "graphile-ordered": () => graphile({}, true),
+  "pg-boss": boss,
+};
+const start = contestants[contestant];
+if (!start) throw new Error(`there is no contestant "${contestant}", expected one of ${Object.keys(contestants)}`);
+await start();

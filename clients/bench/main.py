@@ -1,0 +1,33 @@
+"""Measures workers beside job queues. `./bench --workers` starts it."""
+
+import argparse
+from pathlib import Path
+
+import scaling
+import steady
+import throughput
+
+PARTS = {
+    "throughput": throughput.compare,
+    "latency": steady.latency,
+    "dispatcher": steady.dispatcher,
+    "scaling": scaling.compare,
+    "open-transaction": steady.open_transaction,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="./bench --workers", description="Measures workers beside job queues.")
+    parser.add_argument("--only", action="append", choices=PARTS, help="default: the first three")
+    parser.add_argument("--contestant", action="append", metavar="PART", help="a part of the name of a row")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--backlog", type=int, default=50_000, metavar="EVENTS")
+    parser.add_argument("--minutes", type=float, default=30, help="how long the transaction stays open")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draws the throughput as SVG")
+    options = parser.parse_args()
+    for part in options.only or list(PARTS)[:3]:
+        PARTS[part](options)
+
+
+if __name__ == "__main__":
+    main()

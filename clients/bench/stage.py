@@ -1,0 +1,139 @@
+"""Servers with a backlog, on which one contestant after the other runs."""
+
+import contextlib
+import itertools
+import os
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from rig.process import Process, wait_for
+from rig.service import Service, Setup, running
+
+HERE = Path(__file__).resolve().parent
+COMMANDS = {"Node": ["node", "contestant.ts"], "Python": [sys.executable, "-B", "contestant.py"]}
+
+# Seconds. A new process needs the first ones for its connections and its compiler.
+WARM_UP = 1.5
+WINDOW = 3.0
+
+# Payloads of 200 bytes. Event n belongs to aggregate n % aggregates.
+PUBLISH = """
+INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+SELECT 'order', aggregate, 'created', jsonb_build_object('aggregate', aggregate, 'number', n, 'note', repeat('x', 150))
+FROM generate_series(%s::integer, %s::integer) n, format('order-%%s', n %% %s) aggregate"""
+
+# Counts the effects that do not follow the one before in their aggregate, and so also lost and repeated ones.
+OUT_OF_TURN = """
+SELECT count(*) FROM (SELECT number - lag(number) OVER (PARTITION BY aggregate ORDER BY n) AS step FROM effect) steps
+WHERE step <> %s"""
+
+_runs = itertools.count(1)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """Effects a second, and for each part the microseconds of CPU for one effect."""
+
+    rate: float
+    cpu: dict[str, float]
+
+
+class Stage:
+    def __init__(self, service: Service, aggregates: int) -> None:
+        self.service, self.aggregates = service, aggregates
+        self.dispatcher = service.dispatchers[0]
+        self.published = 0
+        service.dispatchers[1].kill()
+        service.sql(
+            "DROP TABLE effect;"
+            "CREATE TABLE effect (n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregate text, number integer)"
+        )
+
+    def publish(self, events: int) -> None:
+        """In transactions of at most 10,000."""
+        for _ in range(0, events, 10_000):
+            count = min(events, 10_000)
+            self.service.sql(PUBLISH, [self.published, self.published + count - 1, self.aggregates])
+            self.published, events = self.published + count, events - count
+
+    def add_backlog(self, events: int) -> None:
+        """Returns when the stream has it, and the database has nothing left to do for it."""
+        self.publish(events)
+        [(end,)] = self.service.sql("SELECT pg_current_wal_lsn()")
+        query = "SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn >= %s"
+        wait_for("the relay to store the backlog", lambda: len(self.service.sql(query, [end])))
+        self.service.sql("VACUUM ANALYZE outbox")
+        self.service.sql("CHECKPOINT")
+
+    def effects(self) -> int:
+        return int(self.service.sql("SELECT coalesce(max(n), 0) FROM effect")[0][0])
+
+    def start(self, language: str, contestant: str, consumer: str) -> Process:
+        variables = {"DATABASE_URL": self.service.postgres.url(), "NATS_URL": self.service.nats.url}
+        name = self.service.folder / f"{contestant}-{next(_runs)}"
+        return Process(name, [*COMMANDS[language], contestant, consumer], variables=variables, folder=HERE)
+
+    @contextlib.contextmanager
+    def contest(self, language: str, contestant: str, processes: int = 1) -> Iterator[list[Process]]:
+        """Runs a contestant from the first event, and leaves nothing of it behind."""
+        consumer = f"bench-{next(_runs)}"
+        workers = [self.start(language, contestant, consumer) for _ in range(processes)]
+        try:
+            yield workers
+        finally:
+            for worker in workers:
+                worker.kill()
+        self.service.sql(
+            "DELETE FROM waljet.consumer_declaration; TRUNCATE effect, waljet.consumer_done RESTART IDENTITY;"
+            "DROP SCHEMA IF EXISTS graphile_worker, pgboss, pgqueuer CASCADE"
+        )
+
+    def measure(self, workers: list[Process], *, limit: int | None) -> Sample:
+        """Measures a part of a backlog, which ends after `limit` effects."""
+        before = self.effects()
+        workers[0].wait_until("to have an effect", lambda: self.effects() > before)
+        time.sleep(WARM_UP * len(workers) ** 0.5)
+        began, first, used = time.monotonic(), self.effects(), self._cpu(workers)
+        time.sleep(WINDOW)
+        ended, last, now_used = time.monotonic(), self.effects(), self._cpu(workers)
+        assert limit is None or last < limit, f"the backlog of {limit} events is too small here: raise --backlog"
+        cpu = {part: (now_used[part] - used[part]) / max(last - first, 1) * 1e6 for part in used}
+        return Sample((last - first) / (ended - began), cpu)
+
+    def check_order(self) -> None:
+        [(wrong,)] = self.service.sql(OUT_OF_TURN, [self.aggregates])
+        assert wrong == 0, f"{wrong} effects are lost, repeated or out of order"
+
+    def _cpu(self, workers: list[Process]) -> dict[str, float]:
+        backends = [pid for (pid,) in self.service.sql("SELECT pid FROM pg_stat_activity")]
+        return {
+            "worker": sum(cpu_seconds(worker.pid) for worker in workers),
+            "PostgreSQL": sum(map(cpu_seconds, backends)),
+            "dispatcher": cpu_seconds(self.dispatcher.pid),
+            "NATS": cpu_seconds(self.service.nats.servers[0].pid),
+        }
+
+
+@contextlib.contextmanager
+def stage(backlog: int, aggregates: int = 1000, settings: tuple[str, ...] = ()) -> Iterator[Stage]:
+    with running(Setup(durable=True, settings=settings)) as service:
+        made = Stage(service, aggregates)
+        if backlog:
+            made.add_backlog(backlog)
+        yield made
+
+
+def cpu_seconds(pid: int) -> float:
+    """Returns 0 for a process that has ended."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return 0
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def peak_mebibytes(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024

@@ -1,0 +1,97 @@
+"""Effects a second from a backlog: beside job queues, and when the load grows."""
+
+import argparse
+import statistics
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from report import Bar, progress, svg, table
+from stage import Sample, Stage, stage
+
+
+@dataclass(frozen=True)
+class Entry:
+    language: str
+    contestant: str
+    label: str
+    is_ordered: bool = False
+    # Times the usual backlog, aggregates and processes.
+    backlog: int = 1
+    aggregates: int = 1
+    processes: int = 1
+
+    @property
+    def kind(self) -> str:
+        return "limit" if "alone" in self.contestant else "ours" if "waljet" in self.label else "other"
+
+
+QUEUES = [
+    Entry("Node", "alone", "the effect alone"),
+    Entry("Node", "single", "waljet", is_ordered=True),
+    # It would reach the end of the usual backlog.
+    Entry("Node", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
+    Entry("Node", "graphile", "Graphile Worker"),
+    Entry("Node", "graphile-tuned", "Graphile Worker, with a local queue"),
+    Entry("Node", "graphile-ordered", "Graphile Worker, in order"),
+    Entry("Node", "pg-boss", "pg-boss, once"),
+    Entry("Python", "alone", "the effect alone, def"),
+    Entry("Python", "single", "waljet, def", is_ordered=True),
+    Entry("Python", "alone-async", "the effect alone, async def"),
+    Entry("Python", "single-async", "waljet, async def", is_ordered=True),
+    Entry("Python", "batch", "waljet, batches of 100", is_ordered=True, backlog=10),
+    Entry("Python", "pgqueuer", "PgQueuer"),
+]
+GROWTH = [
+    Entry("Node", "single", "waljet, ten times the backlog", is_ordered=True, backlog=10),
+    Entry("Node", "single", "waljet, ten times the aggregates", is_ordered=True, aggregates=10),
+    Entry("Node", "single", "waljet, ten processes", is_ordered=True, processes=10),
+    Entry("Node", "alone", "the effect alone, ten processes", processes=10),
+]
+
+
+def compare(options: argparse.Namespace) -> None:
+    def is_chosen(entry: Entry) -> bool:
+        return not options.contestant or any(part in f"{entry.language} {entry.label}" for part in options.contestant)
+
+    samples: dict[Entry, list[Sample]] = {entry: [] for entry in QUEUES + GROWTH if is_chosen(entry)}
+    with ExitStack() as cleanup:
+        stages = {}
+        for backlog, aggregates in sorted({(entry.backlog, entry.aggregates) for entry in samples}):
+            size = (backlog * options.backlog, aggregates * 1000)
+            progress("preparing {:,} events of {:,} aggregates".format(*size))
+            stages[backlog, aggregates] = cleanup.enter_context(stage(*size))
+        for number in range(1, options.rounds + 1):
+            for entry, rounds in samples.items():
+                rounds.append(run(stages[entry.backlog, entry.aggregates], entry))
+                progress(f"round {number}: {entry.language}, {entry.label}: {rounds[-1].rate:,.0f}")
+    print_samples({f"{entry.language}: {entry.label}": rounds for entry, rounds in samples.items()})
+    if options.plot:
+        groups: dict[str, list[Bar]] = {}
+        for entry in filter(is_chosen, QUEUES):
+            bar = (entry.label, entry.kind, *spread(samples[entry]))
+            groups.setdefault(f"{entry.language}: effects per second", []).append(bar)
+        options.plot.write_text(svg(groups))
+
+
+def run(stage: Stage, entry: Entry) -> Sample:
+    with stage.contest(entry.language, entry.contestant, entry.processes) as workers:
+        sample = stage.measure(workers, limit=None if entry.kind == "limit" else stage.published)
+        if entry.is_ordered:
+            stage.check_order()
+    return sample
+
+
+def spread(rounds: Sequence[Sample]) -> tuple[float, float, float]:
+    rates = [sample.rate for sample in rounds]
+    return min(rates), statistics.median(rates), max(rates)
+
+
+def print_samples(samples: Mapping[str, Sequence[Sample]]) -> None:
+    parts = ("worker", "PostgreSQL", "dispatcher", "NATS")
+    rows = []
+    for name, rounds in samples.items():
+        least, median, most = spread(rounds)
+        cpu = (f"{statistics.median(sample.cpu[part] for sample in rounds):.0f}" for part in parts)
+        rows.append([name, f"{median:,.0f}", f"{least:,.0f} to {most:,.0f}", *cpu])
+    table(["", "effects a second", "rounds", f"µs of CPU for one: {parts[0]}", *parts[1:]], rows)
