@@ -63,8 +63,8 @@ class Stage:
         """Returns when the stream has it, and the database has nothing left to do for it."""
         self.publish(events)
         [(end,)] = self.service.sql("SELECT pg_current_wal_lsn()")
-        query = "SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn >= %s"
-        wait_for("the relay to store the backlog", lambda: len(self.service.sql(query, [end])))
+        query = "SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn >= %s"
+        wait_for("the relay to store the backlog", lambda: self.service.sql(query, [end]))
         self.service.sql("VACUUM ANALYZE outbox")
         self.service.sql("CHECKPOINT")
 

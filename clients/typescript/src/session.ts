@@ -12,6 +12,8 @@ import { type Answer, decodeReply, type Reply, type Request, type Task } from ".
 const REQUEST_INTERVAL = 1000;
 /** A task that has waited for so long goes back, so that another worker can run it. */
 const QUEUE_LIMIT = 1000;
+/** While more tasks wait than are answered, answers are collected for so long, and share a request. */
+const COLLECTION_LIMIT = 5;
 /** After so long without a reply, the subject may be out of date. */
 const SILENCE_LIMIT = 5000;
 const DECLARE_INTERVAL = 2000;
@@ -42,6 +44,7 @@ export class Session {
   #repliedAt = performance.now();
   #nextDeclaration = 0;
   #pendingRequest: NodeJS.Immediate | undefined;
+  #collection: NodeJS.Timeout | undefined;
   #onEmptyReply: (() => void) | undefined;
 
   constructor(options: SessionOptions) {
@@ -112,8 +115,12 @@ export class Session {
 
   #answer(answer: Answer): void {
     this.#answers.push(answer);
-    // The answers of all commits that are read in this turn of the event loop share a request.
-    this.#pendingRequest ??= setImmediate(() => this.#request());
+    if (this.#answers.length < this.#queue.length) {
+      this.#collection ??= setTimeout(() => this.#request(), COLLECTION_LIMIT);
+    } else {
+      // The answers of all commits that are read in this turn of the event loop share a request.
+      this.#pendingRequest ??= setImmediate(() => this.#request());
+    }
   }
 
   #tick(): void {
@@ -135,7 +142,8 @@ export class Session {
   /** Sends all answers, in several requests if they exceed the server's `max_payload`. */
   #request(): void {
     clearImmediate(this.#pendingRequest);
-    this.#pendingRequest = undefined;
+    clearTimeout(this.#collection);
+    this.#pendingRequest = this.#collection = undefined;
     const { nats, log } = this.#options;
     do {
       let count = this.#answers.length;

@@ -1,6 +1,7 @@
 """Runs a limited number of tasks at once, watches their deadlines, and collects their answers."""
 
 import asyncio
+import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -12,19 +13,32 @@ from ._threads import Threads
 # Seconds after which a task that has not started goes back to the dispatcher, for a worker that is free.
 LONGEST_WAIT = 1.0
 
+# While more tasks wait than are answered, answers are collected for up to so many seconds, and share a request.
+LONGEST_COLLECTION = 0.005
+
 # Python cannot end a thread. So many handlers may go on after their timeout without taking the place of another one;
 # otherwise the attempts of one event that hangs would stop the whole worker.
 SPARE_PLACES = 64
 
 
 class Runner:
-    def __init__(self, concurrency: int, threads: Threads, on_answer: Callable[[], None]) -> None:
-        self.answers: list[Answer] = []
-        self._concurrency, self._threads, self._on_answer = concurrency, threads, on_answer
+    """Its public methods are for the event loop.
+
+    A thread takes its next task by itself: waking the event loop for each one would cost as much as a small handler.
+    """
+
+    def __init__(self, concurrency: int, threads: Threads, on_answers: Callable[[], None]) -> None:
+        self._concurrency, self._threads, self._on_answers = concurrency, threads, on_answers
+        self._loop = asyncio.get_running_loop()
+        self._coroutines: dict[Task, asyncio.Task[None]] = {}
+        self._collection: asyncio.TimerHandle | None = None
+        # Guards all that follows.
+        self._lock = threading.Lock()
         self._waiting: deque[Task] = deque()
         self._running: set[Task] = set()
-        self._coroutines: dict[Task, asyncio.Task[None]] = {}
         self._abandoned = 0
+        self._answers: list[Answer] = []
+        self._has_announced = False
 
     @property
     def concurrency(self) -> int:
@@ -34,59 +48,95 @@ class Runner:
     def has_room(self) -> bool:
         return len(self._running) < self.concurrency
 
-    def unanswered(self) -> list[str]:
-        return [task.id for tasks in (self._running, self._waiting) for task in tasks]
+    @property
+    def is_idle(self) -> bool:
+        with self._lock:
+            return not self._running and not self._waiting
 
-    def add(self, task: Task) -> None:
-        if self._concurrency:
-            self._waiting.append(task)
-            self._fill()
-        else:
-            self._give_back(task)
+    def take_answers(self, most: int) -> tuple[list[Answer], list[str]]:
+        """Returns the first answers, and the ids of all other tasks."""
+        with self._lock:
+            answers, self._answers = self._answers[:most], self._answers[most:]
+            self._has_announced = False
+            unanswered = [task.id for tasks in (self._running, self._waiting) for task in tasks]
+            return answers, unanswered + [answer["task"] for answer in self._answers]
+
+    def add(self, tasks: list[Task]) -> None:
+        with self._lock:
+            self._waiting.extend(tasks)
+        if not self._concurrency:
+            self.stop()
+        self._fill()
+        if self._waiting and not self._collection:
+            self._collection = self._loop.call_later(LONGEST_COLLECTION, self._end_collection)
 
     def stop(self) -> None:
         """Starts no more tasks. Those that run go on."""
         self._concurrency = 0
-        while self._waiting:
-            self._give_back(self._waiting.popleft())
+        self._give_back(float("inf"))
 
     def check_deadlines(self) -> None:
         now = time.monotonic()
-        for task in [task for task in self._running if task.deadline <= now]:
-            self._running.remove(task)
-            self._abandoned += 1
-            self._answer(task.abandon())
-            if task in self._coroutines:
-                self._coroutines[task].cancel()
+        with self._lock:
+            for task in [task for task in self._running if task.deadline <= now]:
+                self._running.remove(task)
+                self._abandoned += 1
+                self._answers.append(task.abandon())
+                if task in self._coroutines:
+                    self._coroutines[task].cancel()
         self._fill()
-        while self._waiting and self._waiting[0].received_at + LONGEST_WAIT <= now:
-            self._give_back(self._waiting.popleft())
+        self._give_back(now - LONGEST_WAIT)
+
+    def _end_collection(self) -> None:
+        self._collection = self._loop.call_later(LONGEST_COLLECTION, self._end_collection) if self._waiting else None
+        if self._answers:
+            self._on_answers()
+
+    def _give_back(self, received_before: float) -> None:
+        with self._lock:
+            while self._waiting and self._waiting[0].received_at <= received_before:
+                self._answers.append({"task": self._waiting.popleft().id, "outcome": "returned"})
+        if self._answers:
+            self._on_answers()
 
     def _fill(self) -> None:
-        while self._waiting and self.has_room:
-            task = self._waiting.popleft()
-            self._running.add(task)
+        while task := self._next():
             if task.handler.asynchronous:
                 self._coroutines[task] = asyncio.create_task(self._run_async(task))
             else:
-                self._threads.start(task.run, partial(self._finish, task))
+                self._threads.start(partial(self._run_in_thread, task), lambda _: self._fill())
+
+    def _next(self, *, in_thread: bool = False) -> Task | None:
+        """Gives a free place to the task that has waited longest."""
+        with self._lock:
+            if not self._waiting or not self.has_room or (in_thread and self._waiting[0].handler.asynchronous):
+                return None
+            task = self._waiting.popleft()
+            self._running.add(task)
+            return task
+
+    def _run_in_thread(self, task: Task | None) -> None:
+        while task:
+            if self._finish(task, task.run()):
+                self._threads.call_in_loop(self._on_answers)
+            task = self._next(in_thread=True)
 
     async def _run_async(self, task: Task) -> None:
         answer = await task.run_async()
         del self._coroutines[task]
-        self._finish(task, answer)
-
-    def _finish(self, task: Task, answer: Answer) -> None:
-        if task.abandoned:
-            self._abandoned -= 1
-        else:
-            self._running.remove(task)
-            self._answer(answer)
+        if self._finish(task, answer):
+            self._on_answers()
         self._fill()
 
-    def _give_back(self, task: Task) -> None:
-        self._answer({"task": task.id, "outcome": "returned"})
-
-    def _answer(self, answer: Answer) -> None:
-        self.answers.append(answer)
-        self._on_answer()
+    def _finish(self, task: Task, answer: Answer) -> bool:
+        """Returns whether the caller has to announce the answers."""
+        with self._lock:
+            if task.abandoned:
+                self._abandoned -= 1
+                return False
+            self._running.remove(task)
+            self._answers.append(answer)
+            if self._has_announced or len(self._answers) < len(self._waiting):
+                return False
+            self._has_announced = True
+            return True

@@ -100,7 +100,7 @@ class Session:
         log.info("%s: stopping when the running handlers have finished", self._name)
         self._runner.stop()
         self._due.set()
-        while self._runner.unanswered():
+        while not self._runner.is_idle:
             await self._tick()
         # Twice, since tasks may be on their way while the dispatcher learns that this worker stops.
         for _ in range(2):
@@ -127,11 +127,10 @@ class Session:
         """Sends nothing while NATS is away: the client would keep the requests, and send them when they are wrong."""
         runner = self._runner
         while self._subject and self._broker.connected:
-            answers, runner.answers = runner.answers[:ANSWERS_IN_A_REQUEST], runner.answers[ANSWERS_IN_A_REQUEST:]
-            working = runner.unanswered() + [answer["task"] for answer in runner.answers]
+            answers, working = runner.take_answers(ANSWERS_IN_A_REQUEST)
             self._sent_at = time.monotonic()
             await self._broker.send(self._subject, self._requests.write(runner.concurrency, working, answers))
-            if not runner.answers:
+            if len(answers) < ANSWERS_IN_A_REQUEST:
                 break
 
     async def _receive(self, message: Msg) -> None:
@@ -145,8 +144,7 @@ class Session:
             self._change(reply.error, logging.ERROR, f"the dispatcher refuses this worker: {reply.error}")
         else:
             self._change("working", logging.INFO, "the dispatcher answers")
-        for task in reply.tasks:
-            self._runner.add(task)
+        self._runner.add(reply.tasks)
 
     async def _stay_declared(self) -> None:
         """The database may be dropped or restored while the worker runs, and then the subject changes."""

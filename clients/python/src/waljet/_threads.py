@@ -17,7 +17,7 @@ Job = tuple[Callable[[], Any], Callable[[Any], None]]
 
 
 class Threads:
-    """Starts threads as they are needed, and keeps some. All methods are for the event loop."""
+    """Starts threads as they are needed, and keeps some. The event loop calls `start` and `close`."""
 
     def __init__(self, name: str, keep: int) -> None:
         self._name, self._keep = name, keep
@@ -35,6 +35,12 @@ class Threads:
             threading.Thread(target=self._work, name=self._name, daemon=True).start()
         self._jobs.put((job, then))
 
+    def call_in_loop(self, function: Callable[[], None]) -> None:
+        """For the threads."""
+        # An abandoned handler may return after the loop was closed.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function)
+
     def close(self) -> None:
         """Each thread ends when it has no job."""
         self._keep = 0
@@ -46,9 +52,7 @@ class Threads:
             self._results.append((then, job()))
             if not self._collection_is_due:
                 self._collection_is_due = True
-                # An abandoned handler may return after the loop was closed.
-                with contextlib.suppress(RuntimeError):
-                    self._loop.call_soon_threadsafe(self._collect)
+                self.call_in_loop(self._collect)
 
     def _collect(self) -> None:
         self._collection_is_due = False

@@ -25,7 +25,7 @@ def current_headers() -> dict[str, str]:
 
 def span(consumer: str, events: Sequence[Event]) -> AbstractContextManager[object]:
     """Returns the span of a handler: a child of the event's producer, or for a batch one with links to them."""
-    if not _tracer:
+    if not _tracer or (_records_nothing() and not any("traceparent" in event.headers for event in events)):
         return _NO_SPAN
     attributes: dict[str, str | int] = {
         "messaging.system": "nats",
@@ -42,3 +42,8 @@ def span(consumer: str, events: Sequence[Event]) -> AbstractContextManager[objec
         parent, links = context.Context(), [trace.Link(other) for other in spans if other.is_valid]
     name = f"process {events[0].type}"
     return _tracer.start_as_current_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
+
+
+def _records_nothing() -> bool:
+    """Many services have only the API, because another package depends on it."""
+    return isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
