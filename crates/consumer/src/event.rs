@@ -1,5 +1,7 @@
 //! An event, as the handler gets it.
 
+mod packed;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -8,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::headers;
 use waljet_stream::{Message, StreamPosition};
 
+use self::packed::PackedHeaders;
 use crate::protocol::EventHead;
 
 /// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for
@@ -32,7 +35,7 @@ const LONGEST_KEY: usize = 500;
 pub struct Event {
     id: Arc<str>,
     subject: String,
-    headers: Vec<(String, String)>,
+    headers: PackedHeaders,
     payload: Bytes,
 }
 
@@ -49,7 +52,7 @@ impl Event {
     pub(crate) fn new(message: Message, stream: &str) -> Self {
         let id = message.header(headers::MSG_ID).map(|id| headers::decoded(id).into());
         let id = id.unwrap_or_else(|| format!("{stream}:{}", message.position.sequence).into());
-        Self { id, subject: message.subject, headers: message.headers, payload: message.payload }
+        Self { id, subject: message.subject, headers: PackedHeaders::new(&message.headers), payload: message.payload }
     }
 
     /// Returns what turns the messages of a stream into events.
@@ -60,21 +63,22 @@ impl Event {
 
     /// Takes the event of a worker's task.
     pub(crate) fn of_task(head: EventHead<'_>, payload: Bytes) -> Self {
-        let encode = |(name, value): (Cow<'_, str>, Cow<'_, str>)| (name.into(), headers::encoded(&value).into());
+        let encoded: Vec<_> = head.headers.iter().map(|(name, value)| (name, headers::encoded(value))).collect();
+        let packed = PackedHeaders::new(&encoded);
         let id = match head.headers.get(headers::REPLAY) {
             Some(run) => waljet_event::replayed_id(&head.id, run).into(),
             None => head.id.into(),
         };
-        Self { id, subject: head.subject.into(), headers: head.headers.into_iter().map(encode).collect(), payload }
+        Self { id, subject: head.subject.into(), headers: packed, payload }
     }
 
     /// Returns the headers with their values as they were sent.
     pub(crate) fn sent_headers(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
-        self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+        self.headers.iter()
     }
 
     fn sent_header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
+        self.headers.iter().find(|(found, _)| *found == name).map(|(_, value)| value)
     }
 
     /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has
@@ -186,7 +190,7 @@ impl Event {
 
     /// Returns all but the payload, to be stored.
     pub(crate) fn head(&self) -> Vec<u8> {
-        let values = self.headers.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
+        let values = self.headers.iter().map(|(name, value)| (name.into(), value.into()));
         let head = Head { id: (&*self.id).into(), subject: (&*self.subject).into(), headers: values.collect() };
         // Texts have no values that JSON cannot hold.
         serde_json::to_vec(&head).unwrap_or_default()
@@ -195,7 +199,7 @@ impl Event {
     /// Reads what was stored.
     pub(crate) fn from_parts(head: &[u8], payload: Vec<u8>) -> Result<Self, serde_json::Error> {
         let head: Head<'_> = serde_json::from_slice(head)?;
-        let headers = head.headers.into_iter().map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
+        let headers = PackedHeaders::new(&head.headers);
         Ok(Self { id: head.id.into(), subject: head.subject.into_owned(), headers, payload: payload.into() })
     }
 }

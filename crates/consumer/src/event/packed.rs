@@ -1,0 +1,48 @@
+//! The headers of an event in memory. A dispatcher holds thousands of events for each consumer, and a string for each
+//! name and value would take three times the space.
+
+use std::fmt;
+
+/// Names and values in one string, in their order.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct PackedHeaders {
+    text: Box<str>,
+    /// For each header, where its name begins, where its value begins, and where that ends.
+    bounds: Box<[[u32; 3]]>,
+}
+
+impl PackedHeaders {
+    /// A message of NATS has at most 64 MiB, so each offset fits.
+    pub(super) fn new(headers: &[(impl AsRef<str>, impl AsRef<str>)]) -> Self {
+        let pairs = headers.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
+        let mut text = String::with_capacity(pairs.clone().map(|(name, value)| name.len() + value.len()).sum());
+        let mut append = |part: &str| {
+            text.push_str(part);
+            text.len() as u32
+        };
+        let bounds = pairs.map(|(name, value)| [append(""), append(name), append(value)]).collect();
+        Self { text: text.into(), bounds }
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+        let part = |from: u32, to: u32| self.text.get(from as usize..to as usize).unwrap_or_default();
+        self.bounds.iter().map(move |&[name, value, end]| (part(name, value), part(value, end)))
+    }
+}
+
+impl fmt::Debug for PackedHeaders {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_and_repeated_headers_come_back_as_they_were() {
+        let headers = [("a", ""), ("Zo\u{eb}", "1: 2"), ("a", "\u{1f980}")];
+        assert_eq!(PackedHeaders::new(&headers).iter().collect::<Vec<_>>(), headers);
+    }
+}
