@@ -80,7 +80,7 @@ impl Contestant {
             .into_iter()
             .flat_map(move |mode| [Some(Self::Waljet(mode)), other(mode)])
             .flatten()
-            .chain([Self::Straightforward, Self::Polling])
+            .chain([Self::PollingWaljet, Self::Straightforward, Self::Polling])
             .chain(debezium::libraries().map(|_| Self::Debezium))
     }
 

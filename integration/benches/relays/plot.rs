@@ -24,7 +24,7 @@ pub(crate) fn svg(report: &Report) -> String {
             let (length, least, most) =
                 (rate.median / top * LONGEST, rate.least / top * LONGEST, rate.most / top * LONGEST);
             let class = match contestant {
-                Contestant::Waljet(_) | Contestant::OtherWaljet(_) => "ours",
+                Contestant::Waljet(_) | Contestant::OtherWaljet(_) | Contestant::PollingWaljet => "ours",
                 Contestant::Walsender | Contestant::JetStream => "limit",
                 _ => "other",
             };
