@@ -19,7 +19,7 @@ PARTS = {
 def main() -> None:
     parser = argparse.ArgumentParser(prog="./bench --workers", description="Measures workers beside job queues.")
     parser.add_argument("--only", action="append", choices=PARTS, help="default: the first three")
-    parser.add_argument("--contestant", action="append", metavar="PART", help="a part of the name of a row")
+    parser.add_argument("--contestant", action="append", metavar="REGEX", help="only rows with such a name")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--backlog", type=int, default=50_000, metavar="EVENTS")
     parser.add_argument("--minutes", type=float, default=30, help="how long the transaction stays open")

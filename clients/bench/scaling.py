@@ -1,6 +1,7 @@
 """How work grows with the number of workers, for each adapter. A handler sleeps 20 ms, and a worker runs two."""
 
 import argparse
+import re
 import statistics
 import time
 from contextlib import closing
@@ -39,7 +40,7 @@ def compare(options: argparse.Namespace) -> None:
     rows = []
     with running(Setup(durable=True)) as service:
         for name, program in registered().items():
-            if options.contestant and not any(part in name for part in options.contestant):
+            if options.contestant and not any(re.search(part, name) for part in options.contestant):
                 continue
             progress(f"{name}: {program.obstacle() or 'one worker and four'}")
             if not program.obstacle():

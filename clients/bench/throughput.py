@@ -1,6 +1,7 @@
 """Effects a second from a backlog: beside job queues, and when the load grows."""
 
 import argparse
+import re
 import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -20,6 +21,10 @@ class Entry:
     backlog: int = 1
     aggregates: int = 1
     processes: int = 1
+
+    @property
+    def name(self) -> str:
+        return f"{self.language}: {self.label}"
 
     @property
     def kind(self) -> str:
@@ -52,7 +57,7 @@ GROWTH = [
 
 def compare(options: argparse.Namespace) -> None:
     def is_chosen(entry: Entry) -> bool:
-        return not options.contestant or any(part in f"{entry.language} {entry.label}" for part in options.contestant)
+        return not options.contestant or any(re.search(part, entry.name) for part in options.contestant)
 
     samples: dict[Entry, list[Sample]] = {entry: [] for entry in QUEUES + GROWTH if is_chosen(entry)}
     with ExitStack() as cleanup:
@@ -64,8 +69,8 @@ def compare(options: argparse.Namespace) -> None:
         for number in range(1, options.rounds + 1):
             for entry, rounds in samples.items():
                 rounds.append(run(stages[entry.backlog, entry.aggregates], entry))
-                progress(f"round {number}: {entry.language}, {entry.label}: {rounds[-1].rate:,.0f}")
-    print_samples({f"{entry.language}: {entry.label}": rounds for entry, rounds in samples.items()})
+                progress(f"round {number}: {entry.name}: {rounds[-1].rate:,.0f}")
+    print_samples({entry.name: rounds for entry, rounds in samples.items()})
     if options.plot:
         groups: dict[str, list[Bar]] = {}
         for entry in filter(is_chosen, QUEUES):
