@@ -17,10 +17,11 @@ use crate::error::{Error, SETTINGS};
 use crate::keeper::Keeper;
 use crate::nats::Nats;
 use crate::process::Handlers;
+use crate::protocol::MOST;
 use crate::rules::{Limits, Retries};
 use crate::service::{Service, Start};
 use crate::sql::Pool;
-use crate::worker::{Declarer, Worker};
+use crate::worker::{Declarer, TaskOptions, Worker};
 
 /// The most events that are processed at the same time. Each needs a connection to the database.
 const MOST_LANES: usize = 1000;
@@ -45,6 +46,8 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
         stream: None,
         subjects: Vec::new(),
         types: Vec::new(),
+        batch: None,
+        has_inbox: false,
         limits: Limits::new(16, retries),
         only_new: false,
         replays: Vec::new(),
@@ -53,9 +56,9 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
     })
 }
 
-/// A consumer that is being set up. It begins with [`run`](Self::run), [`call`](Self::call) or
-/// [`events`](Self::events).
-#[must_use = "it begins with `run`, `call` or `events`"]
+/// A consumer that is being set up. It begins with [`run`](Self::run), [`run_batches`](Self::run_batches),
+/// [`call`](Self::call) or [`events`](Self::events).
+#[must_use = "it begins with `run`, `run_batches`, `call` or `events`"]
 pub struct Consumer<P> {
     requests: Requests,
     pool: P,
@@ -64,6 +67,8 @@ pub struct Consumer<P> {
     stream: Option<String>,
     subjects: Vec<String>,
     types: Vec<String>,
+    batch: Option<usize>,
+    has_inbox: bool,
     limits: Limits,
     only_new: bool,
     replays: Vec<String>,
@@ -102,6 +107,16 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
+    /// Lets a [worker](Self::worker_for) also store the [original id](crate::Event::original_id) of each event, with its
+    /// effect. An event whose id is known does not reach the handler, so it has no second effect after a catch-up, a
+    /// replay or a rewind. The SQL function `waljet.forget` deletes old ids.
+    ///
+    /// With [`call`](Self::call), this protects only what is stored: the provider is called before the id is checked.
+    pub fn inbox(mut self) -> Self {
+        self.has_inbox = true;
+        self
+    }
+
     /// Names the stream. Without it, the one stream that has the subject is used.
     pub fn stream(mut self, stream: impl Into<String>) -> Self {
         self.stream = Some(stream.into());
@@ -109,7 +124,7 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 
     /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. Each needs a
-    /// connection of the pool, and the consumer keeps one more for itself.
+    /// connection of the pool, and the consumer keeps one more for itself. A batch takes one lane.
     pub fn lanes(mut self, lanes: usize) -> Self {
         self.limits.lanes = lanes;
         self
@@ -170,8 +185,14 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
+    /// Asks the dispatcher for up to so many events in a task.
+    pub(crate) fn with_batches(mut self, size: usize) -> Self {
+        self.batch = Some(size);
+        self
+    }
+
     pub(crate) fn handlers(&self) -> Handlers<P> {
-        Handlers { pool: self.pool.clone(), limit: self.timeout }
+        Handlers::new(self.pool.clone(), self.timeout)
     }
 
     /// Returns the events, for services that open their own transactions.
@@ -213,7 +234,9 @@ impl<P: Pool + Clone> Consumer<P> {
             let (name, types, only_new, attempts) =
                 (self.name, self.types, self.only_new, self.limits.retries.attempts);
             let declarer = Declarer { pool: Arc::new(self.pool), name, types, only_new, attempts };
-            let worker = Worker::declare(self.requests.client().clone(), declarer, self.timeout).await?;
+            let options =
+                TaskOptions { limit: self.timeout, batch: self.batch.unwrap_or(1), has_inbox: self.has_inbox };
+            let worker = Worker::declare(self.requests.client().clone(), declarer, options).await?;
             let engine = tokio::spawn(worker.run(deliveries, stop).map(Ok));
             return Ok(Events { deliveries: receiver, engine: Some(engine) });
         }
@@ -246,6 +269,10 @@ impl<P: Pool + Clone> Consumer<P> {
             format!("the consumer's name has {name} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`")
         } else if reads_stream && !self.types.is_empty() {
             "a worker does not read the stream, expected none of `subject`, `stream`, `replay`, `accept_gap`".to_owned()
+        } else if self.types.is_empty() && (self.batch.is_some() || self.has_inbox) {
+            "only a worker has `run_batches` and `inbox`, expected for example `.worker_for(\"order.*\")`".to_owned()
+        } else if let Some(size) = self.batch.filter(|size| !(1..=MOST).contains(size)) {
+            format!("the size of `run_batches` is {size}, expected 1 to {MOST}")
         } else if !names_stream && self.types.is_empty() {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
         } else if !(1..=MOST_LANES).contains(&self.limits.lanes) {

@@ -18,6 +18,7 @@ use crate::failure;
 use crate::protocol::{self, Answer};
 use crate::rules::{Failure, Lease, Ticket, Time, Work};
 use crate::sql::{SqlError, Transaction};
+use crate::task::{ALLOW_COMMIT, Task};
 
 /// The longest reason that a worker sends, in characters.
 const LONGEST_REASON: usize = 1000;
@@ -59,7 +60,6 @@ impl Ownership {
 /// No later event of the same aggregate is returned before this one is [`done`](Self::done). If it is dropped, or
 /// [`failed`](Self::failed), it is returned again after a while.
 pub struct Delivery {
-    event: Arc<Event>,
     origin: Origin,
     /// What is reported when this is dropped.
     outcome: Option<Outcome>,
@@ -68,9 +68,15 @@ pub struct Delivery {
 /// Who has handed an event out. Each channel has room for all events that are processed.
 enum Origin {
     /// This process, as the owner.
-    Owner { key: Arc<str>, ticket: Ticket, ownership: Arc<Ownership>, outcomes: mpsc::Sender<(Arc<str>, Outcome)> },
+    Owner {
+        event: Arc<Event>,
+        key: Arc<str>,
+        ticket: Ticket,
+        ownership: Arc<Ownership>,
+        outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
+    },
     /// A dispatcher.
-    Dispatcher { task: String, ticket: String, is_claimed: bool, answers: mpsc::Sender<Answer> },
+    Dispatcher { task: Task, answers: mpsc::Sender<Answer> },
 }
 
 impl Delivery {
@@ -79,22 +85,23 @@ impl Delivery {
         ownership: Arc<Ownership>,
         outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
     ) -> Self {
-        Self::new(work.message, Origin::Owner { key: work.key, ticket: work.ticket, ownership, outcomes })
+        Self::new(Origin::Owner { event: work.message, key: work.key, ticket: work.ticket, ownership, outcomes })
     }
 
-    pub(crate) fn of_worker(event: Event, (task, ticket): (String, String), answers: mpsc::Sender<Answer>) -> Self {
-        Self::new(Arc::new(event), Origin::Dispatcher { task, ticket, is_claimed: false, answers })
+    pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<Answer>) -> Self {
+        Self::new(Origin::Dispatcher { task, answers })
     }
 
-    fn new(event: Arc<Event>, origin: Origin) -> Self {
+    fn new(origin: Origin) -> Self {
         // A service that cannot reach its database drops the event, too. So this does not count as an attempt at once.
         let outcome = Outcome::Failed(Failure::Server, "the service dropped the event".to_owned());
-        Self { event, origin, outcome: Some(outcome) }
+        Self { origin, outcome: Some(outcome) }
     }
 
     /// Claims the event in the transaction that has its effect, as the first statement.
     ///
-    /// Returns false if the event was processed before. Then there is nothing to do but to call [`done`](Self::done).
+    /// Returns false if the event was processed before. Then commit without an effect, and call
+    /// [`done`](Self::done).
     ///
     /// Call it outside of savepoints: if the effect alone is rolled back, the event counts as processed, and its effect
     /// is lost.
@@ -104,17 +111,45 @@ impl Delivery {
     /// Another process has taken over, another worker has processed the event, or the database refused the statement.
     /// Roll back.
     pub async fn begin(&mut self, tx: &mut dyn Transaction) -> Result<bool, Error> {
-        self.claim(tx, None).await
+        if let Origin::Dispatcher { task, .. } = &self.origin {
+            let claim = claim_task(tx, task).await;
+            self.note(claim)?;
+        }
+        self.admit(tx, None).await
     }
 
+    /// Returns what follows `BEGIN` in the same round trip, if the crate opens the transaction: a worker's claim.
+    pub(crate) fn opening(&self) -> String {
+        match &self.origin {
+            Origin::Owner { .. } => String::new(),
+            Origin::Dispatcher { task, .. } => task.claim(true),
+        }
+    }
+
+    /// Returns the last statement of such a transaction. If the handler has ignored a failed statement, `COMMIT` alone
+    /// would roll back and report success. Any other statement fails.
+    pub(crate) fn closing(&self) -> &'static str {
+        match self.origin {
+            Origin::Owner { .. } => "SELECT",
+            Origin::Dispatcher { .. } => ALLOW_COMMIT,
+        }
+    }
+
+    /// Returns whether there is anything for the handler. An owner claims its event here; a worker has done so.
+    ///
     /// With a limit, the server ends a statement or a pause of the transaction that takes longer.
-    pub(crate) async fn claim(&mut self, tx: &mut dyn Transaction, limit: Option<Duration>) -> Result<bool, Error> {
+    pub(crate) async fn admit(&mut self, tx: &mut dyn Transaction, limit: Option<Duration>) -> Result<bool, Error> {
         let claim = match &mut self.origin {
             Origin::Owner { ticket, ownership, .. } => begin(tx, ownership.owned, *ticket, limit).await,
-            Origin::Dispatcher { ticket, is_claimed, .. } => {
-                claim_ticket(tx, ticket).await.inspect(|claim| *is_claimed = *claim == Claim::New)
+            Origin::Dispatcher { task, .. } => {
+                task.admit(tx).await.map(|is_new| if is_new { Claim::New } else { Claim::Done })
             }
         };
+        self.note(claim)
+    }
+
+    /// Keeps the reason of a failed claim for the report.
+    fn note(&mut self, claim: Result<Claim, SqlError>) -> Result<bool, Error> {
         match claim {
             Ok(Claim::New) => Ok(true),
             Ok(Claim::Done) => Ok(false),
@@ -153,6 +188,22 @@ impl Delivery {
         }
     }
 
+    /// Returns the event, or the first one of a batch.
+    pub(crate) fn event(&self) -> &Event {
+        match &self.origin {
+            Origin::Owner { event, .. } => event,
+            Origin::Dispatcher { task, .. } => task.first_event(),
+        }
+    }
+
+    /// Returns all events that are for the handler.
+    pub(crate) fn batch(&self) -> &[Event] {
+        match &self.origin {
+            Origin::Owner { event, .. } => std::slice::from_ref(event),
+            Origin::Dispatcher { task, .. } => task.new_events(),
+        }
+    }
+
     /// Returns whether no other process can have got the event yet, as far as this one can know.
     pub(crate) fn is_owned(&self) -> bool {
         match &self.origin {
@@ -162,9 +213,9 @@ impl Delivery {
     }
 }
 
-/// Claims the event of a worker's task.
-async fn claim_ticket(tx: &mut dyn Transaction, ticket: &str) -> Result<Claim, SqlError> {
-    match tx.rows("SELECT waljet.claim($1)::text", &[ticket.to_owned()]).await {
+/// Claims a task in a transaction that the service commits, so without the guard.
+async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<Claim, SqlError> {
+    match tx.rows(&task.claim(false), &[]).await {
         Ok(_) => Ok(Claim::New),
         // The transaction has failed then, also if the event is done.
         Err(error) if matches!(error.state.as_deref(), Some("WJ001" | "WJ002")) => Ok(Claim::TakenOver),
@@ -196,8 +247,8 @@ impl Drop for Delivery {
         // It fails only if nobody needs the answer any more.
         match &mut self.origin {
             Origin::Owner { key, outcomes, .. } => drop(outcomes.try_send((key.clone(), outcome))),
-            Origin::Dispatcher { task, is_claimed, answers, .. } => {
-                drop(answers.try_send(answer(std::mem::take(task), outcome, *is_claimed)));
+            Origin::Dispatcher { task, answers } => {
+                drop(answers.try_send(answer(std::mem::take(&mut task.id), outcome, task.is_admitted)));
             }
         }
     }
@@ -207,13 +258,13 @@ impl Deref for Delivery {
     type Target = Event;
 
     fn deref(&self) -> &Event {
-        &self.event
+        self.event()
     }
 }
 
 impl fmt::Debug for Delivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Delivery").field("event", &self.event).finish_non_exhaustive()
+        f.debug_struct("Delivery").field("event", self.event()).finish_non_exhaustive()
     }
 }
 

@@ -73,6 +73,18 @@
 //! All processes then work at once, with the same handlers and guarantees, and the consumer keeps its position. After a
 //! gap, `waljet consumers accept-gap` continues.
 //!
+//! A worker's handler cannot commit: `tx` is only borrowed, and the database refuses a `COMMIT` in SQL. After that or a
+//! `ROLLBACK`, the handler has failed. Return the error then, and write nothing more: the drivers would run further
+//! statements outside of any transaction.
+//!
+//! # Batches
+//!
+//! With [`Consumer::run_batches`], a worker gets a slice of the events that are ready, for one claim and one commit.
+//! Write their effects with one statement, too. The slice is never empty, and nobody waits for it to fill. Of an
+//! aggregate, it has consecutive events, in order.
+//!
+//! If a batch fails, its events come again one by one, and only those failures count as attempts.
+//!
 //! # When a handler fails
 //!
 //! The transaction is rolled back, and the event is tried again after 0.1 seconds, then after 0.2 seconds, and so on.
@@ -146,8 +158,8 @@
 //!
 //! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored
 //! stream with events that the consumer may have processed before. After you accept the gap, these have their effects
-//! **again**. If that must never happen, let the handler call `waljet.first_time` (from `waljet init --consumer`) or
-//! use a unique index on the event's original id.
+//! **again**. If that must never happen, give a worker an [inbox](Consumer::inbox), let the handler call
+//! `waljet.first_time` (from `waljet init --consumer`), or use a unique index on the event's original id.
 //!
 //! # Operating it
 //!
@@ -187,6 +199,7 @@ mod rules;
 mod service;
 mod session;
 mod sql;
+mod task;
 mod tls;
 mod worker;
 

@@ -2,10 +2,12 @@
 
 use std::error::Error as StdError;
 use std::panic::AssertUnwindSafe;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::delivery::{Delivery, Events};
@@ -13,42 +15,69 @@ use crate::error::Error;
 use crate::event::Event;
 use crate::failure;
 use crate::rules::Failure;
-use crate::sql::{SqlError, Transaction};
+use crate::sql::{SqlError, Transaction, is_about_data};
 
 /// The server's limit is this much longer than the handler's, so that the handler's is the one that is reported.
 const SERVER_MARGIN: Duration = Duration::from_secs(1);
 /// How long an answer of the database may take beyond the handler's limit. A rollback waits for the handler's last
 /// statement.
 const ANSWER_MARGIN: Duration = Duration::from_secs(15);
-
-/// Gives each event to `process`, many at once, until the consumer ends.
-pub(crate) async fn each<F: Future<Output = ()>>(
-    mut events: Events,
-    process: impl Fn(Delivery) -> F,
-) -> Result<(), Error> {
-    let mut running = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            next = events.next() => match next? {
-                Some(delivery) => running.push(process(delivery)),
-                None => break,
-            },
-            Some(()) = running.next() => {}
-        }
-    }
-    while running.next().await.is_some() {}
-    Ok(())
-}
+/// How long a connection whose transaction has ended stays ready for the next one, before it returns to its pool.
+const LINGER: Duration = Duration::from_millis(20);
 
 /// What the handlers of a consumer share.
 pub(crate) struct Handlers<P> {
     pub(crate) pool: P,
     /// How long one of them may take.
-    pub(crate) limit: Duration,
+    limit: Duration,
+    /// Who waits in [`Self::next`], or has done so.
+    lingering: Mutex<Vec<oneshot::Sender<Delivery>>>,
 }
 
 impl<P> Handlers<P> {
-    /// Waits for a connection or a new transaction. No failure of this is the event's fault.
+    pub(crate) fn new(pool: P, limit: Duration) -> Self {
+        Self { pool, limit, lingering: Mutex::default() }
+    }
+
+    /// Gives each event to `process`, many at once, until the consumer ends.
+    pub(crate) async fn each<F: Future<Output = ()>>(
+        &self,
+        mut events: Events,
+        process: impl Fn(Delivery) -> F,
+    ) -> Result<(), Error> {
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                next = events.next() => match next? {
+                    Some(delivery) => running.extend(self.pass_on(delivery).map(&process)),
+                    None => break,
+                },
+                Some(()) = running.next() => {}
+            }
+        }
+        while running.next().await.is_some() {}
+        Ok(())
+    }
+
+    /// Lets a call of `process` that has finished its event take another one, if that comes soon.
+    #[cfg_attr(not(feature = "tokio-postgres"), allow(dead_code, reason = "sqlx needs it for nothing"))]
+    pub(crate) async fn next(&self) -> Option<Delivery> {
+        let (sender, receiver) = oneshot::channel();
+        self.lingering.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
+        timeout(LINGER, receiver).await.ok()?.ok()
+    }
+
+    /// Gives an event to the last one that has begun to wait, so that few connections are in use. Returns it if nobody
+    /// waits.
+    fn pass_on(&self, mut delivery: Delivery) -> Option<Delivery> {
+        let mut lingering = self.lingering.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(sender) = lingering.pop() {
+            delivery = sender.send(delivery).err()?;
+        }
+        Some(delivery)
+    }
+
+    /// Waits for a connection, or for the opening of a transaction. No failure of this is the event's fault.
     pub(crate) async fn connect<T, E>(&self, connecting: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,
@@ -62,13 +91,29 @@ impl<P> Handlers<P> {
     where
         E: StdError + Send + Sync + 'static,
     {
-        let answer = timeout(self.limit + ANSWER_MARGIN, answer).await;
-        answer.map_err(|_| Failed::of(SqlError::no_answer()))?.map_err(Failed::of)
+        self.in_time(answer).await?.map_err(Failed::of)
     }
 
-    /// Claims the event; false if it was processed before. No failure of this is the event's fault.
-    pub(crate) async fn claim(&self, tx: &mut dyn Transaction, delivery: &mut Delivery) -> Result<bool, Failed> {
-        self.connect(delivery.claim(tx, Some(self.limit + SERVER_MARGIN))).await
+    async fn in_time<T>(&self, answer: impl Future<Output = T>) -> Result<T, Failed> {
+        timeout(self.limit + ANSWER_MARGIN, answer).await.map_err(|_| Failed::of(SqlError::no_answer()))
+    }
+
+    /// Returns false if all events were processed before. Only an id that the inbox refuses is an event's fault.
+    pub(crate) async fn admit(&self, tx: &mut dyn Transaction, delivery: &mut Delivery) -> Result<bool, Failed> {
+        self.in_time(delivery.admit(tx, Some(self.limit + SERVER_MARGIN))).await?.map_err(|error| {
+            Failed(if is_about_data(&error) { Failure::Event } else { Failure::Server }, failure::text(&error))
+        })
+    }
+
+    /// Runs statements that begin with [`Delivery::closing`], and explains what the handler has done if that fails.
+    pub(crate) async fn close(&self, tx: &mut dyn Transaction, statements: &str) -> Result<(), Failed> {
+        let Err(error) = self.in_time(tx.rows(statements, &[])).await? else { return Ok(()) };
+        let mistake = match error.state.as_deref() {
+            Some("25P02") => "the handler has ignored an error of SQL; return it, or use a savepoint",
+            Some("34000") => "the handler has ended its transaction; remove its COMMIT or ROLLBACK",
+            _ => return Err(Failed::of(error)),
+        };
+        Err(Failed(Failure::Event, format!("{mistake}: {}", failure::text(&error))))
     }
 
     /// Runs a handler until it returns, panics, or has used up its time.
@@ -131,7 +176,12 @@ pub(crate) fn report(delivery: Delivery, applied: Result<(), Failed>) {
     match applied {
         Ok(()) => delivery.done(),
         Err(Failed(failure, reason)) => {
-            tracing::warn!(event = delivery.id(), reason, "the event has no effect yet");
+            tracing::warn!(
+                event = delivery.id(),
+                batch = delivery.batch().len(),
+                reason,
+                "the event has no effect yet"
+            );
             delivery.report(failure, reason);
         }
     }

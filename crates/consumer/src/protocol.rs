@@ -128,6 +128,11 @@ impl Reply<Task<'static>> {
     pub(crate) fn decode(body: &Bytes) -> Option<(Self, Bytes)> {
         let end = body.iter().position(|byte| *byte == b'\n')?;
         let (reply, payloads): (Self, _) = (serde_json::from_slice(&body[..end]).ok()?, body.slice(end + 1..));
+        // A ticket becomes part of a statement.
+        let is_ticket = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b',' | b'-'));
+        if reply.tasks.iter().any(|task| task.events.is_empty() || !is_ticket(&task.ticket)) {
+            return None;
+        }
         let mut sizes = reply.tasks.iter().flat_map(|task| &task.events).map(|event| event.size);
         (sizes.try_fold(0, usize::checked_add)? == payloads.len()).then_some((reply, payloads))
     }
@@ -159,5 +164,16 @@ mod tests {
         let decode = |payloads: &str| Reply::decode(&format!("{}\n{payloads}", line.replace('\n', "")).into());
         assert_eq!(decode("a\nb").unwrap().1, "a\nb");
         assert!(decode("ab").is_none() && Reply::decode(&Bytes::new()).is_none());
+    }
+
+    #[test]
+    fn a_reply_with_a_task_that_cannot_be_claimed_is_not_read() {
+        let event = r#"{"id":"e","type":"a","attempt":1,"subject":"s","headers":{},"size":0}"#;
+        let is_read = |ticket: &str, events: &str| {
+            let line = format!(r#"{{"tasks":[{{"id":"1","ticket":"{ticket}","handler":0,"events":[{events}]}}]}}"#);
+            Reply::decode(&(line + "\n").into()).is_some()
+        };
+        assert!(is_read("1,-20", event));
+        assert!(!is_read("1'", event) && !is_read("1", ""));
     }
 }

@@ -110,6 +110,11 @@ pub(crate) fn is_temporary_state(state: &str) -> bool {
     TEMPORARY.iter().any(|begin| state.starts_with(begin))
 }
 
+/// Returns whether the database has refused a value.
+pub(crate) fn is_about_data(error: &(dyn Error + 'static)) -> bool {
+    causes(error).filter_map(state).any(|state| state.starts_with("22"))
+}
+
 /// Returns an error and its causes.
 pub(crate) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())

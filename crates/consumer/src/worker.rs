@@ -15,12 +15,12 @@ use waljet_fault::Fault;
 
 use crate::delivery::Delivery;
 use crate::error::{BROKER, DATABASE};
-use crate::event::Event;
 use crate::failure;
 use crate::protocol::{Answer, Handler, Outcome, Reply, Request};
 use crate::service::{process_name, stopped};
 use crate::session::ready;
 use crate::sql::{Pool, SqlError};
+use crate::task::Task;
 
 /// The longest pause between two requests.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -52,12 +52,14 @@ impl Declarer {
     }
 }
 
-/// A task that has not started.
-struct QueuedTask {
-    id: String,
-    ticket: String,
-    event: Event,
-    since: Instant,
+/// How a worker runs its tasks.
+#[derive(Clone, Copy)]
+pub(crate) struct TaskOptions {
+    /// How long a handler may take.
+    pub(crate) limit: Duration,
+    /// The most events of a task.
+    pub(crate) batch: usize,
+    pub(crate) has_inbox: bool,
 }
 
 /// Asks for tasks, and gives them to the handlers of this process.
@@ -69,7 +71,10 @@ pub(crate) struct Worker {
     subject: String,
     handler: Handler,
     name: String,
-    queue: VecDeque<QueuedTask>,
+    /// The consumer's name, if it keeps the ids of its events.
+    marks_as: Option<Arc<str>>,
+    /// The tasks that have not started, and when they came.
+    queue: VecDeque<(Task, Instant)>,
     running: BTreeSet<String>,
     answers: Vec<Answer>,
     /// When the last reply has come; `None` if it has asked to declare again.
@@ -78,7 +83,7 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Declares the consumer. Tries only once, so that a service learns at its start what is wrong.
-    pub(crate) async fn declare(client: Client, declarer: Declarer, limit: Duration) -> Result<Self, Fault> {
+    pub(crate) async fn declare(client: Client, declarer: Declarer, options: TaskOptions) -> Result<Self, Fault> {
         let subject = declarer.clone().declare().await.map_err(|cause| {
             Fault::new(DATABASE, format!("could not declare consumer {:?}", declarer.name))
                 .hint("check the database's URL, and prepare it with: waljet init --consumer --grant-to ROLE")
@@ -86,10 +91,11 @@ impl Worker {
         })?;
         let inbox = client.new_inbox();
         let replies = client.subscribe(inbox.clone()).await;
-        let timeout_ms = Some((limit.as_millis() as u64).max(1));
+        let timeout_ms = Some((options.limit.as_millis() as u64).max(1));
         Ok(Self {
             replies: replies.map_err(|cause| Fault::new(BROKER, "could not subscribe to an inbox").cause(cause))?,
-            handler: Handler { types: declarer.types.clone(), timeout_ms, batch: Some(1) },
+            handler: Handler { types: declarer.types.clone(), timeout_ms, batch: Some(options.batch) },
+            marks_as: options.has_inbox.then(|| declarer.name.as_str().into()),
             client,
             inbox,
             declarer,
@@ -137,11 +143,11 @@ impl Worker {
                 self.return_older_than(Duration::ZERO);
             }
             while self.running.len() < concurrency
-                && let Some(QueuedTask { id, ticket, event, .. }) = self.queue.pop_front()
+                && let Some((task, _)) = self.queue.pop_front()
             {
-                self.running.insert(id.clone());
+                self.running.insert(task.id.clone());
                 // There is room. If nobody takes it any more, dropping it answers.
-                let _ = deliveries.try_send(Delivery::of_worker(event, (id, ticket), answering.clone()));
+                let _ = deliveries.try_send(Delivery::of_worker(task, answering.clone()));
             }
             if is_due || !self.answers.is_empty() {
                 self.request(concurrency).await;
@@ -156,20 +162,16 @@ impl Worker {
         if let Some(error) = reply.error {
             tracing::error!(error, "the dispatcher has refused a request");
         }
+        let now = Instant::now();
         for task in reply.tasks {
-            // It has asked for no batches.
-            let events = task.events.into_iter().map(|head| (payloads.split_to(head.size), head));
-            if let Some((payload, head)) = events.reduce(|first, _| first) {
-                let event = Event::of_task(head, payload);
-                self.queue.push_back(QueuedTask { id: task.id, ticket: task.ticket, event, since: Instant::now() });
-            }
+            self.queue.push_back((Task::new(task, &mut payloads, self.marks_as.clone()), now));
         }
     }
 
     fn return_older_than(&mut self, age: Duration) {
-        let old = self.queue.iter().take_while(|task| task.since.elapsed() >= age).count();
+        let old = self.queue.iter().take_while(|(_, since)| since.elapsed() >= age).count();
         let answer =
-            |task: QueuedTask| Answer { task: task.id, outcome: Outcome::Returned, reason: None, sqlstate: None };
+            |(task, _): (Task, _)| Answer { task: task.id, outcome: Outcome::Returned, reason: None, sqlstate: None };
         self.answers.extend(self.queue.drain(..old).map(answer));
     }
 
@@ -178,7 +180,7 @@ impl Worker {
             worker: self.name.as_str().into(),
             concurrency,
             handlers: vec![self.handler.clone()],
-            working: self.running.iter().chain(self.queue.iter().map(|task| &task.id)).cloned().collect(),
+            working: self.running.iter().chain(self.queue.iter().map(|(task, _)| &task.id)).cloned().collect(),
             answers: std::mem::take(&mut self.answers),
         };
         // Texts and numbers have no values that JSON cannot hold.

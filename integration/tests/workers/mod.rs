@@ -1,6 +1,8 @@
 //! `waljet dispatch`, with the crate as a worker, and with a worker that the test moves step by step.
 
+mod batches;
 mod commands;
+mod guard;
 mod of_the_crate;
 mod protocol;
 mod puppet;

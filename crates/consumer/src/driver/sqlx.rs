@@ -3,14 +3,15 @@
 use std::error::Error as StdError;
 
 use futures_util::future::BoxFuture;
+use sqlx::pool::PoolConnection;
 use sqlx::postgres::PgRow;
-use sqlx::{Executor, PgConnection, PgPool, Postgres, Row as _, Transaction};
+use sqlx::{Connection as _, Executor, PgConnection, PgPool, Postgres, Row as _, Transaction};
 
 use crate::consumer::Consumer;
 use crate::delivery::Delivery;
 use crate::error::Error;
 use crate::event::Event;
-use crate::process::{Failed, Handlers, each, report};
+use crate::process::{Failed, Handlers, report};
 use crate::sql::{self, Connection, Pool, Row, SqlError};
 
 /// With sqlx.
@@ -39,11 +40,34 @@ impl Consumer<PgPool> {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let (handlers, handler) = (&self.handlers(), &handler);
-        let process = |mut delivery| async move {
-            let applied = apply(handlers, handler, &mut delivery).await;
-            report(delivery, applied);
-        };
-        each(self.events().await?, process).await
+        handlers.each(self.events().await?, |delivery| apply(handlers, handler, Delivery::event, delivery)).await
+    }
+
+    /// Like `run`, for a [worker](Self::worker_for) that gets [batches](crate#batches): up to `size` events for one
+    /// transaction. `size` is at most 1,000.
+    ///
+    /// ```no_run
+    /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
+    /// let billing = tokio::spawn(consumer.worker_for("order.*").run_batches(100, async |tx, events| {
+    ///     let ids: Vec<&str> = events.iter().map(|event| event.id()).collect();
+    ///     let insert = "INSERT INTO invoice (event_id) SELECT unnest($1::text[])";
+    ///     sqlx::query(insert).bind(ids).execute(&mut **tx).await?;
+    ///     anyhow::Ok(())
+    /// }));
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As for `run`.
+    pub async fn run_batches<F, E>(self, size: usize, handler: F) -> Result<(), Error>
+    where
+        F: AsyncFn(&mut Transaction<'_, Postgres>, &[Event]) -> Result<(), E>,
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        let (handlers, handler) = (&self.handlers(), &handler);
+        let events = self.with_batches(size).events().await?;
+        handlers.each(events, |delivery| apply(handlers, handler, Delivery::batch, delivery)).await
     }
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
@@ -82,21 +106,31 @@ impl Consumer<PgPool> {
             };
             report(delivery, applied);
         };
-        each(self.events().await?, process).await
+        handlers.each(self.events().await?, process).await
     }
 }
 
-async fn apply<F, E>(handlers: &Handlers<PgPool>, handler: &F, delivery: &mut Delivery) -> Result<(), Failed>
-where
-    F: AsyncFn(&mut Transaction<'_, Postgres>, &Event) -> Result<(), E>,
+/// `input` returns what the handler gets.
+async fn apply<T: ?Sized, F, E>(
+    handlers: &Handlers<PgPool>,
+    handler: &F,
+    input: fn(&Delivery) -> &T,
+    mut delivery: Delivery,
+) where
+    F: AsyncFn(&mut Transaction<'_, Postgres>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut tx = handlers.connect(handlers.pool.begin()).await?;
-    let handled = match handlers.claim(&mut tx, delivery).await {
-        Ok(true) => handlers.handle(handler(&mut tx, delivery), delivery).await,
-        claimed => claimed.map(drop),
+    let applied = async {
+        let mut borrowed = Borrowed::acquire(handlers).await?;
+        let mut tx = handlers.connect(borrowed.begin(&delivery)).await?;
+        let handled = match handlers.admit(&mut tx, &mut delivery).await {
+            Ok(true) => handlers.handle(handler(&mut tx, input(&delivery)), &delivery).await,
+            admitted => admitted.map(drop),
+        };
+        end(handlers, tx, &delivery, handled).await
     };
-    end(handlers, tx, handled).await
+    let applied = applied.await;
+    report(delivery, applied);
 }
 
 async fn store_answer<T, G, H>(
@@ -109,27 +143,55 @@ where
     G: AsyncFn(&mut Transaction<'_, Postgres>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut tx = handlers.connect(handlers.pool.begin()).await?;
-    let handled = match handlers.claim(&mut tx, delivery).await {
+    let mut borrowed = Borrowed::acquire(handlers).await?;
+    let mut tx = handlers.connect(borrowed.begin(delivery)).await?;
+    let handled = match handlers.admit(&mut tx, delivery).await {
         Ok(true) => handlers.handle(store(&mut tx, delivery, answer), delivery).await,
-        claimed => claimed.map(drop),
+        admitted => admitted.map(drop),
     };
-    end(handlers, tx, handled).await
+    end(handlers, tx, delivery, handled).await
 }
 
 async fn end(
     handlers: &Handlers<PgPool>,
     mut tx: Transaction<'_, Postgres>,
+    delivery: &Delivery,
     mut handled: Result<(), Failed>,
 ) -> Result<(), Failed> {
     if handled.is_ok() {
-        // If the handler has ignored a failed statement, COMMIT would roll back and report success. Any other statement
-        // fails.
-        handled = handlers.request(tx.rows("SELECT", &[])).await.map(drop);
+        handled = handlers.close(&mut tx, delivery.closing()).await;
     }
     match handled {
         Ok(()) => handlers.request(tx.commit()).await,
         Err(failed) => Err(failed.after_rollback(&handlers.request(tx.rollback()).await)),
+    }
+}
+
+/// A connection of the service's pool, which never returns there with an open transaction.
+struct Borrowed {
+    connection: PoolConnection<Postgres>,
+    /// If the statements of `begin_with` fail or are cancelled after their `BEGIN`, sqlx does not roll back.
+    is_in_doubt: bool,
+}
+
+impl Borrowed {
+    async fn acquire(handlers: &Handlers<PgPool>) -> Result<Self, Failed> {
+        Ok(Self { connection: handlers.connect(handlers.pool.acquire()).await?, is_in_doubt: false })
+    }
+
+    async fn begin(&mut self, delivery: &Delivery) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+        self.is_in_doubt = true;
+        let tx = self.connection.begin_with(format!("BEGIN; {}", delivery.opening())).await?;
+        self.is_in_doubt = false;
+        Ok(tx)
+    }
+}
+
+impl Drop for Borrowed {
+    fn drop(&mut self) {
+        if self.is_in_doubt {
+            self.connection.close_on_drop();
+        }
     }
 }
 

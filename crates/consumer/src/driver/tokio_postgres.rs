@@ -13,7 +13,7 @@ use crate::consumer::Consumer;
 use crate::delivery::Delivery;
 use crate::error::Error;
 use crate::event::Event;
-use crate::process::{Failed, Handlers, each, report};
+use crate::process::{Failed, Handlers, report};
 use crate::sql::{self, Connection, Pool, Row, SqlError};
 
 /// With tokio-postgres.
@@ -42,11 +42,34 @@ impl Consumer<Database> {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let (handlers, handler) = (&self.handlers(), &handler);
-        let process = |mut delivery| async move {
-            let applied = apply(handlers, handler, &mut delivery).await;
-            report(delivery, applied);
-        };
-        each(self.events().await?, process).await
+        handlers.each(self.events().await?, |delivery| apply(handlers, handler, Delivery::event, delivery)).await
+    }
+
+    /// Like `run`, for a [worker](Self::worker_for) that gets [batches](crate#batches): up to `size` events for one
+    /// transaction. `size` is at most 1,000.
+    ///
+    /// ```no_run
+    /// # async fn example(consumer: waljet_consumer::Consumer<waljet_consumer::Database>) {
+    /// let billing = tokio::spawn(consumer.worker_for("order.*").run_batches(100, async |tx, events| {
+    ///     let ids: Vec<&str> = events.iter().map(|event| event.id()).collect();
+    ///     let insert = "INSERT INTO invoice (event_id) SELECT unnest($1::text[])";
+    ///     tx.execute(insert, &[&ids]).await?;
+    ///     anyhow::Ok(())
+    /// }));
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As for `run`.
+    pub async fn run_batches<F, E>(self, size: usize, handler: F) -> Result<(), Error>
+    where
+        F: AsyncFn(&mut Transaction<'_>, &[Event]) -> Result<(), E>,
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        let (handlers, handler) = (&self.handlers(), &handler);
+        let events = self.with_batches(size).events().await?;
+        handlers.each(events, |delivery| apply(handlers, handler, Delivery::batch, delivery)).await
     }
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
@@ -85,23 +108,50 @@ impl Consumer<Database> {
             };
             report(delivery, applied);
         };
-        each(self.events().await?, process).await
+        handlers.each(self.events().await?, process).await
     }
 }
 
-async fn apply<F, E>(handlers: &Handlers<Database>, handler: &F, delivery: &mut Delivery) -> Result<(), Failed>
-where
-    F: AsyncFn(&mut Transaction<'_>, &Event) -> Result<(), E>,
+/// Processes an event, and on the same connection those that follow it closely. `input` returns what the handler gets.
+///
+/// The driver makes a `Transaction` only with a round trip of its own. So one value serves for all of these
+/// transactions, and each later `BEGIN` is sent together with its claim.
+async fn apply<T: ?Sized, F, E>(
+    handlers: &Handlers<Database>,
+    handler: &F,
+    input: fn(&Delivery) -> &T,
+    mut delivery: Delivery,
+) where
+    F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut client = handlers.connect(handlers.pool.client()).await?;
-    let mut tx = handlers.connect(client.transaction()).await?;
-    let handled = match handlers.claim(&mut tx, delivery).await {
-        Ok(true) => handlers.handle(handler(&mut tx, delivery), delivery).await,
-        claimed => claimed.map(drop),
+    let mut client = match handlers.connect(handlers.pool.client()).await {
+        Ok(client) => client,
+        Err(failed) => return report(delivery, Err(failed)),
     };
-    let ended = end(handlers, tx, handled).await;
-    give_back(handlers, client, ended)
+    let mut tx = match handlers.connect(client.transaction()).await {
+        Ok(tx) => tx,
+        Err(failed) => return report(delivery, Err(failed)),
+    };
+    let mut begin = "";
+    let is_reusable = loop {
+        let handled = match open(handlers, &mut tx, begin, &mut delivery).await {
+            Ok(true) => handlers.handle(handler(&mut tx, input(&delivery)), &delivery).await,
+            admitted => admitted.map(drop),
+        };
+        let ended = end(handlers, &mut tx, &delivery, handled).await;
+        let (has_failed, is_reusable) = (ended.is_err(), is_reusable(&ended));
+        report(delivery, ended);
+        if has_failed {
+            break is_reusable;
+        }
+        let Some(next) = handlers.next().await else { break true };
+        (delivery, begin) = (next, "BEGIN; ");
+    };
+    forget(tx);
+    if is_reusable {
+        handlers.pool.give_back(client);
+    }
 }
 
 async fn store_answer<T, G, H>(
@@ -116,39 +166,55 @@ where
 {
     let mut client = handlers.connect(handlers.pool.client()).await?;
     let mut tx = handlers.connect(client.transaction()).await?;
-    let handled = match handlers.claim(&mut tx, delivery).await {
+    let handled = match open(handlers, &mut tx, "", delivery).await {
         Ok(true) => handlers.handle(store(&mut tx, delivery, answer), delivery).await,
-        claimed => claimed.map(drop),
+        admitted => admitted.map(drop),
     };
-    let ended = end(handlers, tx, handled).await;
-    give_back(handlers, client, ended)
-}
-
-async fn end(
-    handlers: &Handlers<Database>,
-    tx: Transaction<'_>,
-    mut handled: Result<(), Failed>,
-) -> Result<(), Failed> {
-    if handled.is_ok() {
-        // If the handler has ignored a failed statement, COMMIT alone would roll back and report success. Any other
-        // statement fails.
-        handled = handlers.request(tx.batch_execute("SELECT; COMMIT")).await;
-    }
-    if let Err(failed) = handled {
-        return Err(failed.after_rollback(&handlers.request(tx.rollback()).await));
-    }
-    // Dropping it would send a ROLLBACK. It owns no memory.
-    std::mem::forget(tx);
-    Ok(())
-}
-
-/// Keeps the connection, unless the database has failed: it may not answer any more, or lead to a server that has
-/// become a standby.
-fn give_back(handlers: &Handlers<Database>, client: Client, ended: Result<(), Failed>) -> Result<(), Failed> {
-    if !ended.as_ref().is_err_and(Failed::is_of_server) {
+    let ended = end(handlers, &mut tx, delivery, handled).await;
+    forget(tx);
+    if is_reusable(&ended) {
         handlers.pool.give_back(client);
     }
     ended
+}
+
+/// Claims the events after the statement `begin`, if there is one. Returns false if all were processed before.
+async fn open(
+    handlers: &Handlers<Database>,
+    tx: &mut Transaction<'_>,
+    begin: &str,
+    delivery: &mut Delivery,
+) -> Result<bool, Failed> {
+    let statements = format!("{begin}{}", delivery.opening());
+    if !statements.is_empty() {
+        handlers.connect(tx.batch_execute(&statements)).await?;
+    }
+    handlers.admit(tx, delivery).await
+}
+
+/// Commits or rolls back, without the driver's knowledge.
+async fn end(
+    handlers: &Handlers<Database>,
+    tx: &mut Transaction<'_>,
+    delivery: &Delivery,
+    mut handled: Result<(), Failed>,
+) -> Result<(), Failed> {
+    if handled.is_ok() {
+        handled = handlers.close(tx, &format!("{}; COMMIT", delivery.closing())).await;
+    }
+    let Err(failed) = handled else { return Ok(()) };
+    Err(failed.after_rollback(&handlers.request(tx.batch_execute("ROLLBACK")).await))
+}
+
+/// Lets go of a transaction that has ended. Dropping it would send a `ROLLBACK`. It owns no memory.
+fn forget(tx: Transaction<'_>) {
+    std::mem::forget(tx);
+}
+
+/// A connection is kept unless the database has failed: it may not answer any more, or lead to a server that has become
+/// a standby.
+fn is_reusable(ended: &Result<(), Failed>) -> bool {
+    !ended.as_ref().is_err_and(Failed::is_of_server)
 }
 
 impl Pool for Database {
