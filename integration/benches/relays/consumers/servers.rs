@@ -14,7 +14,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls, Transaction};
 use uuid::Uuid;
 use waljet_consumer::{Consumer, Database};
-use waljet_testbed::{Durability, Nats, NatsOptions, Pair, Postgres, PostgresOptions, STREAM, connect};
+use waljet_testbed::{Durability, Nats, NatsOptions, Pair, Postgres, PostgresOptions, Program, STREAM, connect};
 
 /// How many aggregates the events are about.
 pub(super) const KEYS: u32 = 1_000;
@@ -94,7 +94,11 @@ pub(super) struct Counter(Arc<AtomicU32>);
 
 impl Counter {
     pub(super) fn add(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.add_many(1);
+    }
+
+    pub(super) fn add_many(&self, effects: u32) {
+        self.0.fetch_add(effects, Ordering::Relaxed);
     }
 
     pub(super) fn get(&self) -> u32 {
@@ -102,11 +106,12 @@ impl Counter {
     }
 }
 
-/// The tasks of a consumer. They end when this is dropped.
+/// The tasks of a consumer, and its dispatcher. They end when this is dropped.
 #[derive(Default)]
 pub(super) struct Running {
     tasks: JoinSet<Result<()>>,
     pub(super) effects: Counter,
+    pub(super) dispatcher: Option<Program>,
 }
 
 impl Running {
