@@ -107,9 +107,9 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Lets a [worker](Self::worker_for) also store the [original id](crate::Event::original_id) of each event, with its
-    /// effect. An event whose id is known does not reach the handler, so it has no second effect after a catch-up, a
-    /// replay or a rewind. The SQL function `waljet.forget` deletes old ids.
+    /// Lets a [worker](Self::worker_for) also store the [original id](crate::Event::original_id) of each event, with
+    /// its effect. An event whose id is known does not reach the handler, so it has no second effect after a catch-up,
+    /// a replay or a rewind. The SQL function `waljet.forget` deletes old ids.
     ///
     /// With [`call`](Self::call), this protects only what is stored: the provider is called before the id is checked.
     pub fn inbox(mut self) -> Self {

@@ -60,7 +60,7 @@ impl<P> Handlers<P> {
     }
 
     /// Lets a call of `process` that has finished its event take another one, if that comes soon.
-    #[cfg_attr(not(feature = "tokio-postgres"), allow(dead_code, reason = "sqlx needs it for nothing"))]
+    #[cfg_attr(not(feature = "tokio-postgres"), allow(dead_code, reason = "only tokio-postgres needs it"))]
     pub(crate) async fn next(&self) -> Option<Delivery> {
         let (sender, receiver) = oneshot::channel();
         self.lingering.lock().unwrap_or_else(PoisonError::into_inner).push(sender);

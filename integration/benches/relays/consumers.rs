@@ -17,7 +17,7 @@ usage: ./bench --consumers [OPTION]...
 
   --only PART  throughput, takeover, rows or headers; may be given several times. batches is a part of throughput
   --rounds N   how often throughput, takeover and headers are measured; 3
-  --events N   the events in the stream; 1000000, or 300000 without rows and headers. The part headers has a fifth of them
+  --events N   the events in the stream; 1000000, or 300000 without rows and headers. The part headers has a fifth
   --long       the part rows takes 30 minutes, and its aggregate fails for the first 10";
 
 const PARTS: [&str; 5] = ["throughput", "batches", "takeover", "rows", "headers"];

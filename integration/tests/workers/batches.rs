@@ -71,7 +71,8 @@ impl Billing {
 
         // The inbox knows all events of order 2, and those of order 3 with an even number.
         let known = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
-            SELECT 'order', a, 'created', to_jsonb(n) FROM generate_series(11, 50) n, unnest('{2,3}'::text[]) a ORDER BY n;
+            SELECT 'order', a, 'created', to_jsonb(n) FROM generate_series(11, 50) n, unnest('{2,3}'::text[]) a
+            ORDER BY n;
             SELECT waljet.first_time_exact('billing', id::text) FROM outbox
             WHERE payload::int > 10 AND (aggregate_id = '2' OR payload::int % 2 = 0)";
         sql_on(&shop.rig, known).await?;
