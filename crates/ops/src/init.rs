@@ -1,6 +1,6 @@
 //! Checks that everything can be created, then creates what is missing, in an order in which no row is skipped.
 
-mod backfill;
+pub(crate) mod backfill;
 mod outbox;
 mod parts;
 mod roles;
@@ -126,7 +126,11 @@ pub fn backfill<'a>(
     shutdown: Shutdown,
     reporter: &'a dyn StepReporter,
 ) -> Job<'a, Exit> {
-    Box::pin(backfill::run(relay, request.failover(), shutdown, reporter))
+    let failover = request.failover();
+    Box::pin(async move {
+        backfill::check_role(relay).await?;
+        Box::pin(backfill::run(relay, failover, shutdown, reporter)).await
+    })
 }
 
 /// Writes all steps as SQL. The stream's settings are comments, so that psql can run the whole text.
@@ -156,7 +160,7 @@ pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
 }
 
 impl InitRequest {
-    fn failover(&self) -> Failover {
+    pub(crate) fn failover(&self) -> Failover {
         if self.failover { Failover::On } else { Failover::Off }
     }
 

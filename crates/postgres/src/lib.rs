@@ -46,7 +46,7 @@ pub use setup::grant::{
     let_replicate, producer_grants, relay_grants, signal_grant, target_grants,
 };
 pub use setup::held_back::WalHolder;
-pub use setup::install::{Done, Outcome, ownership_warning};
+pub use setup::install::{Done, Outcome, owner_below_superuser, ownership_warning};
 pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};
 pub use setup::publication::{are_same_tables, columns};

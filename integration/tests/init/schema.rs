@@ -1,7 +1,7 @@
 //! The versions of schema `waljet`, and what its SQL lets each role do.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, fails, newest, oldest, run_cli, sql_on};
+use waljet_integration::{LIMIT, fails, insert, newest, oldest, run_cli, sql_on};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{as_role, is_true};
@@ -190,6 +190,31 @@ async fn nothing_that_the_owner_of_the_schema_has_planted_runs_as_the_superuser(
         as_role(&rig, "shop", deferring).await?;
         fails(&rig, &["init"], 1, "postgres-privilege").await?.says(&["first checkpoint"]);
         holds(&rig, "shop", only_the_owner).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backfill_in_the_schema_of_a_service_is_left_to_the_role_of_the_relay() -> Result<()> {
+    for (mut rig, source) in [(newest().await?, "poll"), (oldest().await?, "wal")] {
+        rig.set("postgres.source", source)?;
+        let roles = "CREATE ROLE shop; CREATE ROLE relay LOGIN REPLICATION; CREATE SCHEMA waljet AUTHORIZATION shop";
+        sql_on(&rig, roles).await?;
+        run(&rig, "init").await?;
+        sql_on(&rig, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await?;
+        let planted = "CREATE TABLE waljet.ran (role name); GRANT INSERT ON waljet.ran TO PUBLIC;
+            CREATE FUNCTION waljet.planted() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN INSERT INTO waljet.ran VALUES (current_user); RETURN NULL; END';
+            DELETE FROM waljet.checkpoint;
+            CREATE TRIGGER planted AFTER INSERT OR UPDATE ON waljet.checkpoint EXECUTE FUNCTION waljet.planted()";
+        as_role(&rig, "shop", planted).await?;
+        insert(&rig, 1..=3).await?;
+        let refused = fails(&rig, &["init", "--backfill", "--grant-to", "relay"], 1, "postgres-privilege").await;
+        holds(&rig, "shop", "NOT EXISTS (SELECT FROM waljet.ran WHERE role = 'postgres')").await?;
+        refused?.says(&["shop", "superuser"]).hints(&["waljet init --backfill"]);
+        rig.set("postgres.url", &rig.postgres.url().replace("postgres@", "relay@"))?;
+        run(&rig, "init --backfill").await?;
+        ensure!(rig.stored().await? == 3, "the backfill has left out rows");
     }
     Ok(())
 }

@@ -2,8 +2,8 @@
 
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::poll::Compare;
-use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{Failover, slot};
+use waljet_postgres::error::{CATCH_UP, PRIVILEGE};
+use waljet_postgres::{Failover, owner_below_superuser, slot};
 use waljet_relay::RelayOptions;
 use waljet_relay::catch_up::{self, Policy};
 use waljet_relay::checkpoint;
@@ -12,7 +12,21 @@ use waljet_relay::process_state::ProcessState;
 
 use super::{Step, StepReporter};
 
-pub(super) async fn run(
+/// Refuses to lend a superuser's privileges to the owner of schema `waljet`. The other steps of `init` run as that
+/// owner. A backfill cannot: it is a relay, whose transactions take several requests.
+pub(super) async fn check_role(relay: &RelayOptions) -> Result<(), Failure> {
+    let Some(owner) = owner_below_superuser(&relay.source.connect).await? else { return Ok(()) };
+    let what = format!(
+        "the backfill has not begun: role {owner} owns schema waljet or its tables, and could run code as the \
+         superuser {:?}",
+        relay.source.connect.user()
+    );
+    let hint = "with the relay's role in postgres.url, which must not be a superuser: waljet init --backfill; if that \
+                role lacks privileges, first add --grant-to ROLE to this command";
+    Err(halt(PRIVILEGE, what).hint(hint).into())
+}
+
+pub(crate) async fn run(
     relay: &RelayOptions,
     failover: Failover,
     mut shutdown: Shutdown,

@@ -161,6 +161,24 @@ pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
     Ok(checks)
 }
 
+/// Returns the owner of schema `waljet`, or of one of the relay's tables, if the connected role is a superuser and that
+/// owner is none. A relay would run code of that owner with all privileges.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn owner_below_superuser(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<String>, Fault>> {
+    Box::pin(async move {
+        let sql = "SELECT quote_ident(rolname) AS owner FROM pg_roles r, pg_namespace n \
+                   WHERE nspname = 'waljet' AND NOT rolsuper \
+                   AND (SELECT rolsuper FROM pg_roles WHERE rolname = session_user) \
+                   AND (r.oid = nspowner OR r.oid IN (SELECT relowner FROM pg_class WHERE relnamespace = n.oid \
+                     AND (relname IN ('checkpoint', 'round') OR starts_with(relname, 'dead_letter')))) ORDER BY 1";
+        let rows = Control::connect(connect).await?.rows("read the owner of schema waljet", sql).await?;
+        Ok(rows.first().map(|row| text(row, "owner").to_owned()))
+    })
+}
+
 /// Returns a warning if `role` can act as the owner of schema `waljet`, although another role has connected.
 ///
 /// # Errors
