@@ -197,7 +197,11 @@ impl Composer {
         let mut lines = 1 + stamp.write(&position, time, text);
         // No header of a row has one of these names, so they are not among those that it is compared with.
         if origin.has_tenant {
-            write(text, headers::OWN_TENANT_ID, event.tenant_id.unwrap_or_default());
+            match event.tenant_id {
+                Some(tenant) => write(text, headers::OWN_TENANT_ID, tenant),
+                // Most tables have the column and never fill it. A constant line needs no call.
+                None => line(text, headers::OWN_TENANT_ID, ""),
+            }
             lines += 1;
         }
         if let Some(age) = &row.age {
