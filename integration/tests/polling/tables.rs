@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, PrintedFault, found_warning, good, messages, run_ends, sql_on, stored};
-use waljet_testbed::connect;
+use waljet_testbed::{Rig, connect};
 
 use super::{all_stored, count, done, events, polled, wait_for_count};
 
@@ -64,6 +64,37 @@ async fn a_partition_that_is_detached_with_unread_rows_is_a_gap() -> Result<()> 
     sql_on(&rig, "ALTER TABLE outbox ATTACH PARTITION b FOR VALUES IN ('b')").await?;
     sql_on(&rig, &events("b", 3, 3)).await?;
     stored(&rig, 7).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_is_dropped_by_anything_but_the_clean_up_is_reported() -> Result<()> {
+    let mut rig = polled().await?;
+    rig.set("retention.mode", "partitions")?;
+    rig.set("retention.interval", "200ms")?;
+    rig.set("retention.keep", "1h")?;
+    done(&rig, &["init", "--partitioned"]).await?;
+    let partition = |name: &str, year: u32| {
+        format!("CREATE TABLE {name} PARTITION OF outbox FOR VALUES FROM ('{year}-01-01') TO ('{year}-02-01');")
+    };
+    let row = |year: u32| {
+        format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, created_at)
+             VALUES ('order', '{year}', 'changed', '{year}-01-15');"
+        )
+    };
+    // The row keeps the old partition until a relay has seen it.
+    sql_on(&rig, &[partition("old", 2001), row(2001), partition("far", 2101)].concat()).await?;
+    rig.start_relay()?;
+    wait_for_count(&rig, "pg_class WHERE relname = 'old'", 0).await?;
+    sql_on(&rig, &events("1", 1, 1)).await?;
+    stored(&rig, 2).await?;
+    let reports = |rig: &Rig| rig.log().matches("a partition was dropped").count();
+    ensure!(reports(&rig) == 0, "{}", rig.log());
+
+    sql_on(&rig, &format!("{} DROP TABLE far; {}", row(2101), events("1", 2, 2))).await?;
+    stored(&rig, 3).await?;
+    ensure!(reports(&rig) == 1, "{}", rig.log());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,6 +26,7 @@ use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::TableName;
 use crate::outbox::writer::Snapshot;
 use crate::setup::polling::restrict_partition_sql;
+use crate::source::polling::release_partition;
 use crate::sql::{quote_ident, quote_literal, suffixed};
 
 /// The pages of one batch: half a megabyte, or one to two thousand rows.
@@ -453,6 +454,9 @@ impl Cleaner {
         self.control.rows(&context, &format!("LOCK TABLE {quoted} IN SHARE MODE")).await?;
         let is_droppable = self.is_droppable(clean_up, partition).await?;
         if is_droppable {
+            if let Some(slot) = clean_up.polled {
+                release_partition(&self.control, slot, quoted).await?;
+            }
             self.control.rows(&context, &statement).await?;
         }
         self.control.commit(&context).await?;

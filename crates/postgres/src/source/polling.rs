@@ -13,4 +13,5 @@ mod rows;
 mod tree;
 
 pub use database::PolledDatabase;
+pub(crate) use detached::release_partition;
 pub(crate) use lease::check_not_polled;

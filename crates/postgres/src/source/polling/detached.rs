@@ -1,23 +1,48 @@
 //! Partitions that leave a polled table before a round has counted all their rows.
 //!
 //! The checkpoint lists the partitions, so that a relay also notices one that was detached while no relay ran. Rows of
-//! a round that is recorded need no check here: the reader misses them by itself.
+//! a round that is recorded need no check here: the reader misses them by itself. Of a dropped partition,
+//! nothing shows whether it had unread rows. Tools drop old ones every day, so that is a warning and no gap.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use tracing::warn;
+use waljet_event::headers::commit_time;
 use waljet_fault::Fault;
 use waljet_pipeline::error::POLL_ROWS;
 use waljet_pipeline::poll::Round;
 
 use super::database::PolledDatabase;
+use super::lease::is_owned;
 use super::rows::snapshot;
-use crate::connect::control::{flag, text};
+use crate::connect::control::{Control, flag, text};
 use crate::outbox::writer::Snapshot;
 use crate::sql::quote_literal;
 
 const HINT: &str = "attach it again, then waljet run --catch-up publishes the rows; waljet run --accept-gap continues \
                     without them";
+
+/// Returns a row if the checkpoint lists partitions, which version 3 of the schema has added, and this role may change
+/// that list.
+const HAS_LIST: &str = "SELECT FROM pg_attribute WHERE attrelid = 'waljet.checkpoint'::regclass \
+                        AND attname = 'partitions' AND has_column_privilege(attrelid, attnum, 'UPDATE')";
+
+/// Tells the relay of a checkpoint that a partition has no unread rows, in the transaction that removes it. `quoted` is
+/// its name as SQL.
+pub(crate) async fn release_partition(control: &Control, slot: &str, quoted: &str) -> Result<(), Fault> {
+    let context = format!("remove partition {quoted} from the checkpoint");
+    if control.rows(&context, HAS_LIST).await?.is_empty() {
+        return Ok(());
+    }
+    // Until a relay has taken the lease, an update could conceal that the checkpoint comes from a dump.
+    let sql = format!(
+        "UPDATE waljet.checkpoint SET partitions = array_remove(partitions, {}::regclass) WHERE slot = {} AND {}",
+        quote_literal(quoted),
+        quote_literal(slot),
+        is_owned()
+    );
+    control.rows(&context, &sql).await.map(drop)
+}
 
 impl PolledDatabase {
     /// Stores the present partitions in the checkpoint. If a former one has rows that are later than the `last` round,
@@ -27,13 +52,29 @@ impl PolledDatabase {
         if self.state().compared == trees {
             return Ok(());
         }
-        // Version 3 of the schema has added the column.
-        let sql = "SELECT FROM pg_attribute WHERE attrelid = 'waljet.checkpoint'::regclass AND attname = 'partitions'";
-        if !self.own_rows("read the columns of the checkpoint", sql).await?.is_empty() {
+        if !self.own_rows("read the columns of the checkpoint", HAS_LIST).await?.is_empty() {
             let present: Vec<String> = trees.iter().map(|tree| format!("'{}'::oid[]", tree.partitions)).collect();
-            self.replace_partitions(&present.join(" || "), last).await?;
+            let present = present.join(" || ");
+            Box::pin(self.warn_of_dropped(&present, last)).await?;
+            self.replace_partitions(&present, last).await?;
         }
         self.state().compared = trees;
+        Ok(())
+    }
+
+    /// Warns of listed partitions that no longer exist, and are about to leave the list.
+    async fn warn_of_dropped(&self, present: &str, last: &Round) -> Result<(), Fault> {
+        let sql = format!(
+            "SELECT listed FROM waljet.checkpoint, unnest(partitions::oid[]) listed WHERE {} \
+             AND listed <> ALL ({present}) AND NOT EXISTS (SELECT FROM pg_class WHERE oid = listed)",
+            self.is_mine()
+        );
+        for row in self.own_rows("look for dropped partitions", &sql).await? {
+            let (oid, last_round) = (text(&row, "listed"), commit_time(last.at).unwrap_or_default());
+            let hint = "if services wrote to it after the last round, rebuild these events from your own tables; \
+                        waljet verify cannot find them";
+            warn!(code = %POLL_ROWS, oid, last_round, hint, "a partition was dropped: any unread rows in it are lost");
+        }
         Ok(())
     }
 
@@ -61,10 +102,15 @@ impl PolledDatabase {
                 .then(|| format!("a partition was detached before its last rows were read: {}", unread.join(", ")));
             let noted =
                 gap.as_ref().map_or_else(|| "NULL".to_owned(), |gap| quote_literal(&format!("{gap} [{POLL_ROWS}]")));
+            // The clean-up may be dropping one that it has released, which must not return to the list. The first
+            // statement waits for that.
+            let differs = format!("{} AND coalesce(partitions::oid[], '{{}}') <> ({present})", self.is_mine());
             let sql = format!(
-                "UPDATE waljet.checkpoint SET partitions = ({present})::regclass[], gap = coalesce(gap, {noted}) \
-                 WHERE {} AND coalesce(partitions::oid[], '{{}}') <> ({present})",
-                self.is_mine()
+                "SELECT FROM waljet.checkpoint WHERE {differs} FOR NO KEY UPDATE; \
+                 UPDATE waljet.checkpoint SET gap = coalesce(gap, {noted}), \
+                 partitions = ARRAY(SELECT kept::regclass FROM unnest({present}) kept \
+                   WHERE kept = ANY (partitions::oid[]) OR EXISTS (SELECT FROM pg_class WHERE oid = kept)) \
+                 WHERE {differs}"
             );
             self.own_rows("store the partitions", &sql).await?;
             gap.map_or(Ok(()), |gap| Err(Fault::new(POLL_ROWS, gap).hint(HINT)))
