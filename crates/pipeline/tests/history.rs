@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
-use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry};
+use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
 use waljet_pipeline::error::CATCH_UP_BLIND;
 use waljet_pipeline::gap::{self, SlotView};
@@ -29,6 +29,9 @@ use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace
 use self::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 100;
+
+/// Seeds with rare histories. In the first two, a restored store has a dead letter that was reported as lost.
+const RARE_SEEDS: [u64; 3] = [6589, 8100, 8871];
 
 /// How many backups are kept. The stream's age limit is longer than the age of the oldest.
 const BACKUPS: usize = 3;
@@ -78,6 +81,9 @@ struct World {
     /// Events whose rows were gone when the broker lost something. They may be missing, once a gap was reported.
     without_row: HashSet<String>,
     reported: HashSet<String>,
+    /// Dead letters that were published, then reported as lost, and are open again because their store went back.
+    /// Later events of their keys were published meanwhile, and nothing remembers that these came too late for them.
+    revived: HashSet<String>,
     /// Whether a catch-up was refused, because the stream no longer has what is in question.
     is_blind: bool,
     catch_ups: CatchUps,
@@ -130,6 +136,7 @@ impl World {
             backups,
             without_row,
             reported,
+            revived: HashSet::new(),
             is_blind,
             catch_ups: CatchUps::new(Policy::Any),
             random,
@@ -290,15 +297,18 @@ impl World {
     }
 
     /// Restores the stores of the database, or those of the broker.
-    fn restore_stores(&self, backup: &Backup, of_database: bool) {
-        let Repair { checkpoints, witness, dead_letters, .. } = &self.servers;
+    fn restore_stores(&mut self, backup: &Backup, of_database: bool) {
+        let Repair { broker, checkpoints, witness, dead_letters, .. } = &self.servers;
         let has_checkpoint = checkpoints.in_database() == of_database;
         let has_letters = self.letters_in_database == of_database;
         if has_checkpoint {
             checkpoints.restore(&backup.checkpoints);
         }
         if has_letters {
+            let published = dead_letters.in_state(&[Stored]).into_iter().map(|(_, id)| id);
+            let lost: HashSet<_> = published.filter(|id| self.reported.contains(id) && !broker.holds(id)).collect();
             dead_letters.restore(&backup.dead_letters);
+            self.revived.extend(&lost & &self.open_dead_letters());
         }
         // The count of a bucket is kept beside the checkpoint. A table has none, so nothing may notice that it went
         // back.
@@ -336,8 +346,9 @@ impl World {
                 _ => findings.duplicated.push(id.clone()),
             }
         }
+        let in_order = stored.iter().filter(|id| !self.revived.contains(*id));
         let mut places: Vec<_> =
-            stored.iter().filter_map(|id| Some((key(id), ledger.iter().position(|event| event == id)?))).collect();
+            in_order.filter_map(|id| Some((key(id), ledger.iter().position(|event| event == id)?))).collect();
         places.sort_by(|a, b| a.0.cmp(&b.0));
         let reordered = places.windows(2).filter(|pair| pair[0].0 == pair[1].0 && pair[0].1 > pair[1].1);
         findings.reordered = reordered.map(|pair| ledger[pair[1].1].clone()).collect();
@@ -390,6 +401,13 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
     println!("{runs} runs; in {blind}, the stream no longer had what a catch-up needed");
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(8)].join("\n"));
     assert!(runs < SEEDS || blind < runs / 4, "too many runs ended early: {blind}");
+}
+
+#[test]
+fn rare_histories_end_well_too() {
+    for seed in RARE_SEEDS {
+        assert_eq!(run(seed, None).findings(), Findings::default(), "WALJET_SIM_SEED={seed}");
+    }
 }
 
 #[test]
