@@ -138,13 +138,15 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
         let mut tick = beats(TICK);
         loop {
             self.queue.take_ready()?;
-            if self.queue.generation.void {
-                return Ok(End::Void);
-            }
-            if self.queue.can_return()
+            if !self.queue.generation.void
+                && self.queue.can_return()
                 && let Err(fault) = self.return_dead_letters().await?
             {
                 return Ok(End::Failed(fault));
+            }
+            // Both steps receive items, and one of them may say that another relay had the slot.
+            if self.queue.generation.void {
+                return Ok(End::Void);
             }
             match self.send().await {
                 Ok(None) => {}
