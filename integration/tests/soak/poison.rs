@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{pause, run_cli};
+use waljet_integration::{pause, run_cli, status};
 use waljet_testbed::{Comparison, Pair, Rig, connect, wait_for};
 
 use super::bench::Bench;
 use super::fault::all;
 use super::schedule::Schedule;
 use super::{LIMIT, length, printed_seed, say, soak_lock};
+use crate::dead_letters::list;
 
 /// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
 const WINDOW: Duration = Duration::from_secs(20);
@@ -31,11 +32,20 @@ async fn poison(rig: &Rig, random: &mut fastrand::Rng) -> Result<()> {
     Ok(())
 }
 
+/// Describes the first open dead letters, and those that the relay knows, for a run that stands still.
+async fn standstill(rig: &Rig) -> String {
+    let line = |letter: &Value| {
+        ["letter", "state", "reason", "aggregate_id", "position"].map(|name| letter[name].to_string()).join(" ")
+    };
+    let lines = |letters: Vec<Value>| letters.iter().take(100).map(line).collect::<Vec<_>>().join("\n");
+    let open = list(rig, &[]).await.map_or_else(|error| error.to_string(), lines);
+    let known = status(rig).await.map(|status| status["dead_letter_store"].to_string());
+    format!("{}\nopen dead letters:\n{open}\nthe relay knows: {known:?}", rig.log())
+}
+
 /// Fixes each dead letter as an operator would. Returns how many were fixed, and how many are still open.
 pub(super) async fn fix(rig: &Rig) -> Result<(usize, usize)> {
-    let listed = run_cli(rig, &["dead-letters", "list", "--json", "--limit", "100000"]).await?;
-    ensure!(listed.code == 0, "{}", listed.err);
-    let letters: Vec<Value> = serde_json::from_str(&listed.out)?;
+    let letters = list(rig, &[]).await?;
     let mut fixed = 0;
     for letter in letters.iter().filter(|letter| letter["state"] == "dead") {
         let number = letter["letter"].to_string();
@@ -81,7 +91,10 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
             ensure!(waiting < least, "{waiting} wait, of which {fixed} were fixed now");
             Ok::<_, anyhow::Error>(Some(waiting))
         };
-        least = wait_for("dead letters to be closed", LIMIT, fewer).await.with_context(|| bench.rig.log())?;
+        least = match wait_for("dead letters to be closed", LIMIT, fewer).await {
+            Ok(waiting) => waiting,
+            Err(error) => return Err(error.context(standstill(&bench.rig).await)),
+        };
     }
     say(&format!("poison, {mode}, {store}: {fixed} dead letters were fixed under faults"));
     bench.end().await
