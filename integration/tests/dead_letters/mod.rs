@@ -3,6 +3,7 @@
 mod history;
 mod odd_text;
 mod poison;
+mod unanswered;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;

@@ -220,10 +220,10 @@ impl Api {
         Ok(())
     }
 
-    /// Removes all messages below `filter`.
-    pub(crate) async fn purge(&self, stream: &str, filter: &str) -> Result<(), ApiError> {
-        let _: Value =
-            self.request(&format!("STREAM.PURGE.{stream}"), json!({ "filter": filter }).to_string().into()).await?;
+    /// Removes all messages below `filter`, or only those up to a sequence.
+    pub(crate) async fn purge(&self, stream: &str, filter: &str, up_to: Option<u64>) -> Result<(), ApiError> {
+        let query = json!({ "filter": filter, "seq": up_to.map_or(0, |last| last + 1) });
+        let _: Value = self.request(&format!("STREAM.PURGE.{stream}"), query.to_string().into()).await?;
         Ok(())
     }
 

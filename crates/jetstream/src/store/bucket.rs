@@ -173,10 +173,10 @@ impl Bucket {
         }
     }
 
-    /// Removes all keys of a filter completely.
-    pub(crate) async fn purge(&self, filter: &str) -> Result<(), Fault> {
+    /// Removes all keys of a filter completely, unless they were changed after the sequence `up_to`.
+    pub(crate) async fn purge(&self, filter: &str, up_to: Option<u64>) -> Result<(), Fault> {
         let stream = self.stream();
-        let purged = self.api().await?.1.purge(&stream, &self.subject(filter)).await;
+        let purged = self.api().await?.1.purge(&stream, &self.subject(filter), up_to).await;
         purged.map_err(|error| error.fault("remove old keys of the bucket", &stream))
     }
 

@@ -11,6 +11,9 @@
 //! <stream>.<slot>.published                    the state of the stream after the last dead letter was published
 //! <stream>.<slot>.<number>.ask                 exists until the relay has read the decision of an operator
 //! ```
+//!
+//! A request that got no answer may be executed at any later time. So one that could undo a later request names the
+//! sequence that it expects.
 
 mod operator;
 mod record;
@@ -25,7 +28,7 @@ use record::{Parts, Record, join, split};
 use tokio::sync::Mutex;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
-use waljet_pipeline::dead_letter::Counted;
+use waljet_pipeline::dead_letter::{Counted, Place};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
 use waljet_pipeline::{
     DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome, StreamMark,
@@ -54,6 +57,13 @@ const ATTEMPTS: usize = 8;
 /// How often storing a new dead letter is retried if others write to the bucket.
 const APPENDS: usize = 64;
 
+/// Who must learn of a change of a dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Notify {
+    No,
+    Relay,
+}
+
 /// Stores dead letters in a JetStream bucket.
 #[derive(Debug)]
 pub struct DeadLetterBucket {
@@ -61,8 +71,8 @@ pub struct DeadLetterBucket {
     prefix: String,
     /// The token that identifies this relay.
     token: String,
-    /// The last used number, as long as it is known.
-    last: Mutex<Option<u64>>,
+    /// The last used number, as long as it is known, and the events that were stored last.
+    last: Mutex<Option<(u64, HashSet<Place>)>>,
     clock: fn() -> Timestamp,
 }
 
@@ -145,11 +155,21 @@ impl DeadLetterBucket {
 
     /// Changes a dead letter, and retries if somebody else changes it at the same time. `None` if it does not exist, or
     /// if `change` refuses.
-    async fn change(&self, number: u64, change: impl Fn(&mut Record) -> bool) -> Result<Option<Record>, Fault> {
+    async fn change(
+        &self,
+        number: u64,
+        notify: Notify,
+        change: impl Fn(&mut Record) -> bool,
+    ) -> Result<Option<Record>, Fault> {
         for _ in 0..ATTEMPTS {
             let Some((sequence, mut record)) = self.record(number).await? else { return Ok(None) };
             if !change(&mut record) {
                 return Ok(None);
+            }
+            // Before the write, which may get no answer. After the reading, so that the relay cannot take it for the
+            // notification of a decision that it has settled by then. Without a decision, it has no effect.
+            if notify == Notify::Relay {
+                self.notify_relay(number).await?;
             }
             if self.write(number, sequence, &record).await? {
                 return Ok(Some(record));
@@ -184,7 +204,7 @@ impl DeadLetterBucket {
     /// Returns a sequence of the bucket at which this relay was the one that may store dead letters. To find it, the
     /// relay writes its token again.
     async fn confirm_owner(&self) -> Result<u64, Fault> {
-        let (key, token) = (self.relay_key(), Bytes::copy_from_slice(self.token.as_bytes()));
+        let (key, token) = (format!("{}.relay", self.prefix), Bytes::copy_from_slice(self.token.as_bytes()));
         if let Some(relay) = self.bucket.get(&key, missing).await?.filter(|relay| relay.value == token)
             && let Some(at) = self.bucket.replace(&key, Some(relay.sequence), token).await?
         {
@@ -220,24 +240,48 @@ impl DeadLetterBucket {
         }
     }
 
-    async fn set_shared(&self, name: &str, value: String) -> Result<(), Fault> {
-        let written = self.bucket.put(&format!("{}.{name}", self.prefix), None, value.into()).await;
-        self.bucket.settle(written).await.map(drop)
+    /// Replaces a value that belongs to no single dead letter by what `next` makes of it.
+    async fn set_shared(&self, name: &str, next: impl Fn(&[u8]) -> String) -> Result<(), Fault> {
+        let key = format!("{}.{name}", self.prefix);
+        let write = async {
+            for _ in 0..ATTEMPTS {
+                let found = self.bucket.get(&key, missing).await?;
+                let (sequence, old) = found.map(|found| (found.sequence, found.value)).unwrap_or_default();
+                if self.bucket.put(&key, Some(sequence), next(&old).into()).await? {
+                    return Ok(());
+                }
+            }
+            Err(Fault::new(error::FENCE, format!("write key {key:?}: it changes faster than it can be written")))
+        };
+        self.bucket.settle(write.await).await
     }
 
-    fn relay_key(&self) -> String {
-        format!("{}.relay", self.prefix)
+    /// Stores the result of a dead letter, and removes the notification about the decision that led to it.
+    async fn settle_one(&self, number: u64, outcome: &Outcome, now: Timestamp) -> Result<(), Fault> {
+        let ask = self.key(number, "ask");
+        // After a failed retry, an operator decides again. The notification about that has a later sequence.
+        let is_refused = matches!(outcome, Outcome::Refused { .. });
+        let answered = if is_refused { self.bucket.get(&ask, missing).await? } else { None };
+        match (self.change(number, Notify::No, |record| record.settle(outcome, now)).await?, answered) {
+            // An empty history means that no operator has requested anything.
+            (Some(record), _) if !record.open && !record.history.is_empty() => self.bucket.purge(&ask, None).await,
+            (Some(record), Some(answered)) if !record.is_asked() => {
+                self.bucket.purge(&ask, Some(answered.sequence)).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Stores dead letters that do not exist yet. They are stored in their order, because their numbers depend on it,
     /// even after a failure.
     async fn store_all(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
         let mut held = self.last.lock().await;
+        let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::place).collect();
         // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may
-        // use numbers, too.
-        let (mut known, mut last) = (HashMap::new(), held.take());
+        // use numbers, too. A call that succeeded is also repeated, if a step of the caller failed after it.
+        let mut last = held.take().filter(|(_, before)| before.is_disjoint(&wanted)).map(|(last, _)| last);
+        let mut known = HashMap::new();
         if last.is_none() {
-            let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::place).collect();
             let pick =
                 |_, record: Record| record.place().is_some_and(|place| wanted.contains(&place)).then_some(record);
             let (records, highest) = self.records(pick).await?;
@@ -270,7 +314,7 @@ impl DeadLetterBucket {
             }
             stored.push(record.open_letter(number));
         }
-        *held = Some(last);
+        *held = Some((last, wanted));
         Ok(stored)
     }
 }
@@ -289,7 +333,9 @@ impl Counted for DeadLetterBucket {
     }
 
     async fn set_count(&self, count: u64) -> Result<(), Fault> {
-        self.set_shared("count", count.to_string()).await
+        // A relay that was suspended may bring an old count.
+        let higher = |old: &[u8]| String::from_utf8_lossy(old).parse().unwrap_or(0).max(count).to_string();
+        self.set_shared("count", higher).await
     }
 }
 
@@ -310,12 +356,8 @@ impl DeadLetters for DeadLetterBucket {
             let event = (place.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
             record.open.then(|| Box::new((record.open_letter(number), event)))
         };
-        let take = async {
-            self.bucket.get(&self.relay_key(), missing).await?;
-            self.bucket.put(&self.relay_key(), None, Bytes::copy_from_slice(self.token.as_bytes())).await?;
-            self.records(pick).await
-        };
-        let (open, _) = self.bucket.settle(take.await).await?;
+        self.set_shared("relay", |_| self.token.clone()).await?;
+        let (open, _) = self.bucket.settle(self.records(pick).await).await?;
         *self.last.lock().await = None;
         (known.open, known.events) = open.into_values().map(|both| *both).unzip();
         Ok(known)
@@ -333,7 +375,7 @@ impl DeadLetters for DeadLetterBucket {
                 };
                 let found = self.record(number).await?.map(|(_, record)| record).filter(|record| record.open);
                 if found.is_none() {
-                    self.bucket.purge(&ask.key).await?;
+                    self.bucket.purge(&ask.key, Some(ask.sequence)).await?;
                 }
                 Ok::<_, Fault>(found.filter(Record::is_asked).map(|record| record.open_letter(number)))
             };
@@ -367,19 +409,7 @@ impl DeadLetters for DeadLetterBucket {
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
         let now = (self.clock)();
-        let settle = async |(number, outcome): &(u64, Outcome)| {
-            let settled = self.change(*number, |record| record.settle(outcome, now)).await?;
-            // An empty history means that no operator has requested anything.
-            if settled.is_some_and(|record| record.history.is_empty()) {
-                return Ok(());
-            }
-            self.bucket.purge(&self.key(*number, "ask")).await?;
-            // An operator may have made another decision in between.
-            match self.record(*number).await? {
-                Some((_, record)) if record.open && record.is_asked() => self.notify_relay(*number).await,
-                _ => Ok(()),
-            }
-        };
+        let settle = async |(number, outcome): &(u64, Outcome)| self.settle_one(*number, outcome, now).await;
         self.bucket.settle(try_join_all(outcomes.iter().map(settle)).await.map(drop)).await
     }
 
@@ -388,7 +418,7 @@ impl DeadLetters for DeadLetterBucket {
     }
 
     async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
-        self.set_shared("published", mark.to_string()).await
+        self.set_shared("published", |_| mark.to_string()).await
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
@@ -402,7 +432,7 @@ impl DeadLetters for DeadLetterBucket {
                 if older(&record, keep) { Some(">") } else { parts.then_some("part.>") }
             };
             for (number, keys) in self.records(keys).await?.0 {
-                self.bucket.purge(&self.key(number, keys)).await?;
+                self.bucket.purge(&self.key(number, keys), None).await?;
             }
             Ok(())
         };

@@ -7,7 +7,7 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 
 use super::record::Record;
-use super::{AT_ONCE, DeadLetterBucket};
+use super::{AT_ONCE, DeadLetterBucket, Notify};
 
 /// How many dead letters a list keeps in memory. It reads the others a second time.
 const SORTED: usize = 10_000;
@@ -71,19 +71,16 @@ impl DeadLetterBucket {
     ///
     /// Any fault of the broker.
     pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
-        // This comes first, so that the relay notices the decision even if this process ends before the last step. A
-        // notification without a decision has no effect.
-        self.notify_relay(number).await?;
         let now = (self.clock)();
         let changed = self
-            .change(number, |record| {
+            .change(number, Notify::Relay, |record| {
                 let Some(state) = decision.from(record.state) else { return false };
                 (record.state, record.last_at) = (state, now.unix_micros());
                 record.history.push(entry.clone());
                 true
             })
             .await?;
-        // The relay may have removed the first notification when it settled the last decision.
+        // An older relay removes all notifications when it settles the last decision.
         if changed.is_some() {
             self.notify_relay(number).await?;
         }
