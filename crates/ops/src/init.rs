@@ -1,6 +1,6 @@
 //! Checks that everything can be created, then creates what is missing, in an order in which no row is skipped.
 
-pub(crate) mod backfill;
+mod backfill;
 mod outbox;
 mod parts;
 mod roles;
@@ -126,11 +126,7 @@ pub fn backfill<'a>(
     shutdown: Shutdown,
     reporter: &'a dyn StepReporter,
 ) -> Job<'a, Exit> {
-    let failover = request.failover();
-    Box::pin(async move {
-        backfill::check_role(relay).await?;
-        Box::pin(backfill::run(relay, failover, shutdown, reporter)).await
-    })
+    Box::pin(backfill::run(relay, request.failover(), shutdown, reporter))
 }
 
 /// Writes all steps as SQL. The stream's settings are comments, so that psql can run the whole text.
@@ -160,7 +156,7 @@ pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
 }
 
 impl InitRequest {
-    pub(crate) fn failover(&self) -> Failover {
+    fn failover(&self) -> Failover {
         if self.failover { Failover::On } else { Failover::Off }
     }
 

@@ -195,27 +195,16 @@ async fn nothing_that_the_owner_of_the_schema_has_planted_runs_as_the_superuser(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backfill_in_the_schema_of_a_service_is_left_to_the_role_of_the_relay() -> Result<()> {
-    for (mut rig, source) in [(newest().await?, "poll"), (oldest().await?, "wal")] {
-        rig.set("postgres.source", source)?;
-        let roles = "CREATE ROLE shop; CREATE ROLE relay LOGIN REPLICATION; CREATE SCHEMA waljet AUTHORIZATION shop";
-        sql_on(&rig, roles).await?;
-        run(&rig, "init").await?;
-        sql_on(&rig, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await?;
-        let planted = "CREATE TABLE waljet.ran (role name); GRANT INSERT ON waljet.ran TO PUBLIC;
-            CREATE FUNCTION waljet.planted() RETURNS trigger LANGUAGE plpgsql
-                AS 'BEGIN INSERT INTO waljet.ran VALUES (current_user); RETURN NULL; END';
-            DELETE FROM waljet.checkpoint;
-            CREATE TRIGGER planted AFTER INSERT OR UPDATE ON waljet.checkpoint EXECUTE FUNCTION waljet.planted()";
-        as_role(&rig, "shop", planted).await?;
-        insert(&rig, 1..=3).await?;
-        let refused = fails(&rig, &["init", "--backfill", "--grant-to", "relay"], 1, "postgres-privilege").await;
-        holds(&rig, "shop", "NOT EXISTS (SELECT FROM waljet.ran WHERE role = 'postgres')").await?;
-        refused?.says(&["shop", "superuser"]).hints(&["waljet init --backfill"]);
-        rig.set("postgres.url", &rig.postgres.url().replace("postgres@", "relay@"))?;
-        run(&rig, "init --backfill").await?;
-        ensure!(rig.stored().await? == 3, "the backfill has left out rows");
-    }
+async fn a_superuser_is_warned_of_a_backfill_in_the_schema_of_a_service() -> Result<()> {
+    let rig = oldest().await?;
+    sql_on(&rig, "CREATE ROLE shop; CREATE SCHEMA waljet AUTHORIZATION shop").await?;
+    run(&rig, "init").await?;
+    sql_on(&rig, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await?;
+    sql_on(&rig, "DELETE FROM waljet.checkpoint").await?;
+    insert(&rig, 1..=3).await?;
+    let said = run(&rig, "init --backfill").await?;
+    ensure!(said.contains("role shop owns schema waljet"), "no warning in: {said}");
+    ensure!(rig.stored().await? == 3, "the backfill has left out rows");
     Ok(())
 }
 

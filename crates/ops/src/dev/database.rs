@@ -87,8 +87,7 @@ impl<'a> Database<'a> {
         }
         let identity = self.identity().await?;
         if is_new {
-            // Any role may do this here: the relay is about to run as the same one.
-            Box::pin(init::backfill::run(&config.relay, request.failover(), shutdown, reporter)).await?;
+            init::backfill(&config.relay, &request, shutdown, reporter).await?;
         }
         Ok(Prepared { identity, is_stream_new: is_new && owns_stream })
     }

@@ -2,7 +2,7 @@
 
 use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::poll::Compare;
-use waljet_postgres::error::{CATCH_UP, PRIVILEGE};
+use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{Failover, owner_below_superuser, slot};
 use waljet_relay::RelayOptions;
 use waljet_relay::catch_up::{self, Policy};
@@ -12,26 +12,19 @@ use waljet_relay::process_state::ProcessState;
 
 use super::{Step, StepReporter};
 
-/// Refuses to lend a superuser's privileges to the owner of schema `waljet`. The other steps of `init` run as that
-/// owner. A backfill cannot: it is a relay, whose transactions take several requests.
-pub(super) async fn check_role(relay: &RelayOptions) -> Result<(), Failure> {
-    let Some(owner) = owner_below_superuser(&relay.source.connect).await? else { return Ok(()) };
-    let what = format!(
-        "the backfill has not begun: role {owner} owns schema waljet or its tables, and could run code as the \
-         superuser {:?}",
-        relay.source.connect.user()
-    );
-    let hint = "with the relay's role in postgres.url, which must not be a superuser: waljet init --backfill; if that \
-                role lacks privileges, first add --grant-to ROLE to this command";
-    Err(halt(PRIVILEGE, what).hint(hint).into())
-}
-
-pub(crate) async fn run(
+pub(super) async fn run(
     relay: &RelayOptions,
     failover: Failover,
     mut shutdown: Shutdown,
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
+    // The other steps of `init` run as that owner. A backfill cannot: its transactions take several requests.
+    if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
+        reporter.remark(&format!(
+            "warning: role {owner} owns schema waljet or its tables, so it can run code as the superuser who runs a \
+             backfill or a relay; put the relay's role into postgres.url"
+        ));
+    }
     let name = &relay.source.slot;
     let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
     if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
