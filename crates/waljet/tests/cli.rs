@@ -147,6 +147,17 @@ fn what_init_would_do_is_printed_without_a_server() {
 }
 
 #[test]
+fn only_printed_grants_need_to_know_the_database() {
+    for args in ["init --print", "init --print --deliver"] {
+        let (code, out, err) = ended(&mut waljet(args));
+        assert_eq!((code, err.as_str()), (0, ""), "{args}");
+        assert_eq!(out, ended(&mut unreachable(args)).1, "{args}");
+        let (code, _, err) = ended(&mut waljet(&format!("{args} --grant-to relay")));
+        assert!(code == 2 && err.contains("postgres.url is not set"), "{args}: {err}");
+    }
+}
+
+#[test]
 fn run_names_an_address_that_is_taken() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();

@@ -1,18 +1,19 @@
 //! `waljet init`: creates what is missing, or prints the SQL for it.
 
 use clap::Args;
-use waljet_config::typed_database;
+use waljet_config::{Inputs, typed_database};
 use waljet_job::{Exit, Failure};
 use waljet_ops::init::{self, InitRequest, Roles};
 
-use super::{Global, until_stopped, wait};
+use super::{Global, load_quietly, until_stopped, wait};
 use crate::progress::Terminal;
 use crate::render::{note, verbatim};
 
 /// Create what is missing.
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// Print the SQL, and the settings of the stream as comments, without connecting to a server
+    /// Print the SQL, and the settings of the stream as comments, without connecting to a server; only grants need
+    /// postgres.url, for the name of the database
     #[arg(long)]
     print: bool,
     /// Create the table partitioned by `created_at`
@@ -53,7 +54,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     if args.consumer {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
-    let config = global.load_quietly()?;
+    let config = load_quietly(&inputs(global, args))?;
     let Init { partitioned, failover, backfill, .. } = *args;
     let config_file = global.config.clone();
     let request = InitRequest { partitioned, failover, backfill, roles, config_file, without_index: false };
@@ -69,6 +70,18 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         return until_stopped(async |shutdown| init::backfill(&config.relay, &request, shutdown, &Terminal).await);
     }
     Ok(Exit::Done)
+}
+
+/// Only grants name the database in printed SQL. Without them, placeholders stand for a database that is not configured.
+fn inputs(global: &Global, args: &Init) -> Inputs {
+    let mut inputs = global.inputs();
+    if args.print && args.grant_to.is_none() && args.producer.is_none() {
+        let (given, _) = waljet_config::read(&inputs);
+        let is_missing = |key: &&str| !given.is_set("postgres.url") && !given.is_set(key);
+        let missing = ["postgres.host", "postgres.user"].into_iter().filter(is_missing);
+        inputs.flags.extend(missing.map(|key| (key, "--print", "unused".to_owned())));
+    }
+    inputs
 }
 
 /// Needs no configuration, if it only prints or if the database is named.
