@@ -258,7 +258,7 @@ impl Rules<'_> {
         }
         let content_type = self.effective.plain("headers.content_type");
         if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
-            faults.push(self.wrong("headers.content_type", "expected a text without control characters"));
+            faults.push(self.wrong("headers.content_type", "expected a string without control characters"));
         }
         for (column, name) in self.named("headers.columns") {
             if let Err(error) = row_headers::check_name(&name) {

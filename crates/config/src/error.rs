@@ -50,7 +50,7 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SECRET_FILE,
-        "A file with a secret does not exist, cannot be read, is empty, or is not a text. Check its path, and whether \
+        "A file with a secret does not exist, cannot be read, is empty, or is not text. Check its path, and whether \
          the user that runs waljet may read it.",
     ),
 ];

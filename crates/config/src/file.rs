@@ -114,7 +114,7 @@ fn raw(value: &DeValue<'_>) -> Raw {
         DeValue::Integer(value) => integer(value).map_or(Raw::Other("a number out of range"), Raw::Integer),
         DeValue::Array(items) => {
             let texts: Option<Vec<String>> = items.iter().map(item).collect();
-            texts.map_or(Raw::Other("an array with items that are not texts or whole numbers"), Raw::List)
+            texts.map_or(Raw::Other("an array with items that are not strings or whole numbers"), Raw::List)
         }
         DeValue::Float(value) => value.as_str().parse().map_or(Raw::Other("a decimal number"), Raw::Decimal),
         DeValue::Datetime(_) => Raw::Other("a date"),

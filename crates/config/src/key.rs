@@ -102,7 +102,7 @@ impl Kind {
     /// Describes the accepted values, for messages and for the reference.
     pub fn expects(&self) -> String {
         match self {
-            Self::Text => "a text".to_owned(),
+            Self::Text => "a string".to_owned(),
             Self::Name => "a name of 1 to 63 bytes".to_owned(),
             Self::Slot => "1 to 63 lower-case letters, digits and underscores".to_owned(),
             Self::Column => "the name of a column".to_owned(),
@@ -119,7 +119,7 @@ impl Kind {
                 let quoted: Vec<_> = values.iter().map(|value| format!("\"{value}\"")).collect();
                 quoted.join(" or ")
             }
-            Self::List => "a list of texts".to_owned(),
+            Self::List => "a list of strings".to_owned(),
             Self::Ports => "a port number, or a list of them".to_owned(),
             Self::Numbers { allowed } => {
                 let ranges: Vec<_> = allowed.iter().map(|(min, max)| format!("{min} to {max}")).collect();
@@ -131,14 +131,14 @@ impl Kind {
             Self::Listen => "an address such as \"127.0.0.1:9464\", or \"off\"".to_owned(),
             Self::Endpoint => "a URL such as \"http://127.0.0.1:4318\", or \"off\"".to_owned(),
             Self::Share => "a number from 0 to 1".to_owned(),
-            Self::Pairs => "a list of texts such as \"name=value\"".to_owned(),
+            Self::Pairs => "a list of strings such as \"name=value\"".to_owned(),
             Self::Headers => "HTTP headers such as \"name=value,other=value\", never printed".to_owned(),
-            Self::HeaderTable => "a table such as { X-Key = \"text\", Authorization = { file = \"path\" } }, without \
+            Self::HeaderTable => "a table such as { X-Key = \"value\", Authorization = { file = \"path\" } }, without \
                 headers such as Content-Length"
                 .to_owned(),
             Self::Networks => "a list of networks such as \"10.0.0.0/8\"".to_owned(),
             Self::Rate => "a rate such as \"300/s\", \"20/m\" or \"100/h\"".to_owned(),
-            Self::Secret => "a text that is never printed".to_owned(),
+            Self::Secret => "a string that is never printed".to_owned(),
         }
     }
 

@@ -140,7 +140,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.id_prefix",
         Kind::Prefix,
-        "A text before the ids in `Nats-Msg-Id`, for tables whose ids are not unique in the whole stream.",
+        "A string before the ids in `Nats-Msg-Id`, for tables whose ids are not unique in the whole stream.",
     ),
     unset(
         "outbox.message_prefix",
@@ -166,7 +166,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "outbox.columns.headers",
         Kind::OptionalColumn,
-        "A JSON object whose texts, numbers and booleans become headers.",
+        "A JSON object whose strings, numbers and booleans become headers.",
     ),
     unset("outbox.columns.tenant_id", Kind::OptionalColumn, "The tenant."),
     unset("outbox.columns.schema_version", Kind::OptionalColumn, "The version of the payload's schema."),
@@ -282,7 +282,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "cloudevents.type_prefix",
         Kind::Text,
-        "A text before the event type in the attribute `type`, such as `com.example.`.",
+        "A string before the event type in the attribute `type`, such as `com.example.`.",
     ),
     unset(
         "cloudevents.extensions",

@@ -18,7 +18,7 @@ use crate::render::{lines, plain_text, print, table_of, word};
 /// List, show, retry, edit or discard events that cannot be published.
 #[derive(Debug, Args)]
 pub(crate) struct DeadLetters {
-    /// The dead letters of this consumer of the crate waljet-consumer, instead of the relay's
+    /// The dead letters of this consumer, instead of the relay's
     #[arg(long, global = true, value_name = "NAME")]
     consumer: Option<String>,
     /// The database of that consumer, as a URL [default: consumers.databases, or else postgres.url]

@@ -145,28 +145,28 @@ fn cli_page() -> String {
     );
     text.push_str(&arguments(root.get_arguments().filter(|arg| arg.is_global_set())));
     for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
-        section(&mut text, command, "waljet", 2);
+        section(&mut text, command, &root, "waljet", 2);
     }
     text
 }
 
-/// Adds a command and the commands below it.
-fn section(text: &mut String, command: &clap::Command, parent: &str, level: usize) {
-    let name = format!("{parent} {}", command.get_name());
+/// Adds a command and the commands below it. Arguments that it inherits are described only where they come from.
+fn section(text: &mut String, command: &clap::Command, parent: &clap::Command, path: &str, level: usize) {
+    let name = format!("{path} {}", command.get_name());
     text.push_str(&format!("\n{} `{name}`\n\n{}\n", "#".repeat(level), about(command)));
     let usage = command.clone().render_usage().to_string();
     if !command.has_subcommands() {
         text.push_str(&format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage: ")));
     }
-    let root = Cli::command();
-    let is_own =
-        |arg: &&Arg| arg.get_id() != "help" && root.get_arguments().all(|of_all| of_all.get_id() != arg.get_id());
+    let inherits = |arg: &Arg| parent.get_arguments().any(|its| its.is_global_set() && its.get_id() == arg.get_id());
+    let is_own = |arg: &&Arg| arg.get_id() != "help" && !inherits(arg);
     let own = arguments(command.get_arguments().filter(is_own));
     if !own.is_empty() {
-        text.push_str(&format!("\n{own}"));
+        let reach = if command.has_subcommands() { "\nThese arguments also apply to its commands:\n" } else { "" };
+        text.push_str(&format!("{reach}\n{own}"));
     }
-    for command in command.get_subcommands().filter(|command| !command.is_hide_set()) {
-        section(text, command, &name, level + 1);
+    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
+        section(text, below, command, &name, level + 1);
     }
 }
 
