@@ -126,3 +126,25 @@ def test_the_drizzle_shop(service: Service, tmp_path: Path, cleanup: contextlib.
     shop.sell("invoices")
     assert "pass 1\n" in shop.enter(shop.blocks[1][0])
     assert "No changes detected" in shop.enter("npx drizzle-kit push")
+
+
+def concerning_waljet(source: str) -> list[str]:
+    """All lines of a file that makes a worker. Otherwise those with waljet, or with a name that such a line defines."""
+    lines = [line for line in source.splitlines() if line.strip()]
+    if "Worker(" in source:
+        return lines
+    names, found = {"waljet", "worker"}, []
+    for line in lines:
+        if re.search(rf"\b({'|'.join(names)})(\b|_)", line):
+            found.append(line)
+            if defined := re.search(r"\bimport \{?([\w, ]+)|^\s*(?:const )?(\w+) = ", line):
+                names.update(re.findall(r"\w+", defined[1] or defined[2]))
+    return found
+
+
+@pytest.mark.parametrize(("name", "sources"), [("django", "*.py"), ("drizzle", "*.ts")])
+def test_a_shop_has_at_most_30_lines_that_concern_waljet(name: str, sources: str) -> None:
+    files = [file for file in (SHOPS / name).rglob(sources) if "node_modules" not in file.parts]
+    lines = [line for file in files for line in concerning_waljet(file.read_text())]
+    assert all(any(part in line for line in lines) for part in ("publish(", "worker.on", "waljet.target", "(worker"))
+    assert len(lines) <= 30, "\n".join(lines)
