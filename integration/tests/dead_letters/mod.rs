@@ -203,6 +203,9 @@ async fn what_is_asked_of_a_dead_letter_in_another_state_is_answered_with_that_s
 
     let parked = does(&rig, &["retry", "2"]).await?;
     ensure!(parked.contains("waits for an earlier dead letter"), "{parked}");
+    let id = list(&rig, &["--state", "parked"]).await?[0]["id"].as_str().context("no id")?.to_owned();
+    let by_id = run_cli(&rig, &["dead-letters", "retry", "--id", &id, "--yes"]).await?;
+    ensure!(by_id.err.contains("number 2, which waits for an earlier dead letter"), "{}", by_id.err);
     // The retry fails, and is done only once however often it is requested.
     let vain = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
     ensure!(vain.code == 1 && vain.out.contains("was refused again"), "{}{}", vain.out, vain.err);

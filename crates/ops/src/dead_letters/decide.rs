@@ -94,8 +94,23 @@ impl DeadLetters<'_> {
                 }
                 decisions.add(*number, (done, what));
             }
-            Ok(Outcome::of(decisions).remarks(found.is_empty().then(|| self.store.none())))
+            let none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
+            Ok(Outcome::of(decisions).remarks(none))
         })
+    }
+
+    /// Says why nothing was selected. An event that is named by its id may be there, in another state.
+    async fn why_none(&self, selection: &Selection) -> Result<String, Fault> {
+        let mut why = self.store.none();
+        if let Selection::Matching(filter @ Filter { id: Some(_), .. }, _) = selection {
+            let each = |record: DeadLetterRecord| {
+                if filter.takes(&record) {
+                    why = format!("this event is number {}, which {}", record.number, self.store.why_not(&record));
+                }
+            };
+            self.store.list(&Scope::Open, each).await?;
+        }
+        Ok(why)
     }
 
     /// Finds the dead letters. Of those that were not named, only the ones that the decision can change.

@@ -65,12 +65,10 @@ impl Store {
             Self::Consumer(tables, consumer) => tables.decide(consumer, record.number, decision, entry).await?,
             Self::Target(targets, _) => targets.decide(record.number, decision, entry).await?,
         };
-        let what = match (decision, self) {
+        let what = match decision {
             _ if !done => return Ok((false, self.why_not(record))),
-            (Decision::Retry, Self::Relay(_)) => "is retried as soon as the relay runs",
-            (Decision::Retry, Self::Consumer(..)) => "is retried as soon as the consumer runs",
-            (Decision::Retry, Self::Target(..)) => "is sent again as soon as the deliverer runs",
-            (Decision::Discard, _) => "is discarded",
+            Decision::Retry => "will be retried",
+            Decision::Discard => "is discarded",
         };
         Ok((true, what.to_owned()))
     }

@@ -189,8 +189,9 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         plan.push(statement(Kind::Upgrades, "version of the relay's tables".to_owned(), RELAY.sql.to_owned()));
     }
     if let Some(tables) = &options.polled {
+        let made = if options.index { "index, trigger" } else { "trigger" };
         for (index, table) in tables.iter().enumerate() {
-            let what = format!("index, trigger and sequence without cache of table {}", table.name);
+            let what = format!("{made} and sequence without cache of table {}", table.name);
             plan.push(statement(Kind::Polled(index), what, objects::table_sql(table)));
         }
         if options.create_slot {
