@@ -280,7 +280,7 @@ pub const CODES: &[(Code, &str)] = &[
         "A polling relay had counted rows that it does not find any more, and that are not confirmed as stored. \
          Somebody deleted them, or their table was replaced or removed from the configuration. Or a partition with \
          unread rows was detached: attach it again. `waljet run --catch-up` publishes the rows that \
-         are left; [Backfill](backfill.md) shows how to replace the others. As a warning: a dropped or \
+         are left; you can [rebuild the others](backfill.md). As a warning: a dropped or \
          unreadable partition may have had unread rows.",
     ),
     (
