@@ -9,6 +9,8 @@ pub use waljet_stream::{BROKER, STREAM};
 pub const SETTINGS: Code = Code::halt("consumer-settings");
 /// The database refused a statement of the crate, or could not be reached at the start.
 pub const DATABASE: Code = Code::halt("consumer-database");
+/// The database does not answer, or cannot do the work now.
+pub const DATABASE_UNAVAILABLE: Code = Code::retry("consumer-database-unavailable");
 /// Somebody removed the consumer from the database.
 pub const REMOVED: Code = Code::halt("consumer-removed");
 /// Another process has become the owner.
@@ -28,6 +30,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The consumer's database refused a statement of the crate, or could not be reached at the start. The message \
          has its answer. Often a privilege is missing: `waljet_consumer::SCHEMA` lists them.",
     ),
+    (DATABASE_UNAVAILABLE, "The consumer waits for its database, and continues by itself."),
     (
         BROKER,
         "The NATS server could not be reached at the start, or gave an unexpected answer. Correct the URL or the \

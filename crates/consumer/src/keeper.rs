@@ -3,14 +3,14 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Repeats};
 
 use crate::database::{Abandoned, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, Takeover, add, look, prepare, take_over};
-use crate::error::DATABASE;
+use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::event::Event;
 use crate::failure;
 use crate::rules::dispatch::{Census, Declaration};
@@ -103,11 +103,12 @@ pub(crate) enum Reply {
 pub(crate) struct Keeper {
     pool: Arc<dyn Pool>,
     connection: Arc<Mutex<Option<Box<dyn Connection>>>>,
+    outages: Arc<Mutex<Repeats>>,
 }
 
 impl Keeper {
     pub(crate) fn new(pool: impl Pool) -> Self {
-        Self { pool: Arc::new(pool), connection: Arc::default() }
+        Self { pool: Arc::new(pool), connection: Arc::default(), outages: Arc::default() }
     }
 
     /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
@@ -133,11 +134,17 @@ impl Keeper {
                 Ok(Reply::Locked(_)) => return Ok(Reply::Locked(Some(Box::new(job)))),
                 Ok(Reply::NotOwner) => return Ok(Reply::NotOwner),
                 Ok(reply) => {
+                    if self.outages.lock().await.is_over() {
+                        tracing::info!("the consumer's database is available again");
+                    }
                     job.log_dead_letters();
                     return Ok(reply);
                 }
                 Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
-                    tracing::warn!(error = failure::text(&error), "the consumer's database is unavailable; retrying");
+                    let (code, error) = (DATABASE_UNAVAILABLE, failure::text(&error));
+                    if self.outages.lock().await.should_log(code, Instant::now()) {
+                        tracing::warn!(%code, error, "the consumer's database is unavailable; retrying");
+                    }
                 }
                 Err(cause) => {
                     return Err(Fault::new(DATABASE, "the database refused a statement of the consumer").cause(cause));
@@ -270,5 +277,53 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
         Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),
         Job::Report { owned, census, gap } => owned.report(tx, census, gap.as_deref()).await.map(done),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    use futures_util::future::BoxFuture;
+    use tracing::instrument::WithSubscriber;
+    use tracing::{Metadata, span};
+
+    use super::*;
+
+    /// Does not answer three times, and then refuses.
+    struct Unavailable(AtomicU32);
+
+    impl Pool for Unavailable {
+        fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
+            let error = if self.0.fetch_add(1, Relaxed) < 3 { SqlError::no_answer() } else { SqlError::unexpected() };
+            Box::pin(async { Err(error) })
+        }
+    }
+
+    struct Log(std::sync::mpsc::Sender<String>);
+
+    impl tracing::Subscriber for Log {
+        fn event(&self, event: &tracing::Event<'_>) {
+            self.0.send(format!("{event:?}")).unwrap();
+        }
+        fn enabled(&self, _: &Metadata<'_>) -> bool {
+            true
+        }
+        fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+            span::Id::from_u64(1)
+        }
+        fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+        fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+        fn enter(&self, _: &span::Id) {}
+        fn exit(&self, _: &span::Id) {}
+    }
+
+    #[tokio::test]
+    async fn an_outage_is_logged_once_with_its_code() {
+        let (log, lines) = std::sync::mpsc::channel();
+        let looked = Keeper::new(Unavailable(AtomicU32::new(0))).perform(Job::Look("billing".to_owned()));
+        assert!(looked.with_subscriber(Log(log)).await.is_err());
+        let lines: Vec<_> = lines.try_iter().collect();
+        assert!(matches!(&lines[..], [line] if line.contains("consumer-database-unavailable")), "{lines:?}");
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Repeats};
 use waljet_stream::Refused;
 
 use crate::database::{DUE_AT_ONCE, Takeover, WAKE};
@@ -50,6 +50,7 @@ pub(crate) struct Session<O> {
     look: Option<Look>,
     /// When the stream was last looked at, and up to where everything was read and finished then.
     looked: (Instant, u64, Position),
+    failed_looks: Repeats,
     stopping: bool,
     has_ignored: bool,
 }
@@ -91,6 +92,7 @@ impl<O: Outlet> Session<O> {
             has_served_outlet: false,
             look: None,
             looked: (since, 0, takeover.position),
+            failed_looks: Repeats::default(),
             stopping: false,
             has_ignored: false,
         }
@@ -278,7 +280,10 @@ impl<O: Outlet> Session<O> {
             Ok(seen) => seen,
             Err(Refused::NotFound) => return Err(End::Gap(Gap::Recreated)),
             Err(refused) => {
-                tracing::warn!(error = refused.fault("look at the stream").summary(), "the position does not move on");
+                let fault = refused.fault("look at the stream");
+                if self.failed_looks.should_log(fault.code, Instant::now().into_std()) {
+                    tracing::warn!(code = %fault.code, error = fault.summary(), "the position does not move on");
+                }
                 return Ok(());
             }
         };

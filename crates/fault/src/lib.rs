@@ -8,8 +8,10 @@
 
 mod check;
 mod fault;
+mod repeats;
 mod text;
 
 pub use check::{Check, Finding};
 pub use fault::{Action, Code, Fault};
+pub use repeats::Repeats;
 pub use text::{plain_output, plain_text, shell_operand, shell_option, shell_word};

@@ -1,10 +1,11 @@
 //! Reads the messages of the stream in order, through all faults of the connection.
 
 use std::ops::ControlFlow::{self, Break, Continue};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use waljet_fault::Repeats;
 
 use crate::gap::{Gap, same_stream};
 use crate::{Broker, Cursor, Message, Part, Refused, StreamPosition};
@@ -46,7 +47,7 @@ impl Broker {
     ) {
         let mut follower =
             Follower { broker: self, created, last, after, singly: 1, messages, convert, obstacle: None };
-        let mut pause = PAUSES.0;
+        let (mut pause, mut failures) = (PAUSES.0, Repeats::default());
         loop {
             let before = follower.after;
             match Box::pin(follower.round()).await {
@@ -54,8 +55,11 @@ impl Broker {
                 Ok(Continue(())) => (follower.obstacle, pause) = (None, PAUSES.0),
                 Err(refused) => {
                     let doing = format!("read stream {:?} after message {}", follower.broker.stream, follower.after);
-                    let error = refused.fault(&doing).summary();
-                    tracing::warn!(error, stream = follower.broker.stream, "reading the stream failed, trying again");
+                    let fault = refused.fault(&doing);
+                    let (code, error, stream) = (fault.code, fault.summary(), &follower.broker.stream);
+                    if failures.should_log(code, Instant::now()) {
+                        tracing::warn!(%code, error, stream, "reading the stream failed, trying again");
+                    }
                     follower.obstacle = Some(follower.broker.report(error));
                     pause = if follower.after > before { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
                 }
