@@ -11,8 +11,9 @@ use crate::event::Event;
 use crate::rules::{Loaded, NO_HANDLER, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, SqlError, base64};
 
-/// How many stored events of a key are read at once.
-const LOADED_AT_ONCE: i64 = 20;
+/// How many stored events of a key are read at once, and after how many bytes no further one is.
+const LOADED_AT_ONCE: usize = 20;
+const LOADED_BYTES: usize = 1 << 20;
 /// For how many stored events whose time has come is looked at once.
 pub(crate) const DUE_AT_ONCE: usize = 200;
 /// The longest reason that is kept, in characters.
@@ -102,7 +103,12 @@ impl Owned {
         let statement = format!(
             "SELECT number::text, attempts::text, encode(head, 'base64'), encode(payload, 'base64'),
                 (dead OR coalesce(due > now(), false))::text
-            FROM waljet.consumer_event e WHERE consumer = {} AND key = $1 ORDER BY e.number LIMIT {LOADED_AT_ONCE}",
+            FROM (
+                SELECT *, sum(length(head) + length(payload))
+                    OVER (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before
+                FROM (SELECT number, attempts, head, payload, dead, due FROM waljet.consumer_event
+                    WHERE consumer = {} AND key = $1 ORDER BY number LIMIT {LOADED_AT_ONCE}) first
+            ) e WHERE coalesce(before, 0) < {LOADED_BYTES} ORDER BY e.number",
             self.consumer
         );
         let rows = tx.rows(&statement, &[key.to_owned()]).await?;

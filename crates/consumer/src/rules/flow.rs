@@ -1,11 +1,13 @@
 //! Which event may start, and what happens after it.
 
+mod room;
 mod storage;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
 
+use self::room::Amount;
 pub(crate) use self::storage::{Command, NO_HANDLER};
 use super::lane::{Held, Item, Lane, State};
 use super::ready::Ready;
@@ -14,7 +16,7 @@ use super::retry::Next;
 use super::window::Window;
 use super::{Arrived, Failure, Position, Retries, Ticket, Time, Tried, Tries, Waiting};
 
-/// The most bytes of events in memory.
+/// With so many bytes of events in memory, nothing more is read.
 const QUEUED_BYTES: usize = 32 << 20;
 
 /// What limits a flow.
@@ -23,7 +25,8 @@ pub(crate) struct Limits {
     /// How many events are processed at the same time.
     pub(crate) lanes: usize,
     pub(crate) retries: Retries,
-    /// The most events in memory that have not started.
+    /// With so many events in memory that have not started, nothing more is read. Stored events are loaded up to half
+    /// of this, however many there are of the stream, so that neither kind can keep the other out.
     pub(crate) queued: usize,
     /// The most messages after the first unfinished one. The database has a row for each that is finished.
     pub(crate) window: usize,
@@ -86,6 +89,11 @@ pub(crate) struct Flow<M> {
     storing: Vec<(u64, Arc<str>)>,
     commands: VecDeque<Command<M>>,
     has_stored_last: bool,
+    /// The lanes whose stored events wait for room in memory, and the stored events there that have not started.
+    to_load: VecDeque<Arc<str>>,
+    loaded: Amount,
+    /// When [`Flow::make_room`] next looks for events that are in the way.
+    next_eviction: Time,
     /// The events in memory, and how many of them are with handlers.
     events: usize,
     running: usize,
@@ -110,6 +118,9 @@ impl<M> Flow<M> {
             storing: Vec::new(),
             commands: VecDeque::new(),
             has_stored_last: false,
+            to_load: VecDeque::new(),
+            loaded: Amount::default(),
+            next_eviction: Time::ZERO,
             events: 0,
             running: 0,
             bytes: 0,
@@ -140,7 +151,7 @@ impl<M> Flow<M> {
 
     /// Returns whether nothing more can be read.
     pub(crate) fn is_full(&self) -> bool {
-        self.events - self.running >= self.limits.queued
+        self.events - self.running + self.to_load.len() >= self.limits.queued
             || self.bytes >= QUEUED_BYTES
             || self.window.len() >= self.limits.window
     }
@@ -244,6 +255,8 @@ impl<M> Flow<M> {
         };
         let run: Vec<_> = lane.events.iter().take(events).map(work).collect();
         lane.state = State::Running(run.len());
+        let started = Amount::of_stored(lane.events.iter().take(events));
+        self.loaded -= started;
         self.running += run.len();
         run
     }
@@ -282,6 +295,7 @@ impl<M> Flow<M> {
     fn remove_first(&mut self, key: &Arc<str>, events: usize) {
         self.make_idle(key);
         let Some(lane) = self.lanes.get_mut(key) else { return };
+        self.loaded -= Amount::of_stored(lane.events.iter().take(events));
         for item in lane.events.drain(..events.min(lane.events.len())) {
             self.events -= 1;
             self.bytes -= item.size;
@@ -302,7 +316,10 @@ impl<M> Flow<M> {
         match take(&mut lane.state) {
             State::Idle => {}
             State::Ready => self.ready.remove(&lane.events.front()?.kind, key),
-            State::Running(events) => self.running -= events,
+            State::Running(events) => {
+                self.running -= events;
+                self.loaded += Amount::of_stored(lane.events.iter().take(events));
+            }
             State::Paused(at) => drop(self.paused.remove(&(at, key.clone()))),
         }
         Some(lane)

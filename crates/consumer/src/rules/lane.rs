@@ -100,6 +100,16 @@ pub(super) struct Lane<M> {
     pub(super) is_in_the_way: bool,
 }
 
+impl<M> Lane<M> {
+    pub(super) fn bytes(&self) -> usize {
+        self.events.iter().map(|item| item.size).sum()
+    }
+
+    pub(super) fn begins_with(&self, ticket: Option<Ticket>) -> bool {
+        self.events.front().is_some_and(|first| Some(first.ticket) == ticket)
+    }
+}
+
 /// A lane whose first events are in the database.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Held {

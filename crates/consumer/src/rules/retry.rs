@@ -7,11 +7,13 @@ use super::Time;
 /// The first pause. Each failure doubles it.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause in memory.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// The longest pause of a stored event.
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 /// After so many failures in a row that look like the server's, while other events succeed, the event is at fault.
 const DOUBTFUL: u32 = 3;
+/// After so many failures in a row that do not count, an event is stuck. If others succeed, one has counted before.
+const STUCK: u32 = DOUBTFUL + 2;
 
 /// How often an event is tried.
 #[derive(Clone, Copy, Debug)]
@@ -123,6 +125,11 @@ impl Tries {
             return Next::Store(self.wait(retries));
         }
         Next::Again(pause(FIRST_PAUSE, self.attempts, LONGEST_PAUSE.min(retries.in_memory)))
+    }
+
+    /// Returns whether it may fail for ever without using up its attempts.
+    pub(crate) fn is_stuck(self) -> bool {
+        self.uncounted >= STUCK
     }
 
     /// Returns the pause before a stored event is tried again.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::lane::{Held, Item, Lane, State};
-use super::super::{Loaded, Ticket, Time, Tried, Tries, Waiting};
-use super::{Flow, QUEUED_BYTES};
+use super::super::{Loaded, Ticket, Tried, Tries, Waiting};
+use super::{Amount, Flow};
 
 /// The beginning of the reason of an event that waits for a worker. [`Command::Wake`] finds such events by it.
 pub(crate) const NO_HANDLER: &str = "no running worker has a handler for";
@@ -15,8 +15,6 @@ pub(crate) const NO_HANDLER: &str = "no running worker has a handler for";
 const STORED_AT_ONCE: (usize, usize) = (500, 4 << 20);
 /// The pause of an event that waits for a worker, unless it is woken.
 const WITHOUT_HANDLER: Duration = Duration::from_secs(3600);
-/// A lane is long if it takes one of so many parts of the memory.
-const LONG: usize = 50;
 
 /// What the database has to do, in this order.
 #[derive(Debug)]
@@ -34,41 +32,6 @@ pub(crate) enum Command<M> {
 }
 
 impl<M> Flow<M> {
-    /// Returns whether more can be read. If not, events that have failed make room.
-    pub(crate) fn make_room(&mut self, now: Time) -> bool {
-        if !self.is_full() {
-            return true;
-        }
-        let has_failed = |(at, key): &(Time, Arc<str>)| {
-            let first = self.first(key).filter(|first| matches!(first.ticket, Ticket::Stream(_)))?;
-            (first.tries.attempts > 0).then(|| (*at, key.clone(), first.tries))
-        };
-        for (at, key, tries) in self.paused.iter().filter_map(has_failed).collect::<Vec<_>>() {
-            let reason = "it failed, and other events needed the room".to_owned();
-            let next = Some(at.saturating_sub(now).max(tries.wait(self.limits.retries)));
-            self.set_aside(&key, Tried { attempts: tries.attempts, next, reason });
-        }
-        !self.is_full()
-    }
-
-    /// Stores the lanes that keep others from being read: long ones, paused ones, and the one that holds back a full
-    /// window.
-    pub(in crate::rules) fn clear_the_way(&mut self) {
-        let oldest = self.window.first().filter(|_| self.window.len() >= self.limits.window).map(Ticket::Stream);
-        let is_in_the_way = |lane: &Lane<M>| {
-            let bytes: usize = lane.events.iter().map(|item| item.size).sum();
-            let is_long = lane.events.len() >= self.limits.queued / LONG || bytes >= QUEUED_BYTES / LONG;
-            (is_long && lane.events.len() > 1)
-                || matches!(lane.state, State::Paused(_))
-                || lane.events.front().is_some_and(|first| Some(first.ticket) == oldest)
-        };
-        let lanes = self.lanes.iter().filter(|(_, lane)| lane.held.is_none() && is_in_the_way(lane));
-        let mut keys: Vec<_> = lanes.map(|(key, _)| key.clone()).collect();
-        // The order of a hash map would keep a simulation from being repeated.
-        keys.sort_unstable();
-        keys.iter().for_each(|key| self.move_out_of_the_way(key));
-    }
-
     /// Stores the events of a lane, and continues with them from there.
     pub(in crate::rules) fn move_out_of_the_way(&mut self, key: &Arc<str>) {
         let Some(lane) = self.lanes.get_mut(key) else { return };
@@ -113,7 +76,8 @@ impl<M> Flow<M> {
         let can_store = !self.to_store.is_empty() && self.storing.is_empty();
         self.has_stored_last = can_store && (self.commands.is_empty() || !self.has_stored_last);
         if !self.has_stored_last {
-            return self.commands.pop_front();
+            // A load has to see what the other commands change.
+            return self.commands.pop_front().or_else(|| self.next_load());
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(event) = self.to_store.pop_front() {
@@ -127,6 +91,10 @@ impl<M> Flow<M> {
         self.events -= batch.len();
         self.bytes -= bytes;
         Some(Command::Store(batch))
+    }
+
+    fn next_load(&mut self) -> Option<Command<M>> {
+        if self.can_load() { self.to_load.pop_front().map(Command::Load) } else { None }
     }
 
     /// The events of the last [`Command::Store`] are stored.
@@ -170,6 +138,7 @@ impl<M> Flow<M> {
                     let (kind, size, message) = (event.kind, event.size, event.message);
                     lane.events.push_back(Item { ticket, kind, size, message, tries, is_single: event.attempts > 0 });
                 }
+                self.loaded += Amount::of_stored(&lane.events);
                 self.go_on(key);
             }
         }
@@ -180,12 +149,12 @@ impl<M> Flow<M> {
         let Some(held) = &mut lane.held else { return };
         if lane.events.is_empty() && !held.loading {
             held.loading = true;
-            self.commands.push_back(Command::Load(key.clone()));
+            self.to_load.push_back(key.clone());
         }
     }
 
     /// Sets a lane aside without an attempt.
-    fn store_for(&mut self, key: &Arc<str>, pause: Duration, reason: String) {
+    pub(super) fn store_for(&mut self, key: &Arc<str>, pause: Duration, reason: String) {
         let attempts = self.first(key).map_or(0, |first| first.tries.attempts);
         self.set_aside(key, Tried { attempts, next: Some(pause), reason });
     }
@@ -200,6 +169,7 @@ impl<M> Flow<M> {
         }
         let held = lane.held.get_or_insert_default();
         let mut tried = Some(tried);
+        self.loaded -= Amount::of_stored(&lane.events);
         for Item { ticket, size, message, .. } in take(&mut lane.events) {
             match ticket {
                 Ticket::Stream(position) => {

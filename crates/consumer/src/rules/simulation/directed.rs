@@ -1,10 +1,11 @@
 //! Cases with workers that chance finds too seldom, or whose result is more than "once and in order".
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::super::dispatch::{Answer, Assignment, Declaration, DeclaredType, Dispatch, Handler, Request};
-use super::super::{Command, Failure, Flow, Limits, Retries, Time};
+use super::super::{Command, Failure, Flow, Limits, Loaded, Retries, Time};
 use super::database::{Claim, Database, Transaction};
 use super::stream::{Message, Stream};
 
@@ -20,6 +21,8 @@ struct Scene {
     /// The tasks that were given out and that the test has not taken.
     given: Vec<Assignment<Message>>,
     unanswered: Vec<(String, u64)>,
+    /// How many events were read from the database.
+    loaded: usize,
     now: Time,
     follows_rule_2: bool,
 }
@@ -40,13 +43,14 @@ impl Scene {
         let types = vec![DeclaredType { pattern: "*".to_owned(), since: None }];
         Self {
             rules: Dispatch::new(&mut flow, Declaration { types, attempts }),
-            stream: Stream::new(30),
+            stream: Stream::new(300),
             read: 0,
             database,
             flow,
             workers: workers.to_vec(),
             given: Vec::new(),
             unanswered: Vec::new(),
+            loaded: 0,
             now: Time::ZERO,
             follows_rule_2: true,
         }
@@ -79,13 +83,20 @@ impl Scene {
             let committed: HashSet<_> = tickets.into_iter().filter(|ticket| self.database.is_done(*ticket)).collect();
             self.rules.checked(&mut self.flow, &committed, self.now);
         }
-        while let Some(message) = self.stream.next(self.read).filter(|_| self.flow.make_room(self.now)) {
+        while self.flow.make_room(self.now)
+            && let Some(message) = self.stream.next(self.read)
+        {
             self.read = message.position.sequence;
             self.rules.read(&mut self.flow, message.arrived(), 0);
         }
         while let Some(command) = self.flow.command() {
             match (self.database.perform(1, &command, self.now), command) {
-                (Some(loaded), Command::Load(key)) => self.flow.loaded(&key, loaded),
+                (Some(loaded), Command::Load(key)) => {
+                    if let Loaded::Events(events) = &loaded {
+                        self.loaded += events.len();
+                    }
+                    self.flow.loaded(&key, loaded);
+                }
                 (_, Command::Store(_)) => self.flow.stored(),
                 _ => {}
             }
@@ -122,6 +133,30 @@ impl Scene {
     fn succeed(&mut self, task: &Assignment<Message>) {
         assert!(self.commit(task));
         self.answer(task, Answer::Done);
+    }
+
+    /// For so many seconds, the events of some aggregates end their connections, and all others succeed.
+    fn interrupt(&mut self, aggregates: Range<usize>, seconds: u32) {
+        for _ in 0..seconds {
+            self.pass(1);
+            for task in std::mem::take(&mut self.given) {
+                if aggregates.contains(&events(&task)[0].0) {
+                    self.answer(&task, Answer::Failed(Failure::Server, "interrupted".to_owned()));
+                } else {
+                    self.succeed(&task);
+                }
+            }
+        }
+    }
+
+    /// Lets so many events of each aggregate wait in the database for a worker.
+    fn store(&mut self, aggregates: Range<usize>, events: usize) {
+        let stored = self.database.stored() + aggregates.len() * events;
+        self.workers = vec![("old", 1, handler("other", 1, 30))];
+        (0..events).for_each(|_| self.publish(aggregates.clone()));
+        self.pass(10);
+        assert_eq!(self.database.stored(), stored);
+        self.loaded = 0;
     }
 }
 
@@ -230,6 +265,76 @@ fn a_long_aggregate_does_not_keep_others_from_being_read() {
         scene.succeed(&task);
     }
     assert!(scene.database.effects.len() < 10, "{:?}", scene.database.effects);
+}
+
+#[test]
+fn events_that_always_end_their_connection_do_not_keep_others_from_being_read() {
+    for aggregates in [1, 20] {
+        let mut scene = Scene::new(3, &[("a", 100, handler("*", 1, 30))]);
+        scene.publish((0..500).map(|event| event % aggregates).chain([20]));
+        scene.interrupt(0..20, 60);
+        assert_eq!(scene.database.effects, [(20, 1)], "behind {aggregates} aggregates");
+    }
+}
+
+#[test]
+fn nor_do_they_with_handlers_in_the_same_process() {
+    let mut scene = Scene::new(3, &[]);
+    scene.publish([0; 500].into_iter().chain([1]));
+    let Scene { stream, mut read, mut flow, .. } = scene;
+    for now in (0..60).map(Time::from_secs) {
+        while flow.make_room(now)
+            && let Some(message) = stream.next(read)
+        {
+            read = message.position.sequence;
+            flow.read(message.arrived());
+        }
+        while flow.command().is_some() {
+            flow.stored();
+        }
+        while let Some(work) = flow.start(now) {
+            flow.failed(&work.key, Failure::Server, String::new(), now);
+        }
+    }
+    assert_eq!(read, 501);
+}
+
+#[test]
+fn in_an_outage_of_all_workers_most_events_stay_in_the_stream() {
+    let mut scene = Scene::new(3, &[("a", 100, handler("*", 1, 30))]);
+    scene.publish(0..300);
+    scene.interrupt(0..300, 60);
+    assert!(scene.read < 300 && scene.database.dead_letters().is_empty(), "{}", scene.read);
+}
+
+#[test]
+fn stored_events_are_loaded_only_as_far_as_there_is_room() {
+    let mut scene = Scene::new(3, &[]);
+    scene.store(0..200, 3);
+    scene.workers = vec![("a", 1, handler("*", 1, 30))];
+    scene.take();
+    assert!(scene.loaded <= 100, "{} are in memory", scene.loaded);
+}
+
+#[test]
+fn stored_events_behind_slow_handlers_leave_the_room_to_other_aggregates() {
+    let mut scene = Scene::new(3, &[]);
+    scene.store(0..200, 3);
+    scene.workers = vec![("a", 200, handler("*", 1, 600))];
+    scene.pass(30);
+    assert_eq!(scene.given.len(), 200);
+}
+
+#[test]
+fn stored_events_that_always_end_their_connection_leave_the_room_to_other_aggregates() {
+    let mut scene = Scene::new(3, &[]);
+    scene.store(0..60, 2);
+    scene.store(60..61, 1);
+    scene.workers = vec![("a", 100, handler("*", 1, 30))];
+    scene.publish([61]);
+    scene.interrupt(0..60, 60);
+    scene.database.effects.sort_unstable();
+    assert_eq!(scene.database.effects, [(60, 1), (61, 1)]);
 }
 
 #[test]
