@@ -251,6 +251,7 @@ impl<P: Pool + Clone> Consumer<P> {
             name: self.name,
             limits: self.limits,
             start: if self.only_new { Start::New } else { Start::First },
+            origin: None,
             abandoned: Abandoned::Old,
             replays: self.replays,
             accepted: self.accepted,

@@ -4,11 +4,14 @@ mod post;
 mod remote;
 mod results;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_nats::Client;
 use futures_util::future::BoxFuture;
+use serde::Deserialize;
 use tokio::sync::watch;
+use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
 use waljet_stream::Broker;
 
@@ -18,7 +21,7 @@ use crate::engine::Halt;
 use crate::keeper::{Job, Keeper, Reply};
 use crate::outlet::End;
 pub use crate::rules::dispatch::Census;
-use crate::rules::{Limits, Retries};
+use crate::rules::{Limits, Origin, Retries};
 use crate::service::{Service, Start, stopped};
 use crate::sql::Pool;
 pub use crate::sql::{Connection, Row, SqlError};
@@ -27,18 +30,61 @@ pub use crate::sql::{Connection, Row, SqlError};
 const CLOCK_SKEW: i64 = 300_000_000;
 
 /// A consumer that workers have declared.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct DeclaredConsumer {
     /// Its name.
     pub name: String,
     /// Where its workers ask.
     pub subject: String,
-    /// From when its oldest type counts, in microseconds since 2000; `None` if it counts for all events.
-    pub since: Option<i64>,
+    /// What it gets.
+    pub types: Types,
+    /// When it was first declared, in microseconds since 2000.
+    pub declared_at: i64,
+    /// What the checkpoints of its database said then.
+    pub stream_marks: Vec<StreamMark>,
     /// The gaps that an operator has accepted.
     pub accepted_gaps: Vec<String>,
     /// The runs of `waljet replay` whose copies it gets.
     pub replays: Vec<String>,
+}
+
+impl DeclaredConsumer {
+    fn start(&self) -> Start {
+        let since = self.types.0.values().min().copied().flatten();
+        since.map_or(Start::First, |since| Start::At(since.saturating_sub(CLOCK_SKEW)))
+    }
+
+    fn origin(&self, stream: &str) -> Origin {
+        // After a restore, a type can count from before the declaration that the database knows.
+        if let Some(&time) = self.types.0.values().flatten().min().filter(|since| **since < self.declared_at) {
+            return Origin { time, mark: None };
+        }
+        let marks = self.stream_marks.iter().filter(|mark| mark.stream == stream);
+        let mark = marks.filter_map(|mark| Some((parse_commit_time(&mark.created)?.0, mark.sequence))).max();
+        Origin { time: self.declared_at, mark }
+    }
+}
+
+/// Types and patterns, each with the time from which it counts, in microseconds since 2000, or `None` for all events.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct Types(pub BTreeMap<String, Option<i64>>);
+
+impl Types {
+    /// Returns those of `known` that are missing here, or count only from a later time.
+    #[must_use]
+    pub fn lacking(&self, known: &Self) -> Self {
+        let lacking = known.0.iter().filter(|(pattern, since)| self.0.get(*pattern).is_none_or(|own| own > *since));
+        Self(lacking.map(|(pattern, since)| (pattern.clone(), *since)).collect())
+    }
+}
+
+/// A sequence that a stream had reached.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct StreamMark {
+    stream: String,
+    /// As the broker writes it.
+    created: String,
+    sequence: u64,
 }
 
 /// What this process does for a consumer. It is renewed each second while the servers answer.
@@ -58,8 +104,8 @@ pub enum Role {
 /// What is needed to serve a consumer.
 #[derive(Debug)]
 pub struct Dispatcher {
-    /// The consumer.
-    pub consumer: DeclaredConsumer,
+    /// The consumer, as it was last read.
+    pub consumer: watch::Receiver<DeclaredConsumer>,
     /// The connection to the workers.
     pub client: Client,
     /// The stream.
@@ -81,11 +127,13 @@ impl Dispatcher {
     }
 
     async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
-        let Self { consumer, client, broker, mut stop, role } = self;
+        let Self { consumer: last_read, client, broker, mut stop, role } = self;
+        let consumer = last_read.borrow().clone();
         let mut service = Service {
+            start: consumer.start(),
+            origin: Some(consumer.origin(&broker.stream)),
             name: consumer.name,
             limits: Limits::new(usize::MAX, Retries::default()),
-            start: consumer.since.map_or(Start::First, |since| Start::At(since.saturating_sub(CLOCK_SKEW))),
             abandoned: Abandoned::All,
             replays: consumer.replays,
             accepted: consumer.accepted_gaps,
@@ -107,6 +155,11 @@ impl Dispatcher {
             let Reply::Declaration(declaration) = keeper.clone().perform(Job::Declaration(owned)).await? else {
                 return Ok(End::TakenOver);
             };
+            // The database may have been restored while this process stood by. Its types have to be put back first.
+            let types = Types(declaration.types.iter().map(|one| (one.pattern.clone(), one.since)).collect());
+            if !types.lacking(&last_read.borrow().types).0.is_empty() {
+                return Ok(End::TakenOver);
+            }
             let post = post::Post::open(client, consumer.subject, issuer).await?;
             let workers = RemoteWorkers::new(
                 post,

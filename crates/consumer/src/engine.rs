@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Repeats};
 use waljet_stream::Refused;
 
 use crate::database::{STAND_BY, Takeover};
@@ -132,14 +132,23 @@ impl Service {
         let position = match self.start {
             Start::First => beginning,
             Start::New => seen.last,
-            Start::At(stored_at) => {
-                let time = Position { sequence: 0, stored_at };
-                let found = until_answered(&self.broker.stream, || self.broker.position_at(time)).await?;
-                if found.sequence > beginning.sequence { found } else { beginning }
-            }
+            Start::At(time) => self.last_before(time).await?.unwrap_or(beginning),
         };
+        let loss = match self.origin {
+            Some(origin) => origin.loss(&seen, self.last_before(origin.time).await?.is_some()),
+            None => None,
+        };
+        // At a position before the loss, each owner finds the gap.
+        let (created, position) = loss.unwrap_or((seen.created, position));
         let (name, stream) = (self.name.clone(), self.broker.stream.clone());
-        self.perform(Job::Add { name, stream, created: seen.created, position }).await.map(drop)
+        self.perform(Job::Add { name, stream, created, position }).await.map(drop)
+    }
+
+    /// Returns the last message that was stored before a time, if the stream still has one.
+    async fn last_before(&self, time: i64) -> Result<Option<Position>, Fault> {
+        let time = Position { sequence: 0, stored_at: time };
+        let found = until_answered(&self.broker.stream, || self.broker.position_at(time)).await?;
+        Ok((found.stored_at < time.stored_at).then_some(found))
     }
 
     /// Asks the stream until it answers.
@@ -248,6 +257,7 @@ async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(
     stream: &str,
     ask: impl Fn() -> F,
 ) -> Result<T, Fault> {
+    let mut failures = Repeats::default();
     loop {
         match ask().await {
             Ok(answer) => return Ok(answer),
@@ -256,7 +266,10 @@ async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(
                 return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
             }
             Err(refused) => {
-                tracing::warn!(error = refused.fault("look at the stream").summary(), stream, "trying again");
+                let fault = refused.fault("look at the stream");
+                if failures.should_log(fault.code, Instant::now().into_std()) {
+                    tracing::warn!(code = %fault.code, error = fault.summary(), stream, "trying again");
+                }
                 sleep(AGAIN).await;
             }
         }

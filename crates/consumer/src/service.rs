@@ -7,7 +7,7 @@ use waljet_stream::Broker;
 
 use crate::database::Abandoned;
 use crate::keeper::Keeper;
-use crate::rules::Limits;
+use crate::rules::{Limits, Origin};
 
 /// The settings, and the ways to stream and database.
 #[derive(Debug)]
@@ -15,6 +15,8 @@ pub(crate) struct Service {
     pub(crate) name: String,
     pub(crate) limits: Limits,
     pub(crate) start: Start,
+    /// Set if the consumer's events count from a time at which nobody read the stream for it.
+    pub(crate) origin: Option<Origin>,
     pub(crate) abandoned: Abandoned,
     /// Runs of `waljet replay` whose copies are processed.
     pub(crate) replays: Vec<String>,

@@ -2,22 +2,39 @@
 
 use futures_util::future::BoxFuture;
 use waljet_consumer::Pool;
-use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError};
+use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError, Types};
 use waljet_fault::Fault;
+use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
 use crate::error::{POOLER, TABLES};
+use crate::memory::Memory;
 
 /// The SQLSTATEs of a table that does not exist, and of a missing privilege.
 const UNDEFINED_TABLE: &str = "42P01";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
-/// A row of JSON for each consumer. Times are microseconds since 2000.
+/// One row of JSON: the incarnation of the database, and its consumers. Times are microseconds since 2000.
+///
+/// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that version 3 of the
+/// tables lacks.
 const DECLARED: &str = "
-    SELECT json_build_array(name, waljet.work_subject(identity), accepted_gaps, replays, (
-        SELECT (extract(epoch FROM min(since) - '2000-01-01 00:00+00') * 1e6)::bigint
-        FROM waljet.consumer_type t WHERE t.name = d.name HAVING every(since IS NOT NULL)))
-    FROM waljet.consumer_declaration d";
+    SELECT json_build_array(
+        concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
+            (SELECT oid FROM pg_database WHERE datname = current_database()),
+            pg_relation_filenode(to_regclass('waljet.consumer_type'))),
+        ARRAY(
+            SELECT json_build_object(
+                'name', name, 'subject', waljet.work_subject(identity),
+                'accepted_gaps', accepted_gaps, 'replays', replays,
+                'stream_marks', coalesce(nullif(to_jsonb(d) -> 'stream_marks', 'null'), '[]'),
+                'declared_at', (extract(epoch FROM
+                    coalesce((to_jsonb(d) ->> 'first_declared_at')::timestamptz, declared_at) - '2000-01-01 00:00+00'
+                ) * 1e6)::bigint,
+                'types', coalesce((
+                    SELECT json_object_agg(pattern, (extract(epoch FROM since - '2000-01-01 00:00+00') * 1e6)::bigint)
+                    FROM waljet.consumer_type t WHERE t.name = d.name), '{}'))
+            FROM waljet.consumer_declaration d))";
 
 /// Opens the connection that the owner of a consumer keeps.
 #[derive(Debug)]
@@ -32,17 +49,18 @@ impl Pool for Connector {
     }
 }
 
-/// Reads the declared consumers, again and again.
+/// Reads the declared consumers, again and again, and puts back the types that the database has lost.
 #[derive(Debug)]
 pub(crate) struct Declarations<'a> {
     options: &'a ConnectOptions,
     /// `None` after a fault: the database may be another one then, whose version has to be checked.
     session: Option<SqlSession>,
+    memory: Memory,
 }
 
 impl<'a> Declarations<'a> {
     pub(crate) fn new(options: &'a ConnectOptions) -> Self {
-        Self { options, session: None }
+        Self { options, session: None, memory: Memory::default() }
     }
 
     pub(crate) async fn read(&mut self) -> Result<Vec<DeclaredConsumer>, Fault> {
@@ -54,17 +72,37 @@ impl<'a> Declarations<'a> {
                 session
             }
         };
-        let rows = session.first_column("read the declared consumers", DECLARED).await;
-        let rows = rows.map_err(|fault| self.explain(fault))?;
+        let (mut incarnation, mut declared) = self.query(&session).await?;
+        while let Some((consumer, lost)) = self.memory.compare(&incarnation, &declared) {
+            self.put_back(&session, &consumer, &lost).await?;
+            (incarnation, declared) = self.query(&session).await?;
+        }
         self.session = Some(session);
-        let read = |row: &String| {
-            let (name, subject, accepted_gaps, replays, since) = serde_json::from_str(row)?;
-            Ok(DeclaredConsumer { name, subject, since, accepted_gaps, replays })
-        };
-        let declared: Result<_, serde_json::Error> = rows.iter().map(read).collect();
-        declared.map_err(|cause| {
+        Ok(declared)
+    }
+
+    async fn query(&self, session: &SqlSession) -> Result<(String, Vec<DeclaredConsumer>), Fault> {
+        let rows = session.first_column("read the declared consumers", DECLARED).await;
+        serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat()).map_err(|cause| {
             Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)
         })
+    }
+
+    async fn put_back(&self, session: &SqlSession, consumer: &str, Types(lost): &Types) -> Result<(), Fault> {
+        let statement = format!(
+            "INSERT INTO waljet.consumer_type (name, pattern, since)
+            SELECT {}, key, timestamptz '2000-01-01 00:00+00' + (value || ' microseconds')::interval
+            FROM json_each_text({})
+            ON CONFLICT (name, pattern) DO UPDATE SET since = excluded.since RETURNING pattern",
+            quote_literal(consumer),
+            quote_literal(&serde_json::json!(lost).to_string())
+        );
+        let done = session.value_as_owner("declare the types again that were lost", "consumer_type", &statement).await;
+        done.map_err(|fault| self.explain(fault))?;
+        let (database, types) = (name(self.options), lost.keys().collect::<Vec<_>>());
+        let hint = "if one was dropped on purpose: waljet consumers drop-type NAME TYPE";
+        tracing::warn!(consumer, database, ?types, hint, "the database had lost declared types; they count as before");
+        Ok(())
     }
 
     fn explain(&self, fault: Fault) -> Fault {

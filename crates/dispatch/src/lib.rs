@@ -9,6 +9,7 @@
 
 mod database;
 pub mod error;
+mod memory;
 mod status;
 mod supervisor;
 

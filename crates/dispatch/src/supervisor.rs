@@ -40,7 +40,7 @@ pub(crate) struct Supervisor<'a> {
 }
 
 struct Consumer {
-    declared: DeclaredConsumer,
+    declared: watch::Sender<DeclaredConsumer>,
     engine: Option<Engine>,
     /// Why its last engine has ended. It is shown until another one works.
     problem: Option<Problem>,
@@ -117,30 +117,32 @@ impl<'a> Supervisor<'a> {
     fn follow(&mut self, declared: Vec<DeclaredConsumer>) {
         let mut known = std::mem::take(&mut self.consumers);
         for declared in declared {
-            let new =
-                || Consumer { declared: declared.clone(), engine: None, problem: None, next_start: Instant::now() };
+            let new = || {
+                let declared = watch::Sender::new(declared.clone());
+                Consumer { declared, engine: None, problem: None, next_start: Instant::now() }
+            };
             let mut consumer = known.remove(&declared.subject).unwrap_or_else(new);
-            let old = std::mem::replace(&mut consumer.declared, declared.clone());
+            let old = consumer.declared.send_replace(declared.clone());
             if (old.accepted_gaps, old.replays) != (declared.accepted_gaps, declared.replays) {
                 consumer.engine.iter().for_each(|engine| engine.task.abort());
                 (consumer.problem, consumer.next_start) = (None, Instant::now());
             }
             if consumer.engine.is_none() && consumer.next_start <= Instant::now() {
-                consumer.engine = Some(self.start(consumer.declared.clone()));
+                consumer.engine = Some(self.start(consumer.declared.subscribe()));
             }
             self.consumers.insert(declared.subject, consumer);
         }
         for removed in known.into_values() {
-            info!(consumer = removed.declared.name, database = self.name, "the consumer was removed");
+            info!(consumer = removed.name(), database = self.name, "the consumer was removed");
             removed.engine.iter().for_each(|engine| engine.task.abort());
         }
     }
 
-    fn start(&mut self, consumer: DeclaredConsumer) -> Engine {
+    fn start(&mut self, consumer: watch::Receiver<DeclaredConsumer>) -> Engine {
         let ((stopping, stop), (role, roles)) = (watch::channel(false), watch::channel(Role::default()));
         let (requests, database) = (self.requests.clone(), Connector(self.database.clone()));
         let (stream, subjects) = (self.options.stream.clone(), self.options.subjects.clone());
-        let span = info_span!("dispatch", consumer = consumer.name, database = self.name);
+        let span = info_span!("dispatch", consumer = consumer.borrow().name, database = self.name);
         let engine = async move {
             let client = requests.client().clone();
             let broker = Box::pin(Broker::find(requests, Some(stream), subjects)).await?;
@@ -159,7 +161,7 @@ impl<'a> Supervisor<'a> {
             |consumer: &&mut Consumer| consumer.engine.as_ref().is_some_and(|engine| engine.task.id() == task);
         let Some(consumer) = self.consumers.values_mut().find(has_task) else { return };
         consumer.engine = None;
-        let name = &consumer.declared.name;
+        let name = &consumer.name();
         let Some(fault) = result.err().filter(|fault| fault.code != REMOVED) else {
             return info!(consumer = name, "not the owner any more: disconnected, taken over, rewound or removed");
         };
@@ -177,6 +179,10 @@ impl<'a> Supervisor<'a> {
 }
 
 impl Consumer {
+    fn name(&self) -> String {
+        self.declared.borrow().name.clone()
+    }
+
     fn status(&mut self, database: &str) -> ConsumerStatus {
         let (mut state, mut census, mut stall) = (ConsumerState::Starting, Census::default(), None);
         if let Some(engine) = &mut self.engine {
@@ -192,12 +198,11 @@ impl Consumer {
                 Role::Blocked(obstacle) => stall = Some(obstacle),
             }
         }
-        let stall =
-            stall.map(|why| Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.declared.name)));
+        let stall = stall.map(|why| Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())));
         let problem = stall.as_ref().map(Problem::from).or_else(|| self.problem.clone());
         let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed } = census;
         ConsumerStatus {
-            name: self.declared.name.clone(),
+            name: self.name(),
             database: database.to_owned(),
             state: if problem.is_some() { ConsumerState::Stopped } else { state },
             problem,

@@ -34,6 +34,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0010_consumer_tables",
     "0013_consumer_discarded",
     "0017_workers",
+    "0020_first_declaration",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -44,6 +45,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0013_consumer_discarded.up.sql"),
     "\n",
     include_str!("../migrations/0017_workers.up.sql"),
+    "\n",
+    include_str!("../migrations/0020_first_declaration.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

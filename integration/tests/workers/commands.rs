@@ -74,6 +74,7 @@ async fn a_gap_stops_only_its_consumer_until_it_is_accepted() -> Result<()> {
     stored(&shop.rig, 2).await?;
     broker(&shop.rig).await?.get_stream(STREAM).await?.purge().await?;
     shop.publish("created", ONE, 1).await?;
+    stored(&shop.rig, 1).await?;
     let mut audit = Puppet::new(&shop, "audit", handler()).await?;
     shop.dispatcher.start_again()?;
 

@@ -3,6 +3,7 @@
 mod batches;
 mod commands;
 mod guard;
+mod declarations;
 mod of_the_crate;
 mod protocol;
 mod puppet;

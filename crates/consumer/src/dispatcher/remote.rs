@@ -187,7 +187,12 @@ impl Outlet for RemoteWorkers {
 
     fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {
         match reply {
-            Reply::Declaration(declaration) => self.rules.declared(flow, declaration),
+            Reply::Declaration(declaration) => {
+                for pattern in self.rules.declared(flow, declaration) {
+                    let hint = "deploy workers before producers; after a restore, see Guarantees in docs/workers.md";
+                    tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
+                }
+            }
             Reply::Committed(events) => self.rules.checked(flow, &events, self.ownership.since.elapsed()),
             _ => {}
         }

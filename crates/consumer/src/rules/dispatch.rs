@@ -91,6 +91,8 @@ pub struct Census {
 #[derive(Debug)]
 pub(crate) struct Dispatch<M> {
     intake: Intake<M>,
+    /// The types that were reported as declared after some of their events.
+    late_types: BTreeSet<String>,
     workers: Workers,
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
@@ -114,6 +116,7 @@ impl<M> Dispatch<M> {
         flow.limits.retries.attempts = declaration.attempts;
         Self {
             intake: Intake::new(declaration.types),
+            late_types: BTreeSet::new(),
             workers: Workers::default(),
             tasks: BTreeMap::new(),
             last_task: 0,
@@ -149,13 +152,15 @@ impl<M> Dispatch<M> {
         needs
     }
 
-    pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) {
+    /// Takes the declaration. Returns the types whose older events are skipped, each only once.
+    pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
         flow.limits.retries.attempts = declaration.attempts;
         // Events of a dropped type must not wait for a worker any more.
         if self.intake.types.iter().any(|known| !declaration.types.contains(known)) {
             flow.wake();
         }
-        self.intake.decide(flow, declaration.types);
+        let late = self.intake.decide(flow, declaration.types);
+        late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
     }
 
     /// Returns whether all types of these handlers are declared.
@@ -235,6 +240,7 @@ impl<M> Dispatch<M> {
         if self.workers.running().next().is_none() {
             self.settled = beat;
         }
+        // If all workers are ailing, this could move the whole stream into the database. The flow makes room slowly.
         let has_free_place = |worker: &workers::Worker| worker.load(beat, now).is_some_and(|load| load < 1000);
         if flow.is_full() && self.workers.running().any(|(_, worker)| has_free_place(worker) && !worker.is_ailing()) {
             flow.clear_the_way();

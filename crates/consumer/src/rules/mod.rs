@@ -14,6 +14,7 @@
 //! - [`Lease`]: whether this process still is the owner.
 //! - [`dispatch`]: which worker gets an event, and what its answer means.
 //! - [`gap`]: whether the stream still has what was not read.
+//! - [`Origin`]: the same for the time before a consumer's first dispatcher.
 //!
 //! The simulation runs all of it with crashes at each step.
 
@@ -21,6 +22,7 @@ pub(crate) mod dispatch;
 mod flow;
 mod lane;
 mod lease;
+mod origin;
 mod ready;
 mod recent;
 mod retry;
@@ -33,6 +35,7 @@ use std::time::Duration;
 pub(crate) use flow::{Command, Flow, Limits, NO_HANDLER, Opened, Read, Work};
 pub(crate) use lane::{Arrived, Loaded, StoredEvent, Ticket, Waiting};
 pub(crate) use lease::{LEASE, Lease};
+pub(crate) use origin::Origin;
 pub(crate) use recent::REMEMBERED;
 pub(crate) use retry::{Failure, Retries, Tried, Tries};
 pub use waljet_stream::StreamPosition as Position;

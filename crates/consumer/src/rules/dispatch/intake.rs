@@ -3,7 +3,7 @@
 //! A worker can add a type at any time. So an event is passed over only if it is not among the types that were read
 //! from the database **after** the event. Until then it is undecided, and so are the later events of its aggregate.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use waljet_event::matches_pattern;
@@ -70,16 +70,22 @@ impl<M> Intake<M> {
         self.asked = self.undecided.len();
     }
 
-    /// Takes its answer.
-    pub(super) fn decide(&mut self, flow: &mut Flow<M>, types: Vec<DeclaredType>) {
+    /// Takes its answer. Returns the patterns that were added too late for an event that is passed over.
+    pub(super) fn decide(&mut self, flow: &mut Flow<M>, types: Vec<DeclaredType>) -> BTreeSet<String> {
+        // That the first types skip older events is what `start` has asked for.
+        let (oldest, mut late) = (types.iter().map(|declared| declared.since).min(), BTreeSet::new());
         let Self { undecided, asked, .. } = std::mem::replace(self, Self::new(types));
         for (index, (arrived, committed)) in undecided.into_iter().enumerate() {
             if index < asked && !self.is_wanted(&arrived.kind, committed) {
+                let added = self.types.iter().filter(|declared| Some(declared.since) > oldest);
+                let matching = added.filter(|declared| matches_pattern(&declared.pattern, &arrived.kind));
+                late.extend(matching.map(|declared| declared.pattern.clone()));
                 flow.pass_over(arrived.position);
             } else {
                 self.place(flow, arrived, committed);
             }
         }
+        late
     }
 
     fn place(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: i64) {

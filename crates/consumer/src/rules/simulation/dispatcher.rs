@@ -54,7 +54,7 @@ impl Dispatcher {
                 }
             }
             12..15 => match self.declaration.take() {
-                Some(declaration) => self.rules.declared(flow, declaration),
+                Some(declaration) => drop(self.rules.declared(flow, declaration)),
                 None => self.declaration = self.rules.needs_declaration(flow, 1).then(|| declaration(database)),
             },
             _ => {

@@ -1,0 +1,34 @@
+//! Remembers the declared types, because a database that is restored or fails over can lose them.
+//!
+//! Workers would declare them again, but they would count only from then on, and their events in between would be
+//! skipped.
+
+use std::collections::BTreeMap;
+
+use waljet_consumer::dispatcher::{DeclaredConsumer, Types};
+
+/// The types of each consumer, with the incarnation of the database that had them.
+///
+/// Within one incarnation, only an operator removes a type or a consumer, and that has to last.
+#[derive(Debug, Default)]
+pub(crate) struct Memory(BTreeMap<String, (String, Types)>);
+
+impl Memory {
+    /// Returns a consumer that has lost types, and these types. If there is none, it remembers what was read.
+    ///
+    /// A consumer that is lost as a whole is remembered until a worker declares it again.
+    pub(crate) fn compare(&mut self, incarnation: &str, declared: &[DeclaredConsumer]) -> Option<(String, Types)> {
+        for consumer in declared {
+            let Some((_, known)) = self.0.get(&consumer.name).filter(|(had, _)| had != incarnation) else { continue };
+            let lost = consumer.types.lacking(known);
+            if !lost.0.is_empty() {
+                return Some((consumer.name.clone(), lost));
+            }
+        }
+        self.0.retain(|_, (had, _)| had != incarnation);
+        for DeclaredConsumer { name, types, .. } in declared {
+            self.0.insert(name.clone(), (incarnation.to_owned(), types.clone()));
+        }
+        None
+    }
+}
