@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::{self, AckKind, consumer::pull};
@@ -69,15 +70,19 @@ impl Shop {
         let log = rig.log_path().with_file_name("dispatch.log");
         let dispatcher = Program::start(ProgramOptions { log, ..rig.program_options(&["dispatch"]) })?;
         let deliverer = rig.deliverer(&[], &[])?;
+        Ok(Self { rig, dispatcher, deliverer, ports, is_broken, collector, _receiver: receiver })
+    }
+
+    async fn commit_the_events(&self) -> Result<()> {
         let events = format!(
             r#"INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, tenant_id, payload, headers)
             SELECT id::uuid, 'order', '<i>' || aggregate, 'created', '<i>tenant', '{{"note": "<i>rush", "iban": "DE7"}}', headers::jsonb
             FROM (VALUES ('{GOOD}', 1, '{{"traceparent": "00-{TRACE}-00f067aa0ba902b7-01"}}'),
-                ('{AT_WORKER}', 2, '{{}}'), ('{BEHIND_IT}', 2, '{{}}'), ('{AT_TARGET}', 3, '{{}}'),
+                ('{AT_WORKER}', 2, '{{"Note": "<i>gift"}}'),
+                ('{BEHIND_IT}', 2, '{{}}'), ('{AT_TARGET}', 3, '{{}}'),
                 ('{AT_RELAY}', 4, '{{"Nats-Rollup": "all"}}')) AS e (id, aggregate, headers)"#
         );
-        sql_on(&rig, &events).await?;
-        Ok(Self { rig, dispatcher, deliverer, ports, is_broken, collector, _receiver: receiver })
+        sql_on(&self.rig, &events).await.map(drop)
     }
 
     /// Runs a worker until it is dropped.
@@ -112,6 +117,7 @@ async fn traced(rig: &Rig, id: &str, expected: &[&str]) -> Result<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_part() -> Result<()> {
     let shop = Shop::open().await?;
+    shop.commit_the_events().await?;
     let rig = &shop.rig;
     let look = async {
         ensure!(traced(rig, GOOD, &["done", "done"]).await?["targets"][0]["name"] == TARGET);
@@ -168,6 +174,43 @@ async fn click(browser: &mut Browser, label: &str) -> Result<()> {
     tokio::time::timeout(LIMIT, browser.run(&script)).await.with_context(|| format!("press {label}"))?.map(drop)
 }
 
+/// Presses a key, as a person does.
+async fn type_key(browser: &mut Browser, key: &str, text: &str) -> Result<()> {
+    let code = if key == "Tab" { 9 } else { 13 };
+    for kind in ["keyDown", "keyUp"] {
+        let event = json!({ "type": kind, "key": key, "text": text, "windowsVirtualKeyCode": code });
+        browser.call("Input.dispatchKeyEvent", event).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the page names all these problems, and prints for each how long that took.
+async fn names(browser: &mut Browser, problems: &[&str], since: Instant) -> Result<()> {
+    let mut missing = problems.to_vec();
+    while !missing.is_empty() {
+        let shown = browser.run("document.getElementById('problems').textContent").await?.to_string();
+        for problem in missing.extract_if(.., |problem| shown.contains(*problem)) {
+            println!("after {:.1} s: {problem}", since.elapsed().as_secs_f64());
+        }
+        ensure!(since.elapsed() < LIMIT, "expected {missing:?} among the problems, found {shown}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let is_on_first_screen =
+        "document.getElementById('problems').getBoundingClientRect().bottom + scrollY < innerHeight";
+    ensure!(browser.run(is_on_first_screen).await? == true, "{problems:?} are below the first screen");
+    Ok(())
+}
+
+/// Reads the stream as a recipe does, with the durable consumer `mail` and a connection of its own, until it is dropped.
+async fn recipe(rig: &Rig) -> Result<()> {
+    let durable = pull::Config { durable_name: Some("mail".to_owned()), max_ack_pending: 1, ..pull::Config::default() };
+    let mut messages = broker(rig).await?.get_stream(STREAM).await?.create_consumer(durable).await?.messages().await?;
+    while let Some(message) = messages.next().await {
+        message?.ack().await.map_err(anyhow::Error::from_boxed)?;
+    }
+    anyhow::bail!("the recipe has ended")
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser"]
 async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<()> {
@@ -176,10 +219,18 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
     let look = async {
         let config = shop.rig.config();
         let browser = &mut Browser::start(config.parent().context("the rig has no folder")?).await?;
+        let size = json!({ "width": 1200, "height": 800, "deviceScaleFactor": 1, "mobile": false });
+        browser.call("Emulation.setDeviceMetricsOverride", size).await?;
+        browser.open(&format!("http://127.0.0.1:{}/", shop.rig.admin_port())).await?;
+        shows(browser, "way-ends", "consumer <i>billingworking").await?;
+        shows(browser, "state", "Ready").await?;
+        let broken_at = Instant::now();
+        shop.commit_the_events().await?;
+        let broken = ["relay: 1 dead letter", "consumer <i>billing: 1 dead letter", "target <i>acme: 1 dead letter"];
+        names(browser, &broken, broken_at).await?;
         for port in [shop.ports[0].port(), shop.ports[1].port(), shop.rig.admin_port()] {
             browser.open(&format!("http://127.0.0.1:{port}/")).await?;
-            for text in ["relay: 1 dead letter", "consumer <i>billing: 1 dead letter", "target <i>acme: 1 dead letter"]
-            {
+            for text in broken {
                 shows(browser, "problems", text).await?;
             }
             shows(browser, "state", "Events are stuck").await?;
@@ -202,8 +253,10 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         shows(browser, "lookup-result", &format!("consumer <i>billingwaitingbehind event {AT_WORKER}")).await?;
         click(browser, "Show the events of consumer <i>billing").await?;
         shows(browser, "letters", "order/<i>2").await?;
-        click(browser, "Read dead letter 1").await?;
-        for text in ["<i>no such customer", "\"note\": \"<i>rush\"", "\"iban\": \"[hidden]\""] {
+        // The list has the focus, and its first button reads the letter.
+        type_key(browser, "Tab", "").await?;
+        type_key(browser, "Enter", "\r").await?;
+        for text in ["<i>no such customer", "<i>gift", "\"note\": \"<i>rush\"", "\"iban\": \"[hidden]\""] {
             shows(browser, "letter", text).await?;
         }
         for (scheme, width) in [("light", 340), ("dark", 340), ("dark", 1200), ("light", 1200)] {
@@ -214,9 +267,7 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
             let unreadable = browser.run(UNREADABLE).await?;
             ensure!(unreadable == json!([]), "{scheme}, {width} pixels: {unreadable:#}");
         }
-        let is_on_first_screen =
-            "document.getElementById('problems').getBoundingClientRect().bottom + scrollY < innerHeight";
-        ensure!(browser.run(&format!("{is_on_first_screen} && !document.querySelector('i')")).await? == true);
+        ensure!(browser.run("!document.querySelector('i')").await? == true, "a text has become markup");
 
         shop.is_broken.store(false, Relaxed);
         for (owner, decision, left) in [
@@ -233,11 +284,18 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         }
         ensure!(browser.run("document.getElementById('verdict').dataset.state").await? == "ready");
 
+        tokio::select! {
+            shown = shows(browser, "way-ends", "durable consumer mailworking") => shown?,
+            ended = Box::pin(recipe(&shop.rig)) => ended?,
+        }
+        let stopped_at = Instant::now();
         shop.dispatcher.kill()?;
         shop.deliverer.kill()?;
-        for text in ["no dispatcher serves it", "no deliverer runs"] {
-            shows(browser, "problems", text).await?;
-        }
+        // A durable consumer has no lease. Only an event that waits shows that nobody reads it.
+        let event = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '5', 'created')";
+        sql_on(&shop.rig, event).await?;
+        let stopped = ["no dispatcher serves it", "no deliverer runs", "durable consumer mail: no client asks"];
+        names(browser, &stopped, stopped_at).await?;
         let complaints = browser.complaints().await?;
         ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
         Ok(())
@@ -292,6 +350,8 @@ async fn a_durable_consumer_that_is_stuck_unread_or_misses_every_event_is_named(
         wait_for("both consumers to be named", LIMIT, async || {
             let listed = run_cli(&rig, &["consumers"]).await?;
             ensure!(listed.code == 0 && listed.out.contains("2 messages"), "{}", listed.out);
+            // NATS does not say who reads a durable consumer.
+            ensure!(!listed.out.contains("not running"), "{}", listed.out);
             for said in [listed.err, rig.get("/overview").await?.body] {
                 ensure!(said.contains("sequence 2 came 3 times") && said.contains("no client asks"), "{said}");
             }
