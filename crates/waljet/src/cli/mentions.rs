@@ -94,26 +94,9 @@ fn every_key_that_a_message_a_hint_or_a_page_names_exists() {
 
 #[test]
 fn every_error_of_the_log_has_a_code() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut files = Vec::new();
-    for part in [
-        "pipeline",
-        "postgres",
-        "jetstream",
-        "admin",
-        "config",
-        "ops",
-        "consumer-test",
-        "job",
-        "relay",
-        "verify",
-        "waljet",
-    ] {
-        collect(&root.join("crates").join(part).join("src"), "rs", &mut files);
-    }
     let mut count = 0;
-    for file in files.iter().filter(|file| !file.ends_with("cli/mentions.rs")) {
-        let source = read(file);
+    for file in sources() {
+        let source = read(&file);
         for (at, _) in source.match_indices("error!(") {
             count += 1;
             let fields = source[at..].split('"').next().unwrap_or_default();
@@ -149,42 +132,37 @@ fn what_does_not_exist_is_found() {
 
 /// Returns all literals of the sources before their tests, and all pages, each with where it is from.
 fn texts() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut files = Vec::new();
-    for part in [
-        "pipeline",
-        "postgres",
-        "jetstream",
-        "admin",
-        "config",
-        "ops",
-        "consumer-test",
-        "job",
-        "relay",
-        "verify",
-        "waljet",
-    ] {
-        collect(&root.join("crates").join(part).join("src"), "rs", &mut files);
-    }
     let mut texts = Vec::new();
-    for file in files.iter().filter(|file| !file.ends_with("cli/mentions.rs")) {
-        let source = read(file);
+    for file in sources() {
+        let source = read(&file);
         let (source, _) = source.split_once("#[cfg(test)]").unwrap_or((&source, ""));
         texts.extend(literals(source).into_iter().map(|text| (file.display().to_string(), text)));
     }
     for page in pages() {
         texts.extend(code(&read(&page)).into_iter().map(|text| (page.display().to_string(), text)));
     }
-    texts.push(("docker-compose.yml".to_owned(), read(&root.join("docker-compose.yml"))));
+    texts.push(("docker-compose.yml".to_owned(), read(&root().join("docker-compose.yml"))));
     assert!(texts.len() > 500, "only {} texts were found", texts.len());
     texts
 }
 
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// Returns the source files of the product.
+fn sources() -> Vec<PathBuf> {
+    let (crates, mut files) = (root().join("crates"), Vec::new());
+    collect(&crates, "rs", &mut files);
+    let is_product = |path: &Path| path.iter().nth(1).is_some_and(|part| part == "src") && !path.starts_with("testbed");
+    files.retain(|file| file.strip_prefix(&crates).is_ok_and(is_product) && !file.ends_with("cli/mentions.rs"));
+    files
+}
+
 /// Returns all pages for users.
 fn pages() -> Vec<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut pages = vec![root.join("README.md")];
-    collect(&root.join("docs"), "md", &mut pages);
+    let mut pages = vec![root().join("README.md")];
+    collect(&root().join("docs"), "md", &mut pages);
     pages
 }
 
