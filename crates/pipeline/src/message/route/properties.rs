@@ -2,7 +2,8 @@
 
 use super::matches_pattern;
 
-/// [`fits`] takes the first place for each part of the pattern. It must agree with a table that tries all places.
+/// [`matches_pattern`] takes the first place for each part of the pattern. It must agree with a table that tries all
+/// places.
 pub(super) fn check(pattern: &str, text: &str) -> bool {
     let letters: Vec<char> = text.chars().collect();
     // For each length: whether the pattern so far matches that beginning of the text.
