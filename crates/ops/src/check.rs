@@ -1,7 +1,5 @@
 //! Checks the configuration against both servers.
 
-use std::sync::Arc;
-
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
@@ -9,10 +7,9 @@ use waljet_fault::{Action, Check, Code, Finding};
 use waljet_postgres::SharedControl;
 use waljet_relay::preflight::Preflight;
 
-use crate::durable;
-use crate::overview::Observer;
+use crate::overview::durable_consumers;
 use crate::status::client;
-use crate::{Operation, Outcome, deliverer, dispatcher};
+use crate::{Operation, Outcome, deliverer, dispatcher, durable};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -80,7 +77,7 @@ pub fn check(config: &Config) -> Operation<'_, Checks> {
         preflight.postgres.extend(dispatcher::check(config).await);
         // Those who may not list the consumers learn nothing about them, and need no warning for it.
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
-            && let Ok(stream) = Observer::new(&Arc::new(config.clone())).durable.read().await
+            && let Ok(stream) = durable_consumers(config).await
         {
             preflight.nats.extend(durable::checks(config, &stream));
         }

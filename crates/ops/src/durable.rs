@@ -1,7 +1,5 @@
 //! The durable consumers of the stream, for `waljet consumers`, `waljet check` and the metrics.
 
-use std::sync::Arc;
-
 use waljet_config::Config;
 use waljet_event::filter::{covers, overlap};
 use waljet_fault::{Check, shell_word};
@@ -9,7 +7,7 @@ use waljet_jetstream::{DurableConsumer, DurableConsumers};
 
 use crate::consumers::ConsumerState;
 use crate::metrics::{Families, Metric};
-use crate::overview::{Condition, Observer, of_durable};
+use crate::overview::{Condition, durable_consumers, of_durable};
 use crate::{Operation, Outcome};
 
 const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
@@ -30,7 +28,7 @@ const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
 /// Adds them to a list of the other consumers, and says what is wrong with each.
 pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
     Box::pin(async move {
-        let stream = Observer::new(&Arc::new(config.clone())).durable.read().await.unwrap_or_else(|why| {
+        let stream = durable_consumers(config).await.unwrap_or_else(|why| {
             listed.remarks.extend(listed.faults.is_empty().then(|| format!("durable consumers cannot be read: {why}")));
             DurableConsumers::default()
         });

@@ -6,7 +6,6 @@ mod judge;
 mod readings;
 
 use std::fmt;
-use std::sync::Arc;
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -16,7 +15,7 @@ use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 
 pub(crate) use self::judge::{of_consumer, of_durable, of_target};
-pub(crate) use self::readings::{Observer, RelayReading, Webhooks};
+pub(crate) use self::readings::{Observer, RelayReading, Webhooks, durable_consumers};
 use crate::consumers::ConsumerState;
 use crate::{Operation, Outcome};
 
@@ -99,72 +98,56 @@ pub struct Problem {
 
 /// Reads what needs attention after the stream: at consumers and targets. The worst comes first.
 pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
-    Box::pin(async move { Ok(Outcome::of(Observer::new(&Arc::new(config.clone())).after_the_relay().await.problems)) })
+    Box::pin(async move { Ok(Outcome::of(Observer::new(config).after_the_relay(config).await.problems)) })
 }
 
 impl Observer {
     /// Reads all parts. Only targets that match `search` are listed.
-    pub(crate) async fn overview(&self, own_relay: Option<RelayReading>, search: &str) -> Overview {
+    pub(crate) async fn overview(&self, config: &Config, own_relay: Option<RelayReading>, search: &str) -> Overview {
         let relay = async {
             match own_relay {
                 Some(relay) => Ok(relay),
-                None => self.relay.read().await,
+                None => self.relay.read(config).await,
             }
         };
-        let (relay, mut overview) = tokio::join!(relay, self.after_the_relay());
+        let (relay, mut overview) = tokio::join!(relay, self.after_the_relay(config));
         let problems = relay.as_ref().map_or_else(|why| vec![judge::unread(Part::Relay, "", why)], judge::of_relay);
         let (count, backlog) = relay.map_or((None, None), |relay| (relay.settled, judge::lag(relay.lag_seconds)));
-        let outbox = Stage { count, backlog, ..Stage::of(Part::Outbox, &self.config.relay.table_names(), &problems) };
+        let outbox = Stage { count, backlog, ..Stage::of(Part::Outbox, &config.relay.table_names(), &problems) };
         overview.stages.insert(0, outbox);
         overview.problems.splice(0..0, problems);
         overview.problems.sort_by_key(|problem| problem.condition);
         if let Some(webhooks) = overview.webhooks.as_mut().filter(|_| !search.is_empty()) {
-            webhooks.targets = self.search(search).await;
+            webhooks.targets = self.search(config, search).await;
         }
         overview
     }
 
-    async fn after_the_relay(&self) -> Overview {
+    async fn after_the_relay(&self, config: &Config) -> Overview {
         let (consumers, durable, webhooks) =
-            tokio::join!(self.consumers.read(), self.durable.read(), self.webhooks.read());
+            tokio::join!(self.consumers.read(config), self.durable.read(config), self.webhooks.read(config));
         let mut overview =
             Overview { read_at: self.durable.read_at().await.unwrap_or_else(now), ..Overview::default() };
-        let name = &self.config.relay.stream.stream;
+        let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();
         let last = durable.as_ref().map(|stream| stream.last_sequence);
-        overview.add(
-            Part::Stream,
-            name,
-            unread.into_iter().collect(),
-            last,
-            last.map(|last| format!("sequence {last}")),
-        );
+        let backlog = last.map(|last| format!("sequence {last}"));
+        overview.add(Part::Stream, name, Vec::from_iter(unread), last, backlog);
 
         let (consumers, unread) = consumers.unwrap_or_else(|why| (Vec::new(), vec![why]));
         overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
         for consumer in &consumers {
-            let waiting = consumer.waiting + consumer.lag_messages.unwrap_or_default();
-            overview.add(
-                Part::Consumer,
-                &consumer.name,
-                of_consumer(consumer),
-                Some(consumer.position),
-                judge::waiting(waiting),
-            );
+            let backlog = judge::waiting(consumer.waiting + consumer.lag_messages.unwrap_or_default());
+            overview.add(Part::Consumer, &consumer.name, of_consumer(consumer), Some(consumer.position), backlog);
         }
         overview.consumers = consumers;
 
-        overview.durable_consumers = durable.map(|stream| stream.consumers).unwrap_or_default();
-        for consumer in &overview.durable_consumers.clone() {
-            let problems = of_durable(consumer, last.unwrap_or_default()).into_iter().collect();
-            overview.add(
-                Part::DurableConsumer,
-                &consumer.name,
-                problems,
-                Some(consumer.position),
-                judge::waiting(consumer.waiting),
-            );
+        for consumer in durable.map(|stream| stream.consumers).unwrap_or_default() {
+            let problems = Vec::from_iter(of_durable(&consumer, last.unwrap_or_default()));
+            let backlog = judge::waiting(consumer.waiting);
+            overview.add(Part::DurableConsumer, &consumer.name, problems, Some(consumer.position), backlog);
+            overview.durable_consumers.push(consumer);
         }
 
         match webhooks {

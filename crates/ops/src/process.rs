@@ -122,7 +122,7 @@ impl Process {
             MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Default::default(),
         };
         let observer = Arc::new(Observer::new(&config));
-        tokio::spawn(Arc::clone(&observer).tidy());
+        tokio::spawn(Arc::clone(&observer).tidy(Arc::clone(&config)));
         Self { config, main, companions, consumers, targets, observer, refusals: Changes::new(now) }
     }
 
@@ -195,7 +195,7 @@ impl Process {
     pub fn overview<'a>(&'a self, search: &'a str) -> Reading<'a, ProcessOverview> {
         Box::pin(async move {
             let relay = self.relay().and_then(|relay| RelayReading::of(relay.views().snapshot()));
-            let mut overview = self.observer.overview(relay, search).await;
+            let mut overview = self.observer.overview(&self.config, relay, search).await;
             for problem in self.companions.stopped() {
                 overview.add_stopped(problem);
             }
@@ -232,8 +232,8 @@ impl Process {
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             self.consumers.write_metrics(&mut text);
             if self.relay().is_some() {
-                let observer = Arc::clone(&self.observer);
-                let reading = tokio::spawn(async move { observer.durable.read().await });
+                let (observer, config) = (Arc::clone(&self.observer), Arc::clone(&self.config));
+                let reading = tokio::spawn(async move { observer.durable.read(&config).await });
                 if let Ok(Ok(Ok(stream))) = tokio::time::timeout(SCRAPE_WAIT, reading).await {
                     durable::write_metrics(stream, &mut text);
                 }

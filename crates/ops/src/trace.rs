@@ -2,7 +2,6 @@
 
 mod effects;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -24,7 +23,7 @@ pub use self::effects::{Step, StepState};
 use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
 use crate::deliverer::source;
-use crate::overview::Observer;
+use crate::overview::durable_consumers;
 use crate::status::running_relay;
 use crate::{Operation, Outcome};
 
@@ -209,7 +208,7 @@ impl Trace {
                 Err(fault) => unread.push(fault.summary()),
             }
         }
-        match Observer::new(&Arc::new(config.clone())).durable.read().await {
+        match durable_consumers(config).await {
             Ok(stream) => self.consumers.extend(effects::at_durable_consumers(&stream, &message)),
             Err(why) => unread.push(why),
         }

@@ -37,7 +37,6 @@ const LISTED: usize = 50;
 
 /// Has the connections and the last readings.
 pub(crate) struct Observer {
-    pub(super) config: Arc<Config>,
     pub(super) relay: Cached<OtherRelay>,
     pub(super) consumers: Cached<Vec<Reader>>,
     pub(crate) durable: Cached<Option<Client>>,
@@ -45,34 +44,32 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    pub(crate) fn new(config: &Arc<Config>) -> Self {
-        Self {
-            config: Arc::clone(config),
-            relay: Cached::new(config),
-            consumers: Cached::new(config),
-            durable: Cached::new(config),
-            webhooks: Cached::new(config),
-        }
+    pub(crate) fn new(config: &Config) -> Self {
+        let (relay, consumers) = (Cached::new(config), Cached::new(config));
+        Self { relay, consumers, durable: Cached::new(config), webhooks: Cached::new(config) }
     }
 
     /// Closes unused connections, until it is dropped.
-    pub(crate) async fn tidy(self: Arc<Self>) {
+    pub(crate) async fn tidy(self: Arc<Self>, config: Arc<Config>) {
         loop {
             tokio::time::sleep(UNUSED).await;
-            tokio::join!(
-                self.consumers.close_if_unused(),
-                self.durable.close_if_unused(),
-                self.webhooks.close_if_unused()
-            );
+            self.consumers.close_if_unused(&config).await;
+            self.durable.close_if_unused(&config).await;
+            self.webhooks.close_if_unused(&config).await;
         }
     }
 
-    pub(super) async fn search(&self, text: &str) -> Vec<Target> {
-        let targets = self.webhooks.state.lock().await.connections.clone();
-        let found = timeout(PATIENCE, list(&targets, &self.config, text)).await;
+    pub(super) async fn search(&self, config: &Config, text: &str) -> Vec<Target> {
+        let targets = self.webhooks.0.lock().await.connections.clone();
+        let found = timeout(PATIENCE, list(&targets, config, text)).await;
         // The reading without a search reports a fault.
         found.ok().and_then(Result::ok).unwrap_or_default()
     }
+}
+
+/// Reads the durable consumers of the stream once, or says why that is not possible.
+pub(crate) async fn durable_consumers(config: &Config) -> Result<DurableConsumers, String> {
+    Cached::<Option<Client>>::new(config).read(config).await
 }
 
 /// The connections with which a part is read.
@@ -86,10 +83,7 @@ pub(crate) trait Connections: Send {
 }
 
 /// A part with its last reading, or why there is none.
-pub(crate) struct Cached<C: Connections> {
-    config: Arc<Config>,
-    state: Mutex<State<C>>,
-}
+pub(crate) struct Cached<C: Connections>(Mutex<State<C>>);
 
 struct State<C: Connections> {
     connections: C,
@@ -98,20 +92,19 @@ struct State<C: Connections> {
 }
 
 impl<C: Connections> Cached<C> {
-    fn new(config: &Arc<Config>) -> Self {
-        let state = State { connections: C::new(config), last: None, valid_until: Instant::now() };
-        Self { config: Arc::clone(config), state: Mutex::new(state) }
+    fn new(config: &Config) -> Self {
+        Self(Mutex::new(State { connections: C::new(config), last: None, valid_until: Instant::now() }))
     }
 
-    pub(crate) async fn read(&self) -> Result<C::Reading, String> {
-        let state = &mut *self.state.lock().await;
+    pub(crate) async fn read(&self, config: &Config) -> Result<C::Reading, String> {
+        let state = &mut *self.0.lock().await;
         if let Some((last, _)) = state.last.as_ref().filter(|_| Instant::now() < state.valid_until) {
             return last.clone();
         }
-        let (reading, valid) = match timeout(PATIENCE, Box::pin(state.connections.read(&self.config))).await {
+        let (reading, valid) = match timeout(PATIENCE, Box::pin(state.connections.read(config))).await {
             Ok(reading) => (reading.map_err(|fault| fault.summary()), FRESH),
             Err(_) => {
-                state.connections = C::new(&self.config);
+                state.connections = C::new(config);
                 (Err(format!("no answer within {} s", PATIENCE.as_secs())), AFTER_SILENCE)
             }
         };
@@ -120,13 +113,13 @@ impl<C: Connections> Cached<C> {
     }
 
     pub(super) async fn read_at(&self) -> Option<Timestamp> {
-        self.state.lock().await.last.as_ref().map(|(_, at)| *at)
+        self.0.lock().await.last.as_ref().map(|(_, at)| *at)
     }
 
-    async fn close_if_unused(&self) {
-        let mut state = self.state.lock().await;
+    async fn close_if_unused(&self, config: &Config) {
+        let mut state = self.0.lock().await;
         if state.valid_until.elapsed() >= UNUSED {
-            state.connections = C::new(&self.config);
+            state.connections = C::new(config);
         }
     }
 }
