@@ -1,5 +1,7 @@
 //! What a part says about itself.
 
+use serde::{Deserialize, Serialize};
+
 /// The answers to probes.
 #[derive(Debug)]
 pub struct Health {
@@ -11,4 +13,15 @@ pub struct Health {
     pub code: Option<String>,
     /// Whether the reason is that another process does the work.
     pub standby: bool,
+}
+
+/// The health of a part beside a relay, as the relay's status has it.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct PartStatus {
+    pub(crate) name: String,
+    pub(crate) ready: bool,
+    pub(crate) standby: bool,
+    pub(crate) reason: Option<String>,
+    pub(crate) code: Option<String>,
 }

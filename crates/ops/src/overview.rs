@@ -14,7 +14,7 @@ use waljet_fault::plain_text;
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 
-pub(crate) use self::judge::{of_consumer, of_durable, of_target};
+pub(crate) use self::judge::{of_companion, of_consumer, of_durable, of_target};
 pub(crate) use self::readings::{Observer, RelayReading, Webhooks, durable_consumers};
 use crate::consumers::ConsumerState;
 use crate::{Operation, Outcome};
@@ -200,13 +200,6 @@ impl fmt::Display for Problem {
 }
 
 impl Problem {
-    /// A part that `waljet run --with` has started does not work.
-    pub(crate) fn stopped(part: &str, reason: &str) -> Self {
-        let (part, name) =
-            if part == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
-        Self::new(part, "", Condition::Stuck, "stopped", format!("the {name} beside the relay: {reason}"))
-    }
-
     fn new(part: Part, name: &str, condition: Condition, state: &'static str, what: impl Into<String>) -> Self {
         let (name, what) = (name.to_owned(), what.into());
         Self { part, name, database: None, condition, what, hint: None, has_events: false, state }

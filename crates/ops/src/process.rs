@@ -23,8 +23,8 @@ use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
 use crate::deliverer::DelivererHandle;
 use crate::deliverer::monitor::{TargetMonitor, WebhooksStatus};
 use crate::durable;
-pub use crate::health::Health;
-use crate::overview::{Observer, Overview, RelayReading};
+pub use crate::health::{Health, PartStatus};
+use crate::overview::{Observer, Overview, RelayReading, of_companion};
 use crate::{Caller, dispatcher};
 
 /// How long a scrape waits for the durable consumers. The reading goes on, for the next one.
@@ -196,7 +196,7 @@ impl Process {
         Box::pin(async move {
             let relay = self.relay().and_then(|relay| RelayReading::of(relay.views().snapshot()));
             let mut overview = self.observer.overview(&self.config, relay, search).await;
-            for problem in self.companions.stopped() {
+            for problem in self.companions.status().parts.iter().filter_map(of_companion) {
                 overview.add_stopped(problem);
             }
             let process = match self.main {

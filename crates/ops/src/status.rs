@@ -100,9 +100,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
         let why = match running_relay(config).await {
             Ok((relay, listen)) => {
-                let stopped = relay.details.parts.iter().filter(|part| !part.standby && part.code.is_some());
-                let problems =
-                    stopped.filter_map(|part| Some(Problem::stopped(&part.name, part.reason.as_ref()?))).collect();
+                let problems = relay.details.parts.iter().filter_map(overview::of_companion).collect();
                 let (from, answer) = (format!("the relay at {listen}"), Answer::Relay(Box::new(relay)));
                 return Ok(Outcome::of(Status { from, answer, problems }));
             }
@@ -112,12 +110,8 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let answer = if relay.polls() {
             let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream_state(relay));
             let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
-            Answer::Polled {
-                polling: true,
-                slot: (),
-                checkpoint,
-                stream: stream.map_err(|fault| faults.push(fault)).ok(),
-            }
+            let stream = stream.map_err(|fault| faults.push(fault)).ok();
+            Answer::Polled { polling: true, slot: (), checkpoint, stream }
         } else {
             let (slot, stream) =
                 tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream_state(relay));
@@ -137,13 +131,8 @@ pub fn probe(config: &Config, probe: Probe) -> Operation<'_, String> {
         Probe::Standby => format!("/readyz?{STANDBY_TOO}"),
     };
     Box::pin(async move {
-        let (yes, text) = match &config.admin_listen {
-            None => (false, format!("{OFF}\n")),
-            Some(listen) => match client::probe(listen, &path).await {
-                Ok(answer) => answer,
-                Err(error) => (false, format!("no relay answers at {listen}: {error}\n")),
-            },
-        };
+        let answer = async { client::probe(config.admin_listen.as_deref().ok_or(OFF)?, &path).await };
+        let (yes, text) = answer.await.unwrap_or_else(|why| (false, why + "\n"));
         Ok(Outcome::of(text).shows_fault(!yes))
     })
 }
@@ -153,8 +142,7 @@ const OFF: &str = "admin.listen is \"off\"";
 /// Returns the status of the running relay and its address, or why there is none.
 pub(crate) async fn running_relay(config: &Config) -> Result<(RunningRelay, &str), String> {
     let listen = config.admin_listen.as_deref().ok_or(OFF)?;
-    let relay = client::status(listen).await.map_err(|error| format!("no relay answers at {listen}: {error}"))?;
-    Ok((relay, listen))
+    Ok((client::status(listen).await?, listen))
 }
 
 async fn polled_checkpoint(relay: &RelayOptions) -> Result<PolledCheckpoint, Fault> {

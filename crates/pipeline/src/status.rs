@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::Instant;
 use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::Fault;
@@ -184,7 +184,8 @@ pub struct WindowStatus {
 }
 
 /// The totals of the events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
 pub struct EventCounts {
     /// Events that the stream has stored.
     pub stored: u64,
@@ -192,6 +193,14 @@ pub struct EventCounts {
     pub duplicate: u64,
     /// Events that were found in the stream when it was read back, or that the source sent twice.
     pub skipped: u64,
+}
+
+impl EventCounts {
+    /// Returns how many events were stored, or found stored.
+    #[must_use]
+    pub fn settled(self) -> u64 {
+        self.stored + self.duplicate + self.skipped
+    }
 }
 
 /// The parameters of a monitor.

@@ -247,8 +247,7 @@ impl Views {
 
     /// How many events this run has stored or found stored.
     pub fn settled(&self) -> u64 {
-        let events = self.monitor.status().events;
-        events.stored + events.duplicate + events.skipped
+        self.events().settled()
     }
 
     /// The events of this run, counted by outcome.
@@ -298,10 +297,9 @@ impl Views {
         } else if was_stalled {
             self.process.changes.note(Part::Source, None, "the database answers and sends again");
         }
-        let EventCounts { stored, duplicate, skipped } = status.events;
         self.process.sample(Sample {
             at: now(),
-            events: stored + duplicate + skipped,
+            events: status.events.settled(),
             in_flight: status.window.events,
             lag_bytes: status.lag_bytes,
             lag_seconds: status.lag_seconds,

@@ -12,6 +12,7 @@ use super::Condition::{Attention, Stuck, Unknown};
 use super::readings::{RelayReading, Webhooks};
 use super::{Part, Problem};
 use crate::consumers::{ConsumerState, WorkersState};
+use crate::health::PartStatus;
 
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 const LATE: f64 = 60.0;
@@ -35,6 +36,14 @@ pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
         problems.push(problem(Stuck, "dead letters", what).with_events(""));
     }
     problems
+}
+
+/// Judges a part that `waljet run --with` has started. One that starts or stands by has no problem.
+pub(crate) fn of_companion(status: &PartStatus) -> Option<Problem> {
+    let reason = status.reason.as_ref().filter(|_| !status.standby && status.code.is_some())?;
+    let (part, name) =
+        if status.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
+    Some(Problem::new(part, "", Stuck, "stopped", format!("the {name} beside the relay: {reason}")))
 }
 
 pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {

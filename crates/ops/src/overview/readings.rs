@@ -142,7 +142,7 @@ impl RelayReading {
         (!is_standby).then_some(Self {
             not_ready: status.reason,
             hint: status.hint,
-            settled: Some(status.events.stored + status.events.duplicate + status.events.skipped),
+            settled: Some(status.events.settled()),
             lag_seconds: status.lag_seconds,
             dead_letters: status.dead_letters.dead as u64,
             parked: status.dead_letters.parked as u64,
@@ -166,14 +166,11 @@ impl Connections for OtherRelay {
             && relay.ready
             && relay.details.nats.stream == config.relay.stream.stream
         {
-            let (events, letters) = (relay.details.events, relay.details.dead_letter_store);
-            let (settled, lag_seconds) =
-                (Some(events.stored + events.duplicate + events.skipped), relay.details.lag_seconds);
             return Ok(RelayReading {
-                settled,
-                lag_seconds,
-                dead_letters: letters.dead,
-                parked: letters.parked,
+                settled: Some(relay.details.events.settled()),
+                lag_seconds: relay.details.lag_seconds,
+                dead_letters: relay.details.dead_letter_store.dead,
+                parked: relay.details.dead_letter_store.parked,
                 ..RelayReading::default()
             });
         }

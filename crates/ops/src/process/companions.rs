@@ -11,10 +11,9 @@ use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::{Failure, Job, Shutdown, Trigger, halt};
 
-use super::Health;
 use crate::deliverer::{self, DelivererHandle};
 use crate::dispatcher;
-use crate::overview;
+use crate::health::{Health, PartStatus};
 
 /// Why a part has stopped for good, once it has.
 type Ending = Arc<OnceLock<Problem>>;
@@ -38,18 +37,9 @@ pub struct CompanionHandles {
 #[derive(Debug, Serialize)]
 pub(super) struct CompanionsStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    parts: Vec<PartStatus>,
+    pub(super) parts: Vec<PartStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     dispatch: Option<Status>,
-}
-
-#[derive(Debug, Serialize)]
-struct PartStatus {
-    name: &'static str,
-    ready: bool,
-    standby: bool,
-    reason: Option<String>,
-    code: Option<String>,
 }
 
 impl Companions {
@@ -132,15 +122,9 @@ impl CompanionHandles {
         self.deliverer.as_ref().map(|(deliverer, _)| deliverer)
     }
 
-    /// Returns the parts that do not work, and why.
-    pub(super) fn stopped(&self) -> impl Iterator<Item = overview::Problem> {
-        let stopped = self.status().parts.into_iter().filter(|part| !part.standby && part.code.is_some());
-        stopped.filter_map(|part| Some(overview::Problem::stopped(part.name, &part.reason?)))
-    }
-
     pub(super) fn status(&self) -> CompanionsStatus {
-        let part = |name, health: Health, ending: &Ending| {
-            let Health { not_ready: reason, code, standby, .. } = health;
+        let part = |name: &str, health: Health, ending: &Ending| {
+            let (name, Health { not_ready: reason, code, standby, .. }) = (name.to_owned(), health);
             match ending.get() {
                 None => PartStatus { name, ready: reason.is_none(), standby, reason, code },
                 Some(Problem { code, message, hint }) => {

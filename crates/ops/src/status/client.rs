@@ -16,32 +16,22 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_ANSWER: u64 = 1 << 20;
 
 /// Asks the relay that listens on `listen` for its status.
-///
-/// # Errors
-///
-/// Nobody answers, or whoever does is not a relay.
-pub(crate) async fn status(listen: &str) -> io::Result<RunningRelay> {
-    let (code, answer) = within(get(listen, "/status")).await?;
-    RunningRelay::parse(&answer).filter(|_| code == "200").ok_or_else(not_a_relay)
+pub(crate) async fn status(listen: &str) -> Result<RunningRelay, String> {
+    ask(listen, "/status", |code, body| RunningRelay::parse(&body).filter(|_| code == "200")).await
 }
 
 /// Asks the relay that listens on `listen` for its answer on one path. Returns whether that is a yes, and its text.
-///
-/// # Errors
-///
-/// Nobody answers, or whoever does is not a relay.
-pub(crate) async fn probe(listen: &str, path: &str) -> io::Result<(bool, String)> {
-    let (code, body) = within(get(listen, path)).await?;
-    match code.as_str() {
-        "200" | "503" => Ok((code == "200", body)),
-        _ => Err(not_a_relay()),
-    }
+pub(crate) async fn probe(listen: &str, path: &str) -> Result<(bool, String), String> {
+    ask(listen, path, |code, body| matches!(code, "200" | "503").then_some((code == "200", body))).await
 }
 
-/// Waits no longer than a relay needs.
-async fn within<T>(answer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer within 3 s");
-    tokio::time::timeout(TIMEOUT, answer).await.map_err(timed_out)?
+/// Fails if nobody answers in time, or if `read` finds that it is not a relay.
+async fn ask<T>(listen: &str, path: &str, read: fn(&str, String) -> Option<T>) -> Result<T, String> {
+    let answer = match tokio::time::timeout(TIMEOUT, get(listen, path)).await {
+        Ok(answer) => answer.and_then(|(code, body)| read(&code, body).ok_or_else(not_a_relay)),
+        Err(_) => Err(io::Error::other("no answer within 3 s")),
+    };
+    answer.map_err(|error| format!("no relay answers at {listen}: {error}"))
 }
 
 /// Returns code and body of an answer. HTTP/1.0, so that it comes in one piece and ends with the connection.
@@ -80,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    async fn answered(answer: &'static str) -> io::Result<RunningRelay> {
+    async fn answered(answer: &'static str) -> Result<RunningRelay, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tokio::spawn(async move {

@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
+use waljet_pipeline::EventCounts;
+
+use crate::health::PartStatus;
 
 #[derive(Debug, Deserialize)]
 pub struct RunningRelay {
@@ -43,10 +46,9 @@ macro_rules! lenient {
 lenient! {
     RelayDetails {
         version: String, reason: Option<String>, hint: Option<String>, polling: bool, source: SourceEnd, sink: SinkEnd,
-        window: Window, events: Events, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
-        dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<OtherPart>
+        window: Window, events: EventCounts, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
+        dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>
     }
-    OtherPart { name: String, standby: bool, reason: Option<String>, code: Option<String> }
     SourceEnd { state: String, fault: Option<Retries>, received_lsn: Option<String>, confirmed_lsn: Option<String> }
     SinkEnd {
         state: String, fault: Option<Retries>, mode: Option<String>, last_sequence: Option<u64>,
@@ -56,7 +58,6 @@ lenient! {
     LastReadBack { missing: Option<String> }
     ReadBacks { count: u64, messages: u64, found: u64, seconds: f64, unsure: u64 }
     Window { events: u64, bytes: u64, max_events: u64, max_bytes: u64, oldest_unacked_seconds: f64 }
-    Events { stored: u64, duplicate: u64, skipped: u64 }
     Checkpoint { store: String, confirmed_lsn: Option<String>, fault: Option<Retries> }
     DeadLetters { dead: u64, parked: u64, reasons: BTreeMap<String, Counts>, fault: Option<Retries> }
     Counts { dead: u64, parked: u64 }

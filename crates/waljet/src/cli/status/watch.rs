@@ -10,7 +10,7 @@ use waljet_config::Config;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::Outcome;
-use waljet_ops::status::running::{Events, RunningRelay};
+use waljet_ops::status::running::RunningRelay;
 use waljet_ops::status::{Answer, Status, relay_status, status};
 
 use super::text;
@@ -96,8 +96,7 @@ pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: S
 /// Returns how many events a running relay has stored or found stored; `None` if no relay runs.
 fn settled(status: &Status) -> Option<u64> {
     let Answer::Relay(relay) = &status.answer else { return None };
-    let Events { stored, duplicate, skipped } = relay.details.events;
-    Some(stored + duplicate + skipped)
+    Some(relay.details.events.settled())
 }
 
 /// Returns the events per second since the previous refresh; `None` if the relay did not run, or was restarted.
