@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tracing::{info, warn};
-use waljet_config::Config;
+use waljet_config::{Config, Listen};
 use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::halt;
@@ -44,38 +44,20 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Listens where the configuration says for this part. `None` if it is off.
+    /// Listens where the configuration says for the main part, and also shows the others. `None` if it is off.
     ///
     /// # Errors
     ///
     /// The address is taken, or not one of this machine.
-    pub fn start(config: &Arc<Config>, main: MainPart) -> Result<Option<Self>, Fault> {
-        Self::start_with(config, main, CompanionHandles::default())
-    }
-
-    /// Like [`start`](Self::start), and also shows the parts that run beside the main one.
-    ///
-    /// # Errors
-    ///
-    /// As for `start`.
-    pub fn start_with(config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Option<Self>, Fault> {
-        let (key, listen, is_optional) = match main {
-            MainPart::Relay(_) => ("admin.listen", config.admin_listen.as_ref(), false),
-            MainPart::Dispatcher(_) => {
-                let listen = config.dispatch.listen.as_ref();
-                (
-                    "dispatch.listen",
-                    listen.map(|listen| &listen.address),
-                    listen.is_some_and(|listen| listen.is_default),
-                )
-            }
-            MainPart::Deliverer(_) => {
-                let listen = config.deliver.listen.as_ref();
-                // A standby on the same machine works without further settings.
-                ("deliver.listen", listen.map(|listen| &listen.address), listen.is_some_and(|listen| listen.is_default))
-            }
+    pub fn start(config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Option<Self>, Fault> {
+        let of_relay = config.admin_listen.clone().map(|address| Listen { address, is_default: false });
+        let (key, listen) = match main {
+            MainPart::Relay(_) => ("admin.listen", &of_relay),
+            MainPart::Dispatcher(_) => ("dispatch.listen", &config.dispatch.listen),
+            MainPart::Deliverer(_) => ("deliver.listen", &config.deliver.listen),
         };
-        let Some(listen) = listen else { return Ok(None) };
+        // A default may be taken, so that a standby on the same machine works without further settings.
+        let Some(Listen { address: listen, is_default: is_optional }) = listen else { return Ok(None) };
         let listener = match TcpListener::bind(listen) {
             Ok(listener) => listener,
             Err(error) => {

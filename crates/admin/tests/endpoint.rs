@@ -11,14 +11,15 @@ use tokio::net::TcpStream;
 use waljet_admin::Admin;
 use waljet_admin::error::ADMIN_LISTEN;
 use waljet_fault::Fault;
-use waljet_ops::process::MainPart;
+use waljet_ops::process::{CompanionHandles, MainPart};
 use waljet_relay::service::{OnGap, Service};
 
 fn start(listen: &str) -> Result<Option<Admin>, Fault> {
     let text = "[postgres]\nurl = \"postgres://a@127.0.0.1:1/c\"\n[admin]\ntoken = \"0123456789abcdef\"\n";
     let config =
         Arc::new(waljet_config::Config { admin_listen: Some(listen.to_owned()), ..waljet_config::parsed(text) });
-    Admin::start(&config, MainPart::Relay(Service::new(&config.relay, OnGap::AsConfigured)?.handle()))
+    let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
+    Admin::start(&config, MainPart::Relay(relay.handle()), CompanionHandles::default())
 }
 
 fn serve() -> (SocketAddr, Admin) {

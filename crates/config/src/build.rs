@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use http::HeaderMap;
 use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
 use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::{
@@ -127,16 +126,13 @@ pub(super) fn build(effective: &Effective) -> Config {
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
     Config {
-        dispatch: crate::dispatch::build(effective, &values, &relay),
+        dispatch: crate::dispatch::build(&values, &relay),
         relay,
         redact: values.list("dead_letter.redact"),
-        consumer_databases: values.urls("consumers.databases").iter().flat_map(|url| libpq::typed(url)).collect(),
+        consumer_databases: values.databases("consumers.databases"),
         deliver,
         admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),
-        admin_token: match effective.value("admin.token") {
-            Some(Value::Secret(token)) => Some(token.clone()),
-            _ => None,
-        },
+        admin_token: values.hidden("admin.token"),
         log: Log { format: values.text("log.format"), level: values.text("log.level") },
     }
 }
@@ -205,7 +201,6 @@ fn build_source(
 
 /// Builds `[headers]` and `[cloudevents]`.
 fn build_headers(values: &Values<'_>) -> HeaderOptions {
-    let named = |path: &str| values.list(path).iter().map(|item| check::column_and_name(item)).collect();
     let mode = match values.text("cloudevents.mode").as_str() {
         "binary" => Some(CloudEventMode::Binary),
         "structured" => Some(CloudEventMode::Structured),
@@ -217,12 +212,12 @@ fn build_headers(values: &Values<'_>) -> HeaderOptions {
         schema_version: values.header("headers.schema_version"),
         tenant_id: values.header("headers.tenant_id"),
         content_type: values.text_if("headers.content_type"),
-        columns: named("headers.columns"),
+        columns: values.named_columns("headers.columns"),
         cloud_events: mode.map(|mode| CloudEventOptions {
             mode,
             source: values.text("cloudevents.source"),
             type_prefix: values.text_if("cloudevents.type_prefix").unwrap_or_default(),
-            extensions: named("cloudevents.extensions"),
+            extensions: values.named_columns("cloudevents.extensions"),
         }),
     }
 }
@@ -274,10 +269,7 @@ fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> 
             earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
         };
         let json_only = values.text(&format!("{prefix}.payload_format")) == "json";
-        let id_prefix = match values.0.value(&format!("{prefix}.id_prefix")) {
-            Some(Value::Text(text)) => Some(text.clone()),
-            _ => None,
-        };
+        let id_prefix = values.0.plain(&format!("{prefix}.id_prefix"));
         OutboxTable { schema, name, columns, json_only, id_prefix }
     };
     let message_prefix = values.text_if("outbox.message_prefix");
@@ -301,13 +293,9 @@ fn build_tracing(values: &Values<'_>) -> Option<TracingOptions> {
         Some(name) => drop(resource.insert(SERVICE_NAME.to_owned(), name)),
         None => drop(resource.entry(SERVICE_NAME.to_owned()).or_insert_with(|| "waljet".to_owned())),
     }
-    let headers = match values.0.value("tracing.headers") {
-        Some(Value::Secret(text)) => otlp::headers(text.expose()).unwrap_or_default(),
-        _ => HeaderMap::new(),
-    };
     Some(TracingOptions {
         endpoint: otlp::endpoint(&values.text("tracing.endpoint"))?,
-        headers,
+        headers: values.exposed("tracing.headers").and_then(|text| otlp::headers(&text)).unwrap_or_default(),
         resource,
         sample_ratio: values.share("tracing.sample_ratio"),
         timeout: values.duration("tracing.timeout"),

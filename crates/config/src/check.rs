@@ -13,6 +13,7 @@ use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, File, TABLES};
 use super::value::{Table, Value};
+use super::values::Values;
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::{Printable, has_split_url, printable_urls};
 use waljet_job::halt;
@@ -65,10 +66,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let mut rules = Vec::new();
     for number in 0..effective.count(RULES) {
         let path = |name: &str| format!("{RULES}.{number}.{name}");
-        let list = |name: &str| match effective.value(&path(name)) {
-            Some(Value::List(items)) => items.clone(),
-            _ => Vec::new(),
-        };
+        let list = |name: &str| Values(effective).list(&path(name));
         let events = Pattern {
             table: list("table"),
             aggregate_type: list("aggregate_type"),
@@ -94,12 +92,6 @@ pub(crate) fn tables(effective: &Effective) -> Vec<(String, Table)> {
     std::iter::once("outbox".to_owned()).chain(further).filter_map(table).collect()
 }
 
-/// Reads `column` or `column:name`; the column's own name is the default.
-pub(crate) fn column_and_name(text: &str) -> (String, String) {
-    let (column, name) = text.rsplit_once(':').unwrap_or((text, text));
-    (column.trim().to_owned(), name.trim().to_owned())
-}
-
 /// The rules, each giving the faults that it finds.
 struct Rules<'a> {
     effective: &'a Effective,
@@ -123,12 +115,7 @@ impl Rules<'_> {
             }
             (false, _) => {
                 let needed = [("postgres.host", "where the database is"), ("postgres.user", "the role to log in as")];
-                faults.extend(
-                    needed
-                        .iter()
-                        .filter(|(path, _)| !self.set(path))
-                        .filter_map(|(path, what)| self.missing(path, what)),
-                );
+                faults.extend(needed.iter().filter_map(|(path, what)| self.missing(path, what)));
             }
         }
         for part in ["postgres.host", "postgres.user", "postgres.dbname"] {
@@ -173,9 +160,7 @@ impl Rules<'_> {
         let (tables, messages) = (tables(self.effective), self.value("outbox.message_prefix"));
         for number in 0..self.effective.count(TABLES) {
             let path = format!("{TABLES}.{number}.table");
-            if !self.set(&path) {
-                faults.extend(self.missing(&path, "which table it is"));
-            }
+            faults.extend(self.missing(&path, "which table it is"));
         }
         let mut named = HashSet::new();
         for (section, table) in &tables {
@@ -191,16 +176,12 @@ impl Rules<'_> {
             ));
         }
         if messages == Some(&Value::Text("waljet".to_owned())) {
-            faults.push(
-                self.wrong(
-                    "outbox.message_prefix",
-                    "expected another prefix than \"waljet\", which is the relay's own",
-                ),
-            );
+            let what = "expected another prefix than \"waljet\", which is the relay's own";
+            faults.push(self.wrong("outbox.message_prefix", what));
         }
         for (section, _) in &tables {
             let path = format!("{section}.columns.renamed");
-            if matches!(self.value(&path), Some(Value::List(items)) if items.iter().any(|item| !item.contains('|'))) {
+            if Values(self.effective).list(&path).iter().any(|item| !item.contains('|')) {
                 faults.push(self.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
             }
         }
@@ -245,14 +226,13 @@ impl Rules<'_> {
             let drops = self.value(&drop) == Some(&Value::Bool(true));
             if drops && self.set(&subject) {
                 faults.push(self.conflict(&subject, &drop));
-            } else if !drops && !self.set(&subject) {
+            } else if !drops {
                 faults.extend(self.missing(&subject, "where these events go, unless drop = true"));
             }
             let (column, values) = (format!("{RULES}.{number}.column"), format!("{RULES}.{number}.values"));
-            let has_values = matches!(self.value(&values), Some(Value::List(items)) if !items.is_empty());
-            if self.set(&column) && !has_values {
+            if self.set(&column) {
                 faults.extend(self.missing(&values, "the values of the column that the rule applies to"));
-            } else if self.set(&values) && !self.set(&column) {
+            } else if self.set(&values) {
                 faults.extend(self.missing(&column, "the column that has these values"));
             }
         }
@@ -260,7 +240,7 @@ impl Rules<'_> {
         if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
             faults.push(self.wrong("headers.content_type", "expected a string without control characters"));
         }
-        for (column, name) in self.named("headers.columns") {
+        for (column, name) in Values(self.effective).named_columns("headers.columns") {
             if let Err(error) = row_headers::check_name(&name) {
                 faults.push(
                     self.wrong("headers.columns", &format!("column {column:?} cannot be header {name:?}")).cause(error),
@@ -277,15 +257,15 @@ impl Rules<'_> {
             return faults;
         }
         match self.effective.plain("cloudevents.source") {
-            None if !self.set("cloudevents.source") => {
+            None => {
                 faults.extend(self.missing("cloudevents.source", "where the events come from, such as /shop/orders"));
             }
             Some(source) if !source.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte)) => {
                 faults.push(self.wrong("cloudevents.source", &format!("expected a URI reference, found {source:?}")));
             }
-            _ => {}
+            Some(_) => {}
         }
-        for (column, name) in self.named("cloudevents.extensions") {
+        for (column, name) in Values(self.effective).named_columns("cloudevents.extensions") {
             if !is_extension(&name) {
                 let what = format!(
                     "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \
@@ -295,14 +275,6 @@ impl Rules<'_> {
             }
         }
         faults
-    }
-
-    /// Returns the items of a list, each as a column and the name under which it is sent.
-    fn named(&self, path: &str) -> Vec<(String, String)> {
-        match self.value(path) {
-            Some(Value::List(items)) => items.iter().map(|item| column_and_name(item)).collect(),
-            _ => Vec::new(),
-        }
     }
 
     /// Clean-up needs a checkpoint, and a partition covers whole hours because its name contains the hour.
@@ -365,12 +337,8 @@ impl Rules<'_> {
             if let Some(Value::Text(subject)) = self.value(path)
                 && !is_subject_prefix(subject)
             {
-                faults.push(
-                    self.wrong(
-                        path,
-                        &format!("expected tokens separated by dots, without wildcards, found {subject:?}"),
-                    ),
-                );
+                let what = format!("expected tokens separated by dots, without wildcards, found {subject:?}");
+                faults.push(self.wrong(path, &what));
             }
         }
         faults
@@ -432,9 +400,9 @@ impl Rules<'_> {
         format!("{path} ({})", origin.unwrap_or_default())
     }
 
-    /// Returns the fault of a key that is not set; none if it is misspelt, which was reported already.
+    /// Returns the fault of a key that has to be set, unless it is. A misspelt one was reported already.
     fn missing(&self, path: &str, what: &str) -> Option<Fault> {
-        if self.effective.misspelt.contains(path) {
+        if self.set(path) || self.effective.misspelt.contains(path) {
             return None;
         }
         let (fault, variable) = (halt(CONFIG_MISSING, format!("{path} is not set: {what}")), variable(path));

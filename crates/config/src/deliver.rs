@@ -9,7 +9,6 @@ use waljet_deliver::{
 };
 use waljet_fault::Fault;
 
-use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::value::{Value, network};
 use super::values::Values;
@@ -32,10 +31,12 @@ pub struct Deliver {
     pub secret_files: Vec<PathBuf>,
 }
 
-/// The address of the deliverer's admin endpoint.
+/// The address of the deliverer's or the dispatcher's admin endpoint.
 #[derive(Clone, Debug)]
 pub struct Listen {
+    /// Host and port.
     pub address: String,
+    /// Whether nobody has chosen it.
     pub is_default: bool,
 }
 
@@ -114,15 +115,10 @@ pub(super) fn build(effective: &Effective) -> Deliver {
         log_successes: values.bool("deliver.log_successes"),
         targets: (0..effective.count(TARGETS)).map(|number| target(&values, number)).collect(),
     };
-    let address = values.text("deliver.listen");
-    let is_default = effective.entry("deliver.listen").is_none_or(|entry| entry.origin == ValueOrigin::Default);
-    let is_off = address == "off" || is_default && values.text("admin.listen") == "off";
     let of_targets =
         effective.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
     let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
-    let token =
-        if let Some(Value::Secret(token)) = effective.value("deliver.token") { Some(token.clone()) } else { None };
-    Deliver { options, listen: (!is_off).then_some(Listen { address, is_default }), token, secret_files }
+    Deliver { options, listen: values.listen("deliver.listen"), token: values.hidden("deliver.token"), secret_files }
 }
 
 fn target(values: &Values<'_>, number: usize) -> ConfiguredTarget {

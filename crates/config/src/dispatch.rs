@@ -4,9 +4,6 @@ use waljet_dispatch::Options;
 use waljet_relay::RelayOptions;
 
 use super::deliver::Listen;
-use super::libpq;
-use super::origin::ValueOrigin;
-use super::resolve::Effective;
 use super::values::Values;
 
 /// The settings of `waljet dispatch`.
@@ -20,8 +17,8 @@ pub struct Dispatch {
     pub listen: Option<Listen>,
 }
 
-pub(crate) fn build(effective: &Effective, values: &Values<'_>, relay: &RelayOptions) -> Dispatch {
-    let databases: Vec<_> = values.urls("dispatch.databases").iter().flat_map(|url| libpq::typed(url)).collect();
+pub(crate) fn build(values: &Values<'_>, relay: &RelayOptions) -> Dispatch {
+    let databases = values.databases("dispatch.databases");
     let names_databases = !databases.is_empty();
     let options = Options {
         databases: or_one(databases, &relay.source.connect.direct()),
@@ -30,10 +27,7 @@ pub(crate) fn build(effective: &Effective, values: &Values<'_>, relay: &RelayOpt
         subjects: or_one(values.list("dispatch.subjects"), &relay.stream.subject_space),
         drain_timeout: relay.drain_timeout,
     };
-    let address = values.text("dispatch.listen");
-    let is_default = effective.entry("dispatch.listen").is_none_or(|entry| entry.origin == ValueOrigin::Default);
-    let is_off = address == "off" || is_default && values.text("admin.listen") == "off";
-    Dispatch { options, names_databases, listen: (!is_off).then_some(Listen { address, is_default }) }
+    Dispatch { options, names_databases, listen: values.listen("dispatch.listen") }
 }
 
 fn or_one<T: Clone>(all: Vec<T>, default: &T) -> Vec<T> {

@@ -71,6 +71,7 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
     for (name, value) in table {
         let path = if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
         let line = layer.line_ends.partition_point(|end| *end < name.span().start) + 1;
+        let at = |path, raw| Given { path, raw, origin: ValueOrigin::File { path: layer.path.to_owned(), line } };
         match value.get_ref() {
             // An unknown section is one fault, not one for each of its keys.
             DeValue::Table(inner) if is_section(&path) => flatten(layer, &path, inner, given),
@@ -80,14 +81,12 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
                     if let DeValue::Table(inner) = item.get_ref() {
                         flatten(layer, &path, inner, given);
                     } else {
-                        let origin = ValueOrigin::File { path: layer.path.to_owned(), line };
-                        given.push(Given { raw: raw(item.get_ref()), origin, path });
+                        given.push(at(path, raw(item.get_ref())));
                     }
                 }
             }
             DeValue::Table(inner) if Key::find(&path).is_some_and(|key| matches!(key.kind, Kind::HeaderTable)) => {
-                let raw = headers(inner).map_or(Raw::Other("a table"), Raw::Headers);
-                given.push(Given { raw, origin: ValueOrigin::File { path: layer.path.to_owned(), line }, path });
+                given.push(at(path, headers(inner).map_or(Raw::Other("a table"), Raw::Headers)));
             }
             value => {
                 // The keys of a misspelt section are still read. Otherwise each would also be reported as missing.
@@ -96,11 +95,7 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
                 {
                     flatten(layer, meant, inner, given);
                 }
-                given.push(Given {
-                    raw: raw(value),
-                    origin: ValueOrigin::File { path: layer.path.to_owned(), line },
-                    path,
-                });
+                given.push(at(path, raw(value)));
             }
         }
     }

@@ -33,7 +33,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use self::dispatch::Dispatch;
-pub use deliver::Deliver;
+pub use deliver::{Deliver, Listen};
 pub use dev::{DEV_SETTINGS, DevSettings};
 pub use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};

@@ -90,14 +90,7 @@ impl Effective {
             Value::Text(text) => Some(text.clone()),
             Value::Secret(secret) => Some(secret.expose().to_owned()),
             Value::List(items) => Some(items.join(",")),
-            Value::Bool(_)
-            | Value::Integer(_)
-            | Value::Duration(_)
-            | Value::Bytes(_)
-            | Value::Share(_)
-            | Value::Urls(_)
-            | Value::Headers(_)
-            | Value::Table(_) => None,
+            _ => None,
         }
     }
 
@@ -193,7 +186,7 @@ fn is_known(path: &str) -> bool {
 }
 
 /// Returns the key whose value is read from the file that `path` names.
-fn twin_of(path: &str) -> Option<&'static Key> {
+pub(super) fn twin_of(path: &str) -> Option<&'static Key> {
     path.strip_suffix("_file").and_then(Key::find).filter(|key| key.has_file_twin())
 }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::key::{Key, Kind};
 use super::origin::{Given, ValueOrigin};
+use super::resolve::twin_of;
 use super::value::Raw;
 
 /// Cleans up values. It handles:
@@ -45,8 +46,7 @@ pub(super) fn tidy(given: &mut [Given], home: Option<&Path>) {
 
 /// Returns the type of a key's value. For a key that ends in `_file`, it is a path.
 fn kind(path: &str) -> Option<Kind> {
-    let twin = || path.strip_suffix("_file").and_then(Key::find).filter(|key| key.has_file_twin());
-    Key::find(path).map(|key| key.kind).or_else(|| twin().map(|_| Kind::Path))
+    Key::find(path).map(|key| key.kind).or_else(|| twin_of(path).map(|_| Kind::Path))
 }
 
 /// Returns what a pair of quotes encloses.

@@ -63,9 +63,7 @@ impl Raw {
     fn text(&self) -> Option<&str> {
         match self {
             Self::Untyped(text) | Self::Text(text) => Some(text),
-            Self::Bool(_) | Self::Integer(_) | Self::Decimal(_) | Self::List(_) | Self::Headers(_) | Self::Other(_) => {
-                None
-            }
+            _ => None,
         }
     }
 
@@ -120,28 +118,22 @@ impl Value {
     /// Parses a value of this kind; `None` if it is invalid.
     pub fn parse(kind: Kind, raw: &Raw) -> Option<Self> {
         let text = || raw.text().filter(|text| !text.trim().is_empty() && !text.contains('\0'));
-        let name = |max| text().filter(|text| text.len() <= max).map(|text| Self::Text(text.to_owned()));
-        // The current name of a column may be followed by its earlier name.
-        let column = || {
-            text().filter(|text| text.split('|').all(|name| name.len() <= 63)).map(|text| Self::Text(text.to_owned()))
+        let text_if =
+            |fits: &dyn Fn(&str) -> bool| text().filter(|text| fits(text)).map(|text| Self::Text(text.to_owned()));
+        let list_if = |fits: &dyn Fn(&str) -> bool| {
+            raw.items().filter(|items| items.iter().all(|item| fits(item))).map(Self::List)
         };
         match kind {
-            Kind::Text | Kind::Path => name(usize::MAX),
-            Kind::Name => name(63),
-            Kind::Column => column(),
-            Kind::Prefix => raw
-                .text()
-                .filter(|text| text.len() <= 63 && text.bytes().all(|byte| byte.is_ascii_graphic()))
-                .map(|text| Self::Text(text.to_owned())),
-            Kind::OptionalColumn => {
-                raw.text().filter(|text| text.is_empty()).map(|_| Self::Text(String::new())).or_else(column)
+            Kind::Prefix | Kind::OptionalColumn | Kind::OptionalTable if raw.text() == Some("") => {
+                Some(Self::Text(String::new()))
             }
-            Kind::Slot => name(63).filter(|_| raw.text().is_some_and(|text| text.bytes().all(is_slot_byte))),
-            Kind::Table => text().and_then(parse_table).map(Self::Table),
-            Kind::OptionalTable => match raw.text() {
-                Some("") => Some(Self::Text(String::new())),
-                _ => text().and_then(parse_table).map(Self::Table),
-            },
+            Kind::Text | Kind::Path => text_if(&|_| true),
+            Kind::Name => text_if(&|text| text.len() <= 63),
+            // The current name of a column may be followed by its earlier name.
+            Kind::Column | Kind::OptionalColumn => text_if(&|text| text.split('|').all(|name| name.len() <= 63)),
+            Kind::Prefix => text_if(&|text| text.len() <= 63 && text.bytes().all(|byte| byte.is_ascii_graphic())),
+            Kind::Slot => text_if(&|text| text.len() <= 63 && text.bytes().all(is_slot_byte)),
+            Kind::Table | Kind::OptionalTable => text().and_then(parse_table).map(Self::Table),
             Kind::Bool => match raw {
                 Raw::Bool(value) => Some(Self::Bool(*value)),
                 Raw::Untyped(text) => text.trim().to_ascii_lowercase().parse().ok().map(Self::Bool),
@@ -170,27 +162,17 @@ impl Value {
                 };
                 (parse_bytes(min)? <= value && value <= parse_bytes(max)?).then_some(Self::Bytes(value))
             }
-            Kind::Choice { values } => {
-                text().filter(|text| values.contains(text)).map(|text| Self::Text(text.to_owned()))
-            }
+            Kind::Choice { values } => text_if(&|text| values.contains(&text)),
             Kind::List => raw.items().map(Self::List),
-            Kind::Ports => {
-                let items = raw.items()?;
-                let valid = |item: &String| item.parse::<u16>().is_ok_and(|port| port > 0);
-                items.iter().all(valid).then_some(Self::List(items))
-            }
+            Kind::Ports => list_if(&|item| item.parse::<u16>().is_ok_and(|port| port > 0)),
             Kind::Numbers { allowed } => {
                 let is_allowed = |number| allowed.iter().any(|(min, max)| (*min..=*max).contains(&number));
-                raw.items().filter(|items| items.iter().all(|item| item.parse().is_ok_and(is_allowed))).map(Self::List)
+                list_if(&|item| item.parse().is_ok_and(is_allowed))
             }
             Kind::Urls => raw.items().map(Self::Urls),
             Kind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
-            Kind::Listen => {
-                text().filter(|text| *text == "off" || is_address(text)).map(|text| Self::Text(text.to_owned()))
-            }
-            Kind::Endpoint => {
-                text().filter(|text| *text == "off" || is_endpoint(text)).map(|text| Self::Text(text.to_owned()))
-            }
+            Kind::Listen => text_if(&|text| text == "off" || is_address(text)),
+            Kind::Endpoint => text_if(&|text| text == "off" || is_endpoint(text)),
             Kind::Share => {
                 let share = match raw {
                     Raw::Decimal(value) => *value,
@@ -200,15 +182,13 @@ impl Value {
                 };
                 (0.0..=1.0).contains(&share).then_some(Self::Share((share * 1e6).round() as u32))
             }
-            Kind::Pairs => raw.items().filter(|items| items.iter().all(|item| pair(item).is_some())).map(Self::List),
+            Kind::Pairs => list_if(&|item| pair(item).is_some()),
             Kind::Headers => text().filter(|text| headers(text).is_some()).map(|text| Self::Secret(Secret::new(text))),
             Kind::HeaderTable => header_table(raw).map(Self::Headers),
             Kind::Networks if raw.is_blank() || matches!(raw, Raw::List(items) if items.is_empty()) => {
                 Some(Self::List(Vec::new()))
             }
-            Kind::Networks => {
-                raw.items().filter(|items| items.iter().all(|item| network(item).is_some())).map(Self::List)
-            }
+            Kind::Networks => list_if(&|item| network(item).is_some()),
             Kind::Rate => raw.items()?.join(",").parse::<Rate>().ok().map(|rate| Self::Text(rate.into())),
             Kind::Secret => text().map(|text| Self::Secret(Secret::new(text))),
         }

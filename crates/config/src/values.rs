@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use waljet_jetstream::Secret;
 use waljet_pipeline::FromColumn;
+use waljet_postgres::ConnectOptions;
 
+use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::value::Value;
+use super::{Listen, libpq};
 
 /// Returns checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the
 /// defaults finds it.
@@ -30,15 +33,25 @@ impl Values<'_> {
     }
 
     pub(super) fn secret(&self, path: &str) -> Option<Secret> {
-        if let Some(file) = self.file(path) {
-            return Some(Secret::in_file(file));
-        }
-        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.expose().into()) } else { None }
+        self.file(path).map(Secret::in_file).or_else(|| Some(self.hidden(path)?.expose().into()))
     }
 
-    /// The text of a secret, as it was when the configuration was read.
+    /// A secret, as it was when the configuration was read.
+    pub(super) fn hidden(&self, path: &str) -> Option<crate::secret::Secret> {
+        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.clone()) } else { None }
+    }
+
+    /// The text of that.
     pub(super) fn exposed(&self, path: &str) -> Option<String> {
-        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.expose().to_owned()) } else { None }
+        Some(self.hidden(path)?.expose().to_owned())
+    }
+
+    /// The address of an admin endpoint. Its default is off if the relay's endpoint is.
+    pub(super) fn listen(&self, path: &str) -> Option<Listen> {
+        let address = self.text(path);
+        let is_default = self.0.entry(path).is_none_or(|entry| entry.origin == ValueOrigin::Default);
+        let is_off = address == "off" || is_default && self.text("admin.listen") == "off";
+        (!is_off).then_some(Listen { address, is_default })
     }
 
     /// The file that a secret comes from, which is read again at each connection.
@@ -85,6 +98,19 @@ impl Values<'_> {
 
     pub(super) fn list(&self, path: &str) -> Vec<String> {
         if let Some(Value::List(items)) = self.0.value(path) { items.clone() } else { Vec::new() }
+    }
+
+    /// The items `column` or `column:name` of a list, each with the name under which it is sent.
+    pub(super) fn named_columns(&self, path: &str) -> Vec<(String, String)> {
+        let named = |item: &String| {
+            let (column, name) = item.rsplit_once(':').unwrap_or((item, item));
+            (column.trim().to_owned(), name.trim().to_owned())
+        };
+        self.list(path).iter().map(named).collect()
+    }
+
+    pub(super) fn databases(&self, path: &str) -> Vec<ConnectOptions> {
+        self.urls(path).iter().flat_map(|url| libpq::typed(url)).collect()
     }
 
     pub(super) fn urls(&self, path: &str) -> Vec<String> {

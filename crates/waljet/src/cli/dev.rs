@@ -27,7 +27,7 @@ pub(crate) fn run(global: &Global) -> Result<Exit, Failure> {
 // The parts go on if nobody reads the output.
 impl Host for Terminal {
     fn serve(&self, config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Box<dyn Any>, Fault> {
-        Ok(Box::new(Admin::start_with(config, main, others)?))
+        Ok(Box::new(Admin::start(config, main, others)?))
     }
 
     fn ready(&self, config: &Config) {

@@ -9,7 +9,7 @@ use waljet_config::Config;
 use waljet_dispatch::Monitor;
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::deliverer;
-use waljet_ops::process::{Companions, MainPart};
+use waljet_ops::process::{CompanionHandles, Companions, MainPart};
 use waljet_relay::service::{OnGap, Service};
 use waljet_relay::spans::Traces;
 
@@ -59,7 +59,7 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
         let deliverer = args.with.contains(&Part::Deliver).then(deliverer).transpose()?;
         let (companions, handles) =
             Companions::start(args.with.contains(&Part::Dispatch).then_some(config), deliverer)?;
-        let _admin = Admin::start_with(config, MainPart::Relay(relay.handle()), handles)?;
+        let _admin = Admin::start(config, MainPart::Relay(relay.handle()), handles)?;
         companions.beside(relay.run(shutdown.clone(), traces, &Log), shutdown).await
     })
 }
@@ -68,7 +68,7 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
 pub(crate) fn dispatch(global: &Global) -> Result<Exit, Failure> {
     process(global, "dispatcher", async |config, _, shutdown| {
         let monitor = Monitor::default();
-        let _admin = Admin::start(config, MainPart::Dispatcher(monitor.clone()))?;
+        let _admin = Admin::start(config, MainPart::Dispatcher(monitor.clone()), CompanionHandles::default())?;
         Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?)
     })
 }
@@ -78,7 +78,8 @@ pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> 
     let on_gap = if args.accept_gap { waljet_deliver::OnGap::Accept } else { waljet_deliver::OnGap::Stop };
     process(global, "deliverer", async |config, traces, shutdown| {
         let deliverer = deliverer::Service::new(Arc::clone(config), global.inputs(), on_gap, traces)?;
-        let _admin = Admin::start(config, MainPart::Deliverer(Box::new(deliverer.handle())))?;
+        let _admin =
+            Admin::start(config, MainPart::Deliverer(Box::new(deliverer.handle())), CompanionHandles::default())?;
         deliverer.run(shutdown).await
     })
 }
