@@ -1,6 +1,6 @@
 // Asks a person before something is done, and for the token. The page alone keeps it, and sends it in one header.
 
-import { at } from './values.js';
+import { byId } from './dom.js';
 
 let token;
 let wasRight = false;
@@ -10,7 +10,7 @@ async function send({ path, body }, reason) {
   const headers = { Authorization: `Bearer ${token}` };
   if (body === undefined) return fetch(path, { headers });
   headers['Content-Type'] = 'application/json';
-  const asked = { ...body, by: at('ask-name').value.trim(), reason };
+  const asked = { ...body, by: byId('ask-name').value.trim(), reason };
   return fetch(path, { method: 'POST', headers, body: JSON.stringify(asked) });
 }
 
@@ -37,7 +37,7 @@ async function answer(request, reason) {
  */
 export async function ask(request) {
   const { title, what, verb, reason, body } = request;
-  const dialog = at('ask');
+  const dialog = byId('ask');
   if (body === undefined && token) {
     try {
       return await answer(request);
@@ -47,47 +47,47 @@ export async function ask(request) {
     }
   }
   if (dialog.open) return undefined;
-  at('ask-title').textContent = title;
-  at('ask-what').textContent = what;
-  at('ask-do').textContent = verb;
-  at('ask-wrong').textContent = '';
-  at('ask-reason-row').hidden = !reason;
-  at('ask-reason').required = reason === 'required';
-  at('ask-reason').value = '';
-  at('ask-name-row').hidden = body === undefined;
+  byId('ask-title').textContent = title;
+  byId('ask-what').textContent = what;
+  byId('ask-do').textContent = verb;
+  byId('ask-wrong').textContent = '';
+  byId('ask-reason-row').hidden = !reason;
+  byId('ask-reason').required = reason === 'required';
+  byId('ask-reason').value = '';
+  byId('ask-name-row').hidden = body === undefined;
   const needsToken = () => {
-    at('ask-token-row').hidden = Boolean(token);
-    at('ask-token').required = !token;
+    byId('ask-token-row').hidden = Boolean(token);
+    byId('ask-token').required = !token;
   };
   needsToken();
   dialog.showModal();
   return new Promise((done) => {
-    const form = at('ask-form');
+    const form = byId('ask-form');
     let over = false;
     const end = (found) => {
       // An answer may come after the request was called off, when the dialog is about something else.
       if (over) return;
       over = true;
       form.onsubmit = dialog.onclose = null;
-      at('ask-token').value = '';
+      byId('ask-token').value = '';
       if (dialog.open) dialog.close();
       done(found);
     };
     // The close event comes late, and may belong to the request before.
     dialog.onclose = () => dialog.open || end();
-    at('ask-cancel').onclick = () => end();
+    byId('ask-cancel').onclick = () => end();
     form.onsubmit = async (event) => {
       event.preventDefault();
-      token ??= at('ask-token').value;
-      at('ask-do').disabled = true;
+      token ??= byId('ask-token').value;
+      byId('ask-do').disabled = true;
       try {
-        end(await answer(request, at('ask-reason').value.trim()));
+        end(await answer(request, byId('ask-reason').value.trim()));
       } catch (error) {
         if (!wasRight) token = undefined;
-        if (!over) at('ask-wrong').textContent = error.message;
+        if (!over) byId('ask-wrong').textContent = error.message;
         needsToken();
       }
-      at('ask-do').disabled = false;
+      byId('ask-do').disabled = false;
     };
   });
 }

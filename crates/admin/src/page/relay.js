@@ -1,7 +1,8 @@
 // The details of the relay, if this process has one: plots, recent changes, positions and limits.
 
+import { byId, tag } from './dom.js';
 import { Plot } from './plot.js';
-import { at, between, bytes, dated, duration, element, number, rate, set, timed } from './values.js';
+import { between, bytes, dated, duration, number, rate, set, timed } from './values.js';
 
 /** How much is plotted, in seconds. */
 const SPAN = 300;
@@ -18,13 +19,7 @@ export const PARTS = {
 function facts(list, rows) {
   const shown = rows.filter(Boolean);
   if (list.children.length !== shown.length) {
-    list.replaceChildren(
-      ...shown.map(() => {
-        const row = element('div');
-        row.append(element('dt'), element('dd'), element('dd'));
-        return row;
-      }),
-    );
+    list.replaceChildren(...shown.map(() => tag('div', {}, tag('dt', {}), tag('dd', {}), tag('dd', {}))));
   }
   shown.forEach(([name, value, more], index) => {
     const [term, text, further] = list.children[index].children;
@@ -43,14 +38,14 @@ function doing(end) {
 function ends(status) {
   const { source = {}, sink = {}, window = {}, postgres = {}, nats = {}, events = {}, checkpoint = {} } = status;
   const { slot } = postgres;
-  set(at('source-state'), doing(source));
-  set(at('sink-state'), doing(sink));
+  set(byId('source-state'), doing(source));
+  set(byId('sink-state'), doing(sink));
   // The server's end is looked up once a second; what was received may be past that.
   const [end] = [postgres.wal_end, source.received_lsn].filter(Boolean).sort((a, b) => (between(a, b) ? 1 : -1));
   const behind = (lsn) => (lsn && end ? `${bytes(between(lsn, end))} behind` : '');
   const kept = checkpoint.fault ? 'not stored' : checkpoint.store && `in ${checkpoint.store}`;
   const limit = slot?.safe_wal_size ? `${bytes(slot.safe_wal_size)} left` : 'no limit';
-  facts(at('source'), [
+  facts(byId('source'), [
     ['WAL ends at', end ?? '–'],
     ['Received', source.received_lsn ?? '–', behind(source.received_lsn)],
     ['Confirmed', source.confirmed_lsn ?? '–', behind(source.confirmed_lsn)],
@@ -58,7 +53,7 @@ function ends(status) {
     status.polling ? ['WAL kept', 'none', 'no slot'] : ['WAL kept', bytes(slot?.retained_bytes), slot && limit],
     ['Server', postgres.server_version ?? '–'],
   ]);
-  facts(at('window'), [
+  facts(byId('window'), [
     ['Events', number(window.events), window.max_events && `limit ${number(window.max_events)}`],
     ['Bytes', bytes(window.bytes), window.max_bytes && `limit ${bytes(window.max_bytes)}`],
     ['Oldest unacknowledged', window.events ? duration(window.oldest_unacked_seconds) : '–'],
@@ -66,7 +61,7 @@ function ends(status) {
     ['Already stored', number((events.duplicate ?? 0) + (events.skipped ?? 0))],
     ['Up for', status.started_at ? duration(Math.max(0, clock.relay - new Date(status.started_at) / 1000)) : '–'],
   ]);
-  facts(at('sink'), [
+  facts(byId('sink'), [
     ['Last sequence', number(sink.last_sequence)],
     ['Publisher mode', sink.mode ?? '–'],
     ['Replicas', number(nats.replicas), nats.replicas > 1 && nats.leader ? `leader ${nats.leader.slice(0, 24)}` : ''],
@@ -82,9 +77,9 @@ const powers = (first, factor) => Array.from({ length: 24 }, (_, step) => first 
 const tens = powers(10, 10).flatMap((power) => [power, 2 * power, 5 * power]);
 const times = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, ...powers(3600, 2)];
 const plots = {
-  rate: new Plot(at('rate'), { scales: tens, format: rate }),
-  bytes: new Plot(at('lag-bytes'), { scales: powers(65536, 4), format: bytes }),
-  seconds: new Plot(at('lag-seconds'), { scales: times, format: duration }),
+  rate: new Plot(byId('rate'), { scales: tens, format: rate }),
+  bytes: new Plot(byId('lag-bytes'), { scales: powers(65536, 4), format: bytes }),
+  seconds: new Plot(byId('lag-seconds'), { scales: times, format: duration }),
 };
 
 /** Keeps what the relay remembers: it forgets all when it ends, the page does not. Returns the time of the last sample. */
@@ -129,20 +124,14 @@ function changes(list = []) {
   if (changes.shown === key) return;
   changes.shown = key;
   const rows = list.map(({ at: when, first_at: first, times, part, code, what }) => {
-    const row = element('tr', undefined, code ? 'fault' : undefined);
-    const time = element('time', timed(when));
-    time.dateTime = when;
-    time.title = dated(new Date(when));
-    const cells = ['td', 'td', 'td'].map((name) => element(name));
-    cells[0].append(time);
-    cells[1].textContent = PARTS[part] ?? part.replace('-', ' ');
-    cells[2].textContent = what;
-    if (code) cells[2].append(' ', element('code', code));
-    if (times > 1) cells[2].append(' ', element('small', `${number(times)} × since ${timed(first)}`));
-    row.append(...cells);
-    return row;
+    const time = tag('time', { datetime: when, title: dated(new Date(when)) }, timed(when));
+    const text = tag('td', {}, what);
+    if (code) text.append(' ', tag('code', {}, code));
+    if (times > 1) text.append(' ', tag('small', {}, `${number(times)} × since ${timed(first)}`));
+    const where = PARTS[part] ?? part.replace('-', ' ');
+    return tag('tr', code ? { class: 'fault' } : {}, tag('td', {}, time), tag('td', {}, where), text);
   });
-  at('changes').replaceChildren(...rows);
+  byId('changes').replaceChildren(...rows);
 }
 
 /** The relay's time at its last sample, and when that was seen: its clock may be another one than this machine's. */
@@ -151,7 +140,7 @@ let clock = { relay: Date.now() / 1000, page: performance.now() };
 /** Shows the status. Without one, only the plots move on. */
 export function relay(status) {
   if (status) {
-    at('relay').hidden = !status.samples;
+    byId('relay').hidden = !status.samples;
     const last = remember(status.samples);
     if (last && last !== clock.relay) clock = { relay: last, page: performance.now() };
     ends(status);

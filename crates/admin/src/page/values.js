@@ -1,6 +1,4 @@
-// Values as people read them, and the elements that they go into.
-
-export const at = (id) => document.getElementById(id);
+// Values as people read them.
 
 const count = new Intl.NumberFormat('en');
 const isMissing = (value) => value === null || value === undefined;
@@ -48,11 +46,4 @@ export function between(from, to) {
 /** Sets a text where it is another one: what does not change is left alone, and can be selected. */
 export function set(element, text) {
   if (element.textContent !== text) element.textContent = text;
-}
-
-export function element(name, text, type) {
-  const made = document.createElement(name);
-  if (text !== undefined) made.textContent = text;
-  if (type) made.className = type;
-  return made;
 }
