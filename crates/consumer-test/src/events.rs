@@ -54,10 +54,7 @@ impl Events {
             aggregate_id: Some(text(&event.key)),
             event_type: Some(text(&kind.event_type)),
             payload: Some(text(&kind.payload)),
-            headers: None,
-            tenant_id: None,
-            schema_version: None,
-            context: None,
+            ..RawEvent::default()
         };
         let rows: Vec<RawEvent> = given.iter().map(row).collect();
         let history = History { system_id: 1, timeline: 1 };

@@ -84,21 +84,11 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-impl LogFormat {
-    /// Returns the value of `log.format`.
-    fn word(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Text => "text",
-            Self::Json => "json",
-        }
-    }
-}
-
 impl Global {
     /// Returns the configuration values that the flags set.
     pub(crate) fn inputs(&self) -> Inputs {
-        let format = self.log_format.map(|format| ("log.format", "--log-format", format.word().to_owned()));
+        let format = self.log_format.and_then(|format| format.to_possible_value());
+        let format = format.map(|format| ("log.format", "--log-format", format.get_name().to_owned()));
         Inputs { file: self.config.clone(), flags: format.into_iter().collect() }
     }
 

@@ -48,13 +48,17 @@ impl Frames {
     }
 }
 
+/// Returns the operation of a line that a payload follows, and its other words.
+fn words(line: &str) -> Option<(&str, std::str::SplitAsciiWhitespace<'_>)> {
+    let mut words = line.split_ascii_whitespace();
+    let operation = words.next()?;
+    let known = ["PUB", "HPUB", "MSG", "HMSG"].into_iter().find(|name| operation.eq_ignore_ascii_case(name))?;
+    Some((known, words))
+}
+
 /// Returns the size of the payload that follows a line, or `None` if none does.
 fn payload(line: &str) -> Result<Option<usize>, NotNats> {
-    let mut words = line.split_ascii_whitespace();
-    let operation = words.next().unwrap_or_default();
-    if !["PUB", "HPUB", "MSG", "HMSG"].iter().any(|name| operation.eq_ignore_ascii_case(name)) {
-        return Ok(None);
-    }
+    let Some((_, mut words)) = words(line) else { return Ok(None) };
     let size = words.next_back().and_then(|size| size.parse().ok());
     size.filter(|size| *size <= LARGEST_PAYLOAD).map(Some).ok_or(NotNats)
 }
@@ -62,20 +66,20 @@ fn payload(line: &str) -> Result<Option<usize>, NotNats> {
 impl Frame {
     /// Returns what a client publishes: its subject and its payload.
     pub(super) fn published(&self) -> Option<(&str, &[u8])> {
-        let (operation, mut words) = self.words()?;
+        let (operation, mut words) = words(self.line()?)?;
         operation.ends_with("PUB").then_some((words.next()?, self.payload()?))
     }
 
     /// Returns the reply subject of a message that a client publishes.
     pub(super) fn asks(&self) -> Option<&str> {
-        let (operation, words) = self.words()?;
+        let (operation, words) = words(self.line()?)?;
         let words: Vec<&str> = words.collect();
         (operation == "PUB" && words.len() == 3).then(|| words[1])
     }
 
     /// Returns the reply subject of a message that goes to a client.
     pub(super) fn reply(&self) -> Option<&str> {
-        let (operation, words) = self.words()?;
+        let (operation, words) = words(self.line()?)?;
         let sizes = match operation {
             "MSG" => 1,
             "HMSG" => 2,
@@ -96,16 +100,9 @@ impl Frame {
         std::str::from_utf8(self.bytes.get(..self.line)?).ok()
     }
 
-    fn words(&self) -> Option<(&str, std::str::SplitAsciiWhitespace<'_>)> {
-        let mut words = self.line()?.split_ascii_whitespace();
-        let operation = words.next()?;
-        let known = ["PUB", "HPUB", "MSG", "HMSG"].into_iter().find(|name| operation.eq_ignore_ascii_case(name))?;
-        Some((known, words))
-    }
-
     /// Returns the payload of a message, without its headers.
     pub(super) fn payload(&self) -> Option<&[u8]> {
-        let (operation, mut words) = self.words()?;
+        let (operation, mut words) = words(self.line()?)?;
         let total: usize = words.next_back()?.parse().ok()?;
         let headers = if operation.starts_with('H') { words.next_back()?.parse().ok()? } else { 0 };
         let end = self.bytes.len().checked_sub(2)?;

@@ -5,12 +5,11 @@ use std::ffi::OsString;
 use clap::{Args, value_parser};
 use waljet_consumer_test::{Kind, Report, Request, test_consumer};
 use waljet_job::{Exit, Failure};
-use waljet_ops::json_text;
+use waljet_ops::Outcome;
 
-use super::{Global, consumers, runtime};
+use super::{Global, consumers, until_stopped};
 use crate::progress::Terminal;
-use crate::render::{data, lines};
-use crate::signal;
+use crate::render::{lines, print};
 
 /// Test a consumer or a worker.
 #[derive(Debug, Args)]
@@ -86,10 +85,9 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
         replicas,
         seed,
     };
-    let report =
-        runtime()?.block_on(async { test_consumer(&config.relay, &request, &Terminal, signal::listen()?).await })?;
-    data(&if args.json { json_text(&report) } else { text(&report) })?;
-    Ok(if report.passed { Exit::Done } else { Exit::CheckFault })
+    let report = until_stopped(async |shutdown| test_consumer(&config.relay, &request, &Terminal, shutdown).await)?;
+    let has_failed = !report.passed;
+    print(Outcome::of(report).shows_fault(has_failed), args.json, text)
 }
 
 fn text(report: &Report) -> String {
