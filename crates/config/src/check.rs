@@ -5,6 +5,8 @@ mod polling;
 use std::collections::HashSet;
 
 use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_job::units::format_duration;
 use waljet_pipeline::cloud_event::is_extension;
 use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
 
@@ -16,8 +18,6 @@ use super::value::{Table, Value};
 use super::values::Values;
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::{Printable, has_split_url, printable_urls};
-use waljet_job::halt;
-use waljet_job::units::format_duration;
 
 /// Ways to log in to NATS, of which one can be used.
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];

@@ -8,13 +8,13 @@ use waljet_deliver::{
     check_proxy, check_url,
 };
 use waljet_fault::Fault;
+use waljet_job::halt;
 
 use super::resolve::Effective;
 use super::value::{Value, network};
 use super::values::Values;
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::Secret;
-use waljet_job::halt;
 
 const TARGETS: &str = "targets";
 

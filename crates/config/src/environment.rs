@@ -3,11 +3,11 @@
 use std::ffi::OsString;
 
 use waljet_fault::Fault;
+use waljet_job::halt;
 
 use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
 use crate::error::CONFIG_VALUE;
-use waljet_job::halt;
 
 /// What all variables of waljet start with.
 const PREFIX: &str = "WALJET_";

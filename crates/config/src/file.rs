@@ -4,13 +4,13 @@ use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 use waljet_deliver::HeaderSource;
 use waljet_fault::Fault;
+use waljet_job::halt;
 
 use super::key::{Key, Kind};
 use super::lookup::{is_list, is_section, nearest_section};
 use super::origin::{Given, ValueOrigin};
 use super::value::Raw;
 use crate::error::CONFIG_SYNTAX;
-use waljet_job::halt;
 
 /// Parses the text of the file at `path` into values, including those of nested tables.
 pub(crate) fn read(path: &str, text: &str) -> Result<Vec<Given>, Fault> {

@@ -32,6 +32,11 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use waljet_fault::Fault;
+use waljet_job::halt;
+use waljet_postgres::{ConnectOptions, read_text};
+use waljet_relay::RelayOptions;
+
 pub use self::dispatch::Dispatch;
 pub use deliver::{Deliver, Listen};
 pub use dev::{DEV_SETTINGS, DevSettings};
@@ -42,13 +47,9 @@ pub use resolve::Effective;
 use resolve::File;
 pub use show::{show, show_json};
 use value::Raw;
-use waljet_fault::Fault;
-use waljet_postgres::{ConnectOptions, read_text};
-use waljet_relay::RelayOptions;
 
 use crate::error::CONFIG_FILE;
 use crate::secret::Secret;
-use waljet_job::halt;
 
 /// The file that is read where no other is named.
 pub const DEFAULT_FILE: &str = "waljet.toml";

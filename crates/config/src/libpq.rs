@@ -5,6 +5,7 @@
 use std::ffi::OsString;
 
 use waljet_fault::Fault;
+use waljet_job::halt;
 use waljet_postgres::{ConnectOptions, Conninfo};
 
 use super::key::Key;
@@ -13,7 +14,6 @@ use super::resolve::{Effective, Entry};
 use super::value::{Raw, Value};
 use crate::error::CONFIG_VALUE;
 use crate::secret::Printable;
-use waljet_job::halt;
 
 /// A key of `[postgres]` that is an option of libpq.
 pub(super) struct Known {

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use waljet_fault::Fault;
+use waljet_job::halt;
 use waljet_pipeline::Columns;
 
 use super::key::{Key, Kind, variable};
@@ -14,7 +15,6 @@ use super::opentelemetry::Ignored;
 use super::origin::{Given, ValueOrigin};
 use super::value::{Raw, Value};
 use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE};
-use waljet_job::halt;
 
 /// The most tables of an array. Each number up to the highest one takes memory, and a variable can name any number.
 const MAX_TABLES: usize = 10_000;

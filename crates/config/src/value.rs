@@ -7,11 +7,11 @@ use std::time::Duration;
 use http::HeaderName;
 use serde_json::json;
 use waljet_deliver::{HeaderSource, IpNet, Rate, check_header};
+use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 use super::key::Kind;
 use super::otlp::{headers, is_endpoint, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
-use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// A value as it is written.
 #[derive(Clone)]

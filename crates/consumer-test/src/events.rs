@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
+use waljet_job::{halt, now};
 use waljet_pipeline::{MessageOptions, OutboundMessage, RawEvent, samples};
 
 use super::effects::Given;
 use crate::error::CONSUMER_TEST;
-use waljet_job::halt;
-use waljet_job::now;
 
 /// What the events are about.
 #[derive(Clone, Debug)]

@@ -9,9 +9,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use waljet_fault::Fault;
+use waljet_job::halt;
 
 use crate::error::CONSUMER_TEST;
-use waljet_job::halt;
 
 /// How often the consumer may end by itself without any event in between.
 const OWN_ENDS: u32 = 5;

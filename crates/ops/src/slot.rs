@@ -11,9 +11,8 @@ use waljet_pipeline::Confirmed;
 use waljet_postgres::error::SLOT_MISSING;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{Failover, SlotState, SourceOptions, WalHolder, identify};
-use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint;
 use waljet_relay::new_slot::BeforeNewSlot;
+use waljet_relay::{RelayOptions, checkpoint};
 
 use crate::{Effect, Operation, Outcome};
 

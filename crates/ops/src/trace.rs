@@ -14,9 +14,8 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{EventRow, RowOptions, ServerError, event_row};
-use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint;
 use waljet_relay::dead_letters::RelayDeadLetters;
+use waljet_relay::{RelayOptions, checkpoint};
 
 use self::effects::StoredMessage;
 pub use self::effects::{Step, StepState};

@@ -4,13 +4,13 @@ use std::ops::Range;
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_job::Reporter;
 
 use super::entry::{Entry, Kind};
 use super::order::Order;
 use super::report::{Difference, Report, time_text};
 use super::sort::Sorter;
 use super::subjects::Subjects;
-use waljet_job::Reporter;
 
 /// The most entries of one kind that are kept for one id. A publisher may give the same id to millions of messages.
 const MAX_OF_KIND: usize = 100;

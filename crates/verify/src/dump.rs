@@ -11,12 +11,10 @@ use std::path::{Path, PathBuf};
 
 use waljet_fault::Fault;
 use waljet_jetstream::StreamMessage;
+use waljet_job::{Failure, Reporter, halt};
 
 use self::line::{MAX_DUMP_LINE_BYTES, parse};
 use crate::error::VERIFY;
-use waljet_job::Failure;
-use waljet_job::Reporter;
-use waljet_job::halt;
 
 /// An open file.
 #[derive(Debug)]

@@ -1,11 +1,11 @@
 //! Checks the order of the events of each aggregate. Different aggregates may overtake each other, as in mode `lanes`.
 
 use waljet_fault::Fault;
+use waljet_job::Reporter;
 
 use super::entry::Entry;
 use super::report::{Difference, Report};
 use super::sort::Sorter;
-use waljet_job::Reporter;
 
 /// The stored events, by ordering key and then by their sequence in the stream.
 pub(super) struct Order(Sorter<Entry>);

@@ -6,18 +6,18 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use waljet_event::Lsn;
 use waljet_fault::Fault;
+use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
 use waljet_pipeline::{Checkpoints, DeadLetterState, Selection, SurveyedEvent, survey};
 use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
-
-use super::collect::Collector;
-use super::entry::Kind;
-use waljet_job::Reporter;
 use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint::Store;
 use waljet_relay::dead_letters::RelayDeadLetters;
+
+use super::collect::Collector;
+use super::entry::Kind;
 
 /// How often the relay's position is read.
 const AGAIN: Duration = Duration::from_millis(250);

@@ -10,9 +10,11 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{BulkReader, StreamMessage};
+use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::CloudEventMode;
 use waljet_postgres::error::POLL_SEQUENCE;
 use waljet_postgres::{RowTime, ScanOptions, TableScan, end_of_wal, polling_faults, server_time};
+use waljet_relay::RelayOptions;
 
 use super::collect::Collector;
 use super::compare::{Limits, compare};
@@ -23,10 +25,6 @@ use super::schemas::Schemas;
 use super::sort::Sorter;
 use super::subjects::Subjects;
 use crate::error::VERIFY;
-use waljet_job::Failure;
-use waljet_job::halt;
-use waljet_job::{Job, Reporter};
-use waljet_relay::RelayOptions;
 
 /// How far the broker's clock may be behind the time in a row.
 const CLOCK_MARGIN: Duration = Duration::from_secs(15 * 60);

@@ -12,11 +12,11 @@ use jsonschema::{Retrieve, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::Value;
 use waljet_fault::Fault;
+use waljet_job::halt;
 use waljet_tls::read_text;
 
 use self::schema::{Schema, Verdict};
 use crate::error::VERIFY;
-use waljet_job::halt;
 
 /// The characters of a path that are encoded in a URL.
 const IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');

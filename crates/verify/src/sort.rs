@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use waljet_fault::Fault;
+use waljet_job::halt;
 
 use super::pace;
 use crate::error::VERIFY;
-use waljet_job::halt;
 
 /// The memory for one run, and for the read buffers of all runs together.
 const MEMORY: usize = 8 * 1024 * 1024;

@@ -15,11 +15,10 @@ mod telemetry;
 use std::process::ExitCode;
 
 use clap::Parser;
+use waljet_job::error::START;
+use waljet_job::{Exit, halt};
 
 use crate::render::{note, outcome, plain_text};
-use waljet_job::Exit;
-use waljet_job::error::START;
-use waljet_job::halt;
 
 fn main() -> ExitCode {
     let cli = match cli::Cli::try_parse() {

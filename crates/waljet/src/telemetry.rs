@@ -10,16 +10,15 @@ use tracing_subscriber::fmt::time::FormatTime;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
+use waljet_config::Log;
+use waljet_config::error::CONFIG_VALUE;
 use waljet_fault::{Fault, plain_output, plain_text};
+use waljet_job::error::START;
+use waljet_job::{Exit, halt};
 
 use crate::error::PANIC;
 use crate::render::Style;
 use crate::stderr::Stderr;
-use waljet_config::Log;
-use waljet_config::error::CONFIG_VALUE;
-use waljet_job::Exit;
-use waljet_job::error::START;
-use waljet_job::halt;
 
 /// Starts the log and lets a panic end the process.
 ///

@@ -4,13 +4,12 @@ use serde::Serialize;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
+use waljet_job::{halt, now};
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 use waljet_stream::{Broker, Requests, StreamPosition};
 
 use crate::error::CONSUMER;
-use waljet_job::halt;
-use waljet_job::now;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
 

@@ -7,10 +7,10 @@ use std::path::Path;
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use waljet_fault::Fault;
+use waljet_job::halt;
 use waljet_tls::{as_text, read_limited};
 
 use crate::error::DEAD_LETTER;
-use waljet_job::halt;
 
 /// The largest payload of an edit, in bytes. No stream in files stores a larger message.
 const MAX_EDITED_PAYLOAD_BYTES: usize = 32 << 20;

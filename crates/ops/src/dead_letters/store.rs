@@ -4,14 +4,14 @@ use bytes::Bytes;
 use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
 use waljet_fault::{Fault, shell_option};
+use waljet_job::halt;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables};
+use waljet_relay::dead_letters::RelayDeadLetters;
 
 use super::waiting::{edited_head, record};
 use crate::error::{CONSUMER_HANDLER, DEAD_LETTER};
-use waljet_job::halt;
-use waljet_relay::dead_letters::RelayDeadLetters;
 
 /// Where the dead letters are.
 #[allow(clippy::large_enum_variant, reason = "a command has one")]

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use waljet_event::{History, Lsn, Position, headers};
 use waljet_fault::{Code, Fault};
+use waljet_job::halt;
 use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, Edit, HistoryEntry};
 use waljet_pipeline::{DeadLetter, RawEvent};
 use waljet_postgres::consumers::WaitingEvent;
 
 use crate::error::DEAD_LETTER;
-use waljet_job::halt;
 
 /// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so
 /// they stay.

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use waljet_config::Config;
 use waljet_deliver::{Prepared, Targets};
 use waljet_fault::{Check, Fault, shell_word};
+use waljet_job::units::format_duration;
 use waljet_pipeline::FromColumn;
 use waljet_postgres::error::PRIVILEGE;
 
 use super::source;
-use waljet_config::Config;
-use waljet_job::units::format_duration;
 
 pub(crate) async fn check(config: &Config) -> Vec<Check> {
     let mut checks = vec![match Prepared::new(config.deliver.options.clone()) {

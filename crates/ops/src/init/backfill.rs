@@ -4,11 +4,10 @@ use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::poll::Compare;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{Failover, owner_below_superuser, slot};
-use waljet_relay::RelayOptions;
 use waljet_relay::catch_up::{self, Policy};
-use waljet_relay::checkpoint;
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
+use waljet_relay::{RelayOptions, checkpoint};
 
 use super::{Step, StepReporter};
 

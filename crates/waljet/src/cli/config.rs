@@ -1,11 +1,11 @@
 //! `waljet config`: shows the values in use, validates them, or lists all keys.
 
 use clap::Subcommand;
+use waljet_config::{read, reference, show, show_json};
+use waljet_job::{Exit, Failure};
 
 use super::Global;
 use crate::render::{data, note};
-use waljet_config::{read, reference, show, show_json};
-use waljet_job::{Exit, Failure};
 
 /// Show, check or explain the configuration.
 #[derive(Debug, Subcommand)]

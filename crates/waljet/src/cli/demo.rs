@@ -4,10 +4,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use clap::Args;
+use waljet_job::{Exit, Failure, halt};
 
 use crate::error::DEMO;
-use waljet_job::halt;
-use waljet_job::{Exit, Failure};
 
 /// The demo's program, in the folder of this one.
 const PROGRAM: &str = "waljet-demo";

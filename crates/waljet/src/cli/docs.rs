@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, CommandFactory, Subcommand};
 use clap_complete::Shell;
+use waljet_config::error::CONFIG_VALUE;
 use waljet_fault::{Action, Code};
 use waljet_jetstream::error::ANSWERS;
+use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::error::{CATCH_UP, NOT_DRAINED};
 
 use super::{Cli, EXIT_CODES};
 use crate::error::{OUTPUT, codes};
 use crate::render::data;
-use waljet_config::error::CONFIG_VALUE;
-use waljet_job::halt;
-use waljet_job::{Exit, Failure};
 
 /// Print documentation.
 #[derive(Debug, Subcommand)]

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use clap::CommandFactory;
+use waljet_config::keys::KEYS;
 
 use super::Cli;
-use waljet_config::keys::KEYS;
 
 /// Words that follow the program's name in sentences. Any other word after it counts as a command.
 const SENTENCES: [&str; 41] = [
