@@ -28,7 +28,8 @@ use crate::targets::Target;
 const FRESH: Duration = Duration::from_millis(1500);
 /// How long a server may take.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long a server that did not answer is left alone. NATS does not answer a user that lacks a permission.
+/// How long a server is left alone that is silent again, and has never answered. NATS does not answer a user that
+/// lacks a permission.
 const AFTER_SILENCE: Duration = Duration::from_secs(30);
 /// After this time without a question, connections are closed.
 const UNUSED: Duration = Duration::from_secs(60);
@@ -89,11 +90,17 @@ struct State<C: Connections> {
     connections: C,
     last: Option<(Result<C::Reading, String>, Timestamp)>,
     valid_until: Instant,
+    has_answered: bool,
 }
 
 impl<C: Connections> Cached<C> {
     fn new(config: &Config) -> Self {
-        Self(Mutex::new(State { connections: C::new(config), last: None, valid_until: Instant::now() }))
+        Self(Mutex::new(State {
+            connections: C::new(config),
+            last: None,
+            valid_until: Instant::now(),
+            has_answered: false,
+        }))
     }
 
     pub(crate) async fn read(&self, config: &Config) -> Result<C::Reading, String> {
@@ -105,9 +112,11 @@ impl<C: Connections> Cached<C> {
             Ok(reading) => (reading.map_err(|fault| fault.summary()), FRESH),
             Err(_) => {
                 state.connections = C::new(config);
-                (Err(format!("no answer within {} s", PATIENCE.as_secs())), AFTER_SILENCE)
+                let valid = if state.has_answered || state.last.is_none() { FRESH } else { AFTER_SILENCE };
+                (Err(format!("no answer within {} s", PATIENCE.as_secs())), valid)
             }
         };
+        state.has_answered |= reading.is_ok();
         (state.last, state.valid_until) = (Some((reading.clone(), now())), Instant::now() + valid);
         reading
     }
@@ -262,4 +271,40 @@ impl Connections for Targets {
 async fn list(targets: &Targets, config: &Config, search: &str) -> Result<Vec<Target>, Fault> {
     let found = targets.search(search, LISTED).await?;
     Ok(found.into_iter().map(|(row, status)| Target::new(row.with(&config.deliver.options), status)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A server that answers only if the configuration has a token.
+    struct Server;
+
+    impl Connections for Server {
+        type Reading = ();
+
+        fn new(_: &Config) -> Self {
+            Self
+        }
+
+        async fn read(&mut self, config: &Config) -> Result<(), Fault> {
+            if config.admin_token.is_some() { Ok(()) } else { std::future::pending().await }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_server_that_has_never_answered_is_left_alone() {
+        let silent = waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
+        let answering = Config { admin_token: Some(waljet_config::secret::Secret::new("a")), ..silent.clone() };
+        for (before, is_asked_again) in
+            [(vec![&silent], true), (vec![&answering, &silent, &silent], true), (vec![&silent, &silent], false)]
+        {
+            let part = Cached::<Server>::new(&silent);
+            for config in before {
+                assert_eq!(part.read(config).await.is_ok(), config.admin_token.is_some());
+                tokio::time::sleep(FRESH).await;
+            }
+            assert_eq!(part.read(&answering).await.is_ok(), is_asked_again);
+        }
+    }
 }
