@@ -195,3 +195,23 @@ pub(super) async fn at_targets(config: &Config, message: &StoredMessage) -> Resu
     }
     Ok(steps)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_event_says_why_and_when_it_is_tried_again_without_redacted_values() {
+        let config = waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
+        let step = |error: &str| {
+            let (error, due) = (Some(error.to_owned()), Some(Timestamp(0)));
+            let row = OpenRow { number: 7, attempts: 2, error, due, behind: None, is_dead: false, is_discarded: false };
+            Step::open("billing", row, "--consumer", None, &config)
+        };
+        let failed = step("no such order");
+        assert_eq!((failed.state, failed.attempts), (StepState::Retry, Some(2)));
+        assert_eq!(failed.what, "attempt 2 failed: no such order; again at 2000-01-01T00:00:00.000000Z");
+        assert_eq!(failed.hint.as_deref(), Some("waljet dead-letters show 7 --consumer billing"));
+        assert!(!step("wrong password DE7").what.contains("DE7"));
+    }
+}
