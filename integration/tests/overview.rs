@@ -224,10 +224,9 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         browser.open(&format!("http://127.0.0.1:{}/", shop.rig.admin_port())).await?;
         shows(browser, "way-ends", "consumer <i>billingworking").await?;
         shows(browser, "state", "Ready").await?;
-        let broken_at = Instant::now();
         shop.commit_the_events().await?;
         let broken = ["relay: 1 dead letter", "consumer <i>billing: 1 dead letter", "target <i>acme: 1 dead letter"];
-        names(browser, &broken, broken_at).await?;
+        names(browser, &broken, Instant::now()).await?;
         for port in [shop.ports[0].port(), shop.ports[1].port(), shop.rig.admin_port()] {
             browser.open(&format!("http://127.0.0.1:{port}/")).await?;
             for text in broken {

@@ -149,7 +149,7 @@ pub(crate) enum Command {
     Verify(verify::Verify),
     /// Find the first event after an LSN or a time in the stream, and let a consumer start there
     Seek(seek::Seek),
-    /// Show lag, owner and waiting events of the consumers of workers and of the crate waljet-consumer; change one
+    /// Show lag, owner and waiting events of all consumers, also durable ones; change one of workers or of the crate
     Consumers(consumers::Consumers),
     /// Test whether a consumer has one effect for each event, in order, when it is killed and stopped; exit code 3 if
     /// not

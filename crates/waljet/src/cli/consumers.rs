@@ -125,12 +125,14 @@ fn list(all: &[ConsumerState]) -> String {
             (None, Some((messages, seconds))) => format!("{messages} messages, {seconds:.0} s"),
             (None, None) => "-".to_owned(),
         };
-        let mut owner = of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned();
+        // NATS does not say who reads a durable consumer.
+        let (database, nobody) = if of.durable.is_some() { ("(durable)", "-") } else { (&*of.database, NOT_RUNNING) };
+        let mut owner = of.owner.as_deref().unwrap_or(nobody).to_owned();
         if let Some(workers) = of.of_workers.as_ref().and_then(|of| of.workers) {
             owner += &format!(", {workers} worker{}", if workers == 1 { "" } else { "s" });
         }
         let [position, waiting, dead] = [of.position, of.waiting, of.dead_letters].map(|number| number.to_string());
-        [of.name.clone(), of.database.clone(), of.stream.clone(), owner, position, lag, waiting, dead]
+        [of.name.clone(), database.to_owned(), of.stream.clone(), owner, position, lag, waiting, dead]
     })
 }
 
