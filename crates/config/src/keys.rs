@@ -499,7 +499,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "admin.token",
         Kind::Secret,
-        "Allows actions to whoever has this token: pause and resume the relay, retry and discard dead letters. At \
+        "Allows actions to whoever has this token: look up events, repair dead letters, pause and resume. At \
          least 16 characters, for instance from `openssl rand -hex 16`.",
     ),
     key(
