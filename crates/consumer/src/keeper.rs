@@ -196,7 +196,8 @@ impl Job {
         };
         for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
             let hint = "waljet dead-letters list --consumer NAME";
-            tracing::error!(attempts = dead.attempts, hint, "an event is a dead letter of a consumer");
+            let code = "consumer-handler";
+            tracing::error!(code, attempts = dead.attempts, hint, "an event is a dead letter of a consumer");
         }
     }
 

@@ -160,7 +160,7 @@ impl Worker {
         let Some((reply, mut payloads)) = Reply::decode(body) else { return };
         self.heard = (!reply.declare).then(Instant::now);
         if let Some(error) = reply.error {
-            tracing::error!(error, "the dispatcher has refused a request");
+            tracing::error!(code = %crate::error::SETTINGS, error, "the dispatcher has refused a request");
         }
         let now = Instant::now();
         for task in reply.tasks {

@@ -123,7 +123,7 @@ impl Owned {
             let number: i64 = row.get(0)?;
             // What cannot be read was changed by somebody. It stays where it is, and holds its key.
             let Ok(event) = Event::from_parts(&row.bytes(2)?, row.bytes(3)?) else {
-                tracing::error!(number, "this row of waljet.consumer_event cannot be read");
+                tracing::error!(code = %crate::error::DATABASE, number, "this row of waljet.consumer_event cannot be read");
                 break;
             };
             let (kind, size) = (event.full_type().into(), event.size());

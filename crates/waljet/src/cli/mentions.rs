@@ -97,7 +97,7 @@ fn every_error_of_the_log_has_a_code() {
     let mut count = 0;
     for file in sources() {
         let source = read(&file);
-        for (at, _) in source.match_indices("error!(") {
+        for (at, _) in source.match_indices("error!(").filter(|(at, _)| !source[..*at].ends_with("compile_")) {
             count += 1;
             let fields = source[at..].split('"').next().unwrap_or_default();
             assert!(fields.contains("code"), "{}: {fields}", file.display());
@@ -135,7 +135,7 @@ fn texts() -> Vec<(String, String)> {
     let mut texts = Vec::new();
     for file in sources() {
         let source = read(&file);
-        let (source, _) = source.split_once("#[cfg(test)]").unwrap_or((&source, ""));
+        let (source, _) = source.split_once("\nmod tests {").unwrap_or((&source, ""));
         texts.extend(literals(source).into_iter().map(|text| (file.display().to_string(), text)));
     }
     for page in pages() {
