@@ -29,6 +29,13 @@ async fn first_ones(world: &World) -> Result<Vec<u64>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn hd16_a_dead_letter_that_is_retried_three_times_is_sent_once() -> Result<()> {
     let (world, number) = with_dead_letter().await?;
+    // A try that fails again does not change since when it waits.
+    let since = async || anyhow::Ok(world.json("dead-letters list --target a").await?[0]["set_aside_at"].to_string());
+    world.sql("UPDATE waljet.target_event SET changed_at = changed_at - interval '1 h'").await?;
+    let before = since().await?;
+    world.waljet(&format!("dead-letters retry {number} --target a")).await?;
+    world.has("a", "dead_letters = 1").await?;
+    assert!(since().await? == before && before != "null", "{before}");
     world.reply(|_| Reply::Late(Duration::from_secs(1)));
     world.waljet(&format!("dead-letters retry {number} --target a")).await?;
     world.waljet("dead-letters retry --all --yes --target a").await?;

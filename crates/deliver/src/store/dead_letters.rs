@@ -31,6 +31,7 @@ struct Row {
     attempts: u32,
     reason: Option<Reason>,
     status: Option<u16>,
+    stored_at: Time,
     changed_at: Time,
     head: Option<String>,
     payload_bytes: Option<u64>,
@@ -59,7 +60,8 @@ impl Row {
             payload_bytes: self.payload_bytes,
             attempts: self.attempts,
             error: self.reason.map(|reason| reason.explain(self.status)),
-            stored_at: Timestamp(self.changed_at.0),
+            // The row does not have the time of its first try, and each try changes it.
+            stored_at: Timestamp(self.stored_at.0),
             changed_at: Timestamp(self.changed_at.0),
             history: HistoryEntry::history(&format!("[{history}]")),
         }
@@ -85,8 +87,8 @@ impl Targets {
         let mut after = 0;
         loop {
             let query = format!(
-                "SELECT number, sequence, key, event_id, event_type, state, attempts, reason, status, changed_at, encode(head, 'base64') AS head,
-                    length(payload) AS payload_bytes, encode(history, 'base64') AS history
+                "SELECT number, sequence, key, event_id, event_type, state, attempts, reason, status, stored_at, changed_at,
+                    encode(head, 'base64') AS head, length(payload) AS payload_bytes, encode(history, 'base64') AS history
                 FROM waljet.target_event WHERE target = {id} AND number > {after} AND {wanted} AND (state <> 'sending' OR reason IS NOT NULL)
                 ORDER BY number LIMIT {PAGE}"
             );
