@@ -9,6 +9,7 @@
 #                         17 on instead of the newest; 14 to 18 are available
 #   ./tools.sh --matrix   a line WALJET_PG_BIN=... WALJET_NATS_SERVER=... for each supported version:
 #                         PostgreSQL with the newest nats-server, nats-server with PostgreSQL 17
+#   ./tools.sh --wrk      prints only WALJET_WRK=..., the HTTP client of ./bench --webhooks
 #
 # With --pairs it also prints WALJET_PROMETHEUS=..., the folder with promtool and prometheus, which
 # a few tests need, and WALJET_CHROMIUM=..., a browser for the status page. If one is not available,
@@ -245,6 +246,13 @@ from_apt() {
     keep "$2" "$stage/root"
 }
 
+# wrap NAME PROGRAM: writes NAME-apt/run, which starts a program of that package with the libraries in NAME-lib*.
+wrap() {
+    libraries=$(printf '%s:' "$tools/$1"-lib*/usr/lib/*)
+    printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "${libraries%:}" "$tools/$1-apt/$2" >"$tools/$1-apt/run"
+    chmod +x "$tools/$1-apt/run"
+}
+
 # --- What is wanted -------------------------------------------------------------------------------
 
 # newest_postgres LOW: an installed or fetched one of at least this version, else the pinned one.
@@ -366,14 +374,36 @@ pooler() {
         # Where these packages have other names, the libraries may be installed.
         from_apt libevent-2.1-7 pgbouncer-libevent || :
         from_apt libc-ares2 pgbouncer-libcares || :
-        libraries=$(printf '%s:' "$tools"/pgbouncer-lib*/usr/lib/*)
-        printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "${libraries%:}" "$tools/pgbouncer-apt/usr/sbin/pgbouncer" >"$tools/pgbouncer-apt/run"
-        chmod +x "$tools/pgbouncer-apt/run"
+        wrap pgbouncer usr/sbin/pgbouncer
         pooler_there && return 0
     fi
     touch "$tools/.no-pgbouncer"
     say "PgBouncer is not available: tests that need it are skipped; install it or set WALJET_PGBOUNCER to its program"
     return 1
+}
+
+# wrk_there: the program wrk.
+wrk_there() {
+    installed=$(command -v wrk || :)
+    [ -z "${WALJET_IGNORE_INSTALLED:-}" ] || installed=
+    for program in "${WALJET_WRK:-}" "$installed" "$tools/wrk-apt/run"; do
+        version "$program" >/dev/null && { echo "$program" && return 0; }
+    done
+    return 1
+}
+
+# any_wrk: the same, fetched with LuaJIT if it is missing.
+any_wrk() {
+    wrk_there && return 0
+    begin
+    wrk_there && return 0
+    say "fetching wrk into $tools (1 MB)"
+    if from_apt wrk wrk-apt; then
+        from_apt libluajit-5.1-2 wrk-libluajit || :
+        wrap wrk usr/bin/wrk
+        wrk_there && return 0
+    fi
+    die "no wrk: install it (Debian: apt-get install wrk) or set WALJET_WRK"
 }
 
 # languages: a PostgreSQL with translated messages, such as Debian's.
@@ -440,6 +470,7 @@ case ${1:-}$major in
 '') pairs= ;;
 --pairs | --pairs[0-9][0-9]) pairs=1 ;;
 --matrix) pairs=all ;;
+--wrk) pairs= ;;
 *)
     sed -n '2,/^set -eu/{/^#/s/^# \{0,1\}//p;}' "$0" >&2
     exit 2
@@ -461,6 +492,11 @@ if [ "$uid" = 0 ]; then
 fi
 
 # One after the other, and each in a subshell whose lock ends with it.
+if [ "${1:-}" = --wrk ]; then
+    wrk=$(any_wrk)
+    echo "WALJET_WRK=$wrk"
+    exit
+fi
 if [ "$pairs" = all ]; then
     nats=$(exact_nats 15)
     for major in 14 15 16 17 18; do

@@ -3,39 +3,51 @@
 use std::fmt::Write as _;
 
 use crate::contestant::Contestant;
-use crate::report::Report;
+use crate::report::{Report, Spread};
 
 const WIDTH: f64 = 720.0;
 /// Where the bars begin, and how long the longest is.
-const LEFT: f64 = 170.0;
+const LEFT: f64 = 190.0;
 const LONGEST: f64 = 460.0;
 const ROW: f64 = 22.0;
 
+/// A name, whether it is `ours`, a `limit` or an `other`, and a rate.
+pub(crate) type Bar<'a> = (&'a str, &'static str, Spread);
+
 /// Draws the events per second of every contestant, a group for each backlog.
 pub(crate) fn svg(report: &Report) -> String {
+    let bar = |(contestant, rate): (Contestant, Spread)| {
+        let class = match contestant {
+            Contestant::Waljet(_) | Contestant::OtherWaljet(_) | Contestant::PollingWaljet => "ours",
+            Contestant::Walsender | Contestant::JetStream => "limit",
+            _ => "other",
+        };
+        (contestant.name(), class, rate)
+    };
+    let groups = report.rates().into_iter();
+    let groups = groups.map(|(name, runs)| (format!("{name}: events per second"), runs.into_iter().map(bar).collect()));
+    bars("Events per second by backlog and relay", groups.collect())
+}
+
+/// Draws groups of bars, each with a title and a scale of its own.
+pub(crate) fn bars(label: &str, groups: Vec<(String, Vec<Bar<'_>>)>) -> String {
     let (mut body, mut y) = (String::new(), 0.0);
-    for (workload, runs) in report.rates() {
+    for (title, runs) in groups {
         y += ROW * 1.5;
         // Writing to a string does not fail.
-        let _ = writeln!(body, "<text class=\"title\" x=\"0\" y=\"{y}\">{workload}: events per second</text>");
-        let top = runs.iter().map(|(_, rate)| rate.most).fold(1.0, f64::max);
-        for (contestant, rate) in runs {
+        let _ = writeln!(body, "<text class=\"title\" x=\"0\" y=\"{y}\">{title}</text>");
+        let top = runs.iter().map(|(_, _, rate)| rate.most).fold(1.0, f64::max);
+        for (name, class, rate) in runs {
             y += ROW;
             let (length, least, most) =
                 (rate.median / top * LONGEST, rate.least / top * LONGEST, rate.most / top * LONGEST);
-            let class = match contestant {
-                Contestant::Waljet(_) | Contestant::OtherWaljet(_) | Contestant::PollingWaljet => "ours",
-                Contestant::Walsender | Contestant::JetStream => "limit",
-                _ => "other",
-            };
             let middle = y - 5.0;
             let _ = writeln!(
                 body,
-                "<text x=\"{:.0}\" y=\"{y}\" text-anchor=\"end\">{}</text>\
+                "<text x=\"{:.0}\" y=\"{y}\" text-anchor=\"end\">{name}</text>\
                  <rect class=\"{class}\" x=\"{LEFT}\" y=\"{:.0}\" width=\"{length:.1}\" height=\"14\"/>\
                  <path d=\"M{:.1} {middle}H{:.1}\"/><text x=\"{:.0}\" y=\"{y}\">{:.0}</text>",
                 LEFT - 8.0,
-                contestant.name(),
                 y - 12.0,
                 LEFT + least,
                 LEFT + most,
@@ -46,7 +58,7 @@ pub(crate) fn svg(report: &Report) -> String {
     }
     let height = y + ROW;
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"Events per second by backlog and relay\">\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{label}\">\n\
          <style>text{{font:13px system-ui,sans-serif;fill:#24292f}}.title{{font-weight:600}}.ours{{fill:#1a7f5a}}.other{{fill:#8c959f}}\
          .limit{{fill:#c7ced6}}path{{stroke:#24292f}}@media(prefers-color-scheme:dark){{text{{fill:#e6edf3}}.limit{{fill:#444c56}}path{{stroke:#e6edf3}}}}</style>\n\
          {body}</svg>\n"

@@ -1,23 +1,30 @@
-//! `./bench --webhooks`: `waljet deliver` against its goals. The receiver runs in this process.
+//! `./bench --webhooks`: `waljet deliver` beside wrk, and its memory and delays. The endpoints run in this process.
 
+mod endpoint;
 mod latency;
 mod memory;
-mod plain;
 mod setup;
 mod throughput;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use self::setup::Setup;
+use self::throughput::Case;
+use crate::plot;
+
 const USAGE: &str = "\
 usage: ./bench --webhooks [OPTION]...
 
-  --only PART  throughput, silent, memory, latency or takeover; may be given several times
-  --rounds N   how often throughput, silent and takeover are measured; 3";
+  --only PART  throughput, memory, latency or takeover; may be given several times
+  --rounds N   how often throughput is measured; 3
+  --plot FILE  write a picture of the throughput (SVG) there
 
-const PARTS: [&str; 5] = ["throughput", "silent", "memory", "latency", "takeover"];
+It needs Linux and `openssl`. For WALJET_OTHER_BUILD, see ./bench --help";
+
+const PARTS: [&str; 4] = ["throughput", "memory", "latency", "takeover"];
 
 pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
-    let (mut only, mut rounds) = (Vec::new(), 3);
+    let (mut only, mut rounds, mut picture) = (Vec::new(), 3, None);
     while let Some(arg) = args.next() {
         let mut value = || args.next().with_context(|| format!("{arg} needs a value"));
         match arg.as_str() {
@@ -25,6 +32,7 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
             "--bench" => {}
             "--only" => only.push(value()?),
             "--rounds" => rounds = value()?.parse().context("--rounds needs a number")?,
+            "--plot" => picture = Some(value()?),
             "--help" | "-h" => {
                 println!("{USAGE}");
                 return Ok(());
@@ -33,17 +41,32 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
         }
     }
     ensure!(rounds > 0 && only.iter().all(|part| PARTS.contains(&part.as_str())), "{USAGE}");
+    let mut rows = Vec::new();
     for part in PARTS.into_iter().filter(|part| only.is_empty() || only.iter().any(|only| only == part)) {
         eprintln!("{part}");
-        let setup = setup::Setup::start().await?;
-        let measured = match part {
-            "throughput" => throughput::beside_plain_client(&setup, rounds).await,
-            "silent" => throughput::beside_silent_targets(&setup, rounds).await,
-            "memory" => memory::measure(&setup).await,
-            "latency" => latency::from_commit(&setup).await,
-            _ => latency::of_takeover(&setup, rounds).await,
-        };
-        measured.context(part)?;
+        let setup = Setup::start().await?;
+        match part {
+            "throughput" => beside_wrk(&setup, rounds, picture.as_deref()).await.context(part)?,
+            "memory" => rows.push(memory::measure(&setup).await.context(part)?),
+            "latency" => rows.push(latency::from_commit(&setup).await.context(part)?),
+            _ => rows.push(latency::of_takeover(&setup).await.context(part)?),
+        }
+    }
+    if !rows.is_empty() {
+        println!("\n| single runs, without TLS | |\n| --- | --- |");
+    }
+    for (what, found) in rows {
+        println!("| {what} | {found} |");
     }
     Ok(())
+}
+
+async fn beside_wrk(setup: &Setup, rounds: usize, picture: Option<&str>) -> Result<()> {
+    let runs = throughput::measure(setup, rounds).await?;
+    runs.print();
+    let Some(path) = picture else { return Ok(()) };
+    let bars = runs.rates().map(|(case, rate)| (case.name(), if case == Case::Wrk { "limit" } else { "ours" }, rate));
+    let title = "1,000 targets with TLS that answer after 100 ms: requests per second".to_owned();
+    let svg = plot::bars("Webhooks per second beside wrk", vec![(title, bars.collect())]);
+    std::fs::write(path, svg).with_context(|| format!("write {path}"))
 }

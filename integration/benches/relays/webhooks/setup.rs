@@ -9,12 +9,15 @@ use waljet_integration::options;
 use waljet_testbed::{Durability, Pair, Receiver, Reply, Rig, connect, wait_for};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(300);
-pub(super) const PAYLOAD_BYTES: usize = 1024;
+const PAYLOAD_BYTES: usize = 1024;
+
+/// What was measured, and the result.
+pub(super) type Row = (String, String);
 
 pub(super) struct Setup {
     pub(super) rig: Rig,
     pub(super) client: Client,
-    pub(super) receiver: Receiver,
+    receiver: Receiver,
     /// When each request was accepted, with the number of its event if the path is `numbered`.
     arrivals: Arc<Mutex<Vec<(Instant, u64)>>>,
 }
@@ -30,18 +33,17 @@ impl Setup {
         let shared = arrivals.clone();
         let receiver = Receiver::start(move |request| {
             let number = match request.path() {
-                "silent" => return Reply::Never,
                 "down" => return Reply::Status(503),
                 "numbered" => request.number("n"),
                 _ => 0,
             };
             shared.lock().unwrap_or_else(PoisonError::into_inner).push((Instant::now(), number));
-            if request.path() == "late" { Reply::Late(Duration::from_millis(2)) } else { Reply::Status(204) }
+            Reply::Status(204)
         })?;
         Ok(Self { client: connect(&rig.postgres.url()).await?, rig, receiver, arrivals })
     }
 
-    pub(super) fn arrivals(&self) -> MutexGuard<'_, Vec<(Instant, u64)>> {
+    fn arrivals(&self) -> MutexGuard<'_, Vec<(Instant, u64)>> {
         self.arrivals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,89 +1,188 @@
-//! Requests a second from a backlog, from the first arrival to the last.
+//! Requests a second from a backlog, beside wrk. Each run begins without connections, so it includes the handshakes.
 
-use anyhow::Result;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
-use super::plain;
+use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::stream::Config;
+use waljet_testbed::{Program, ProgramOptions, wait_for};
+
+use super::endpoint::{Certificate, Endpoint, HOSTS, THREAD};
 use super::setup::Setup;
-use crate::consumers::goal;
-use crate::meter::Cpu;
+use crate::meter::{Cpu, peak_memory, thread_ran};
 use crate::report::Spread;
 
-const EVENTS: usize = 100_000;
-const CONCURRENCY: usize = 50;
+const TARGETS: usize = 1000;
+/// How long a run takes from its first connection, and more events than can be sent in that time.
+const RUN: Duration = Duration::from_secs(8);
+const EVENTS: usize = 170_000;
+const ATTEMPTS: &str = "WALJET_ATTEMPTS";
 
-pub(super) async fn beside_plain_client(setup: &Setup, rounds: usize) -> Result<()> {
-    setup.add_targets(1, "'ok'").await?;
-    setup.store(EVENTS, "0", "n % 1000").await?;
-    // An endpoint that does nothing shows the cost of the sender. One that takes a moment is closer to a real one.
-    for (path, endpoint, events) in [("ok", "at once", EVENTS), ("late", "after 2 ms", EVENTS / 4)] {
-        let (url, mut rates) = (setup.receiver.url(path), [const { Vec::new() }; 3]);
-        for _ in 0..rounds {
-            let uri = url.parse()?;
-            tokio::task::spawn_blocking(move || plain::send(&uri, events, CONCURRENCY)).await??;
-            rates[0].push(rate(setup, events).await?);
-            for (order, rates) in ["none", "aggregate"].iter().zip(&mut rates[1..]) {
-                rates.push(
-                    deliver(
-                        setup,
-                        &format!(r#"url = '{url}', concurrency = {CONCURRENCY}, "order" = '{order}'"#),
-                        events,
-                    )
-                    .await?,
-                );
-            }
-        }
-        println!("the endpoint answers {endpoint}; plain client: {}", described(&rates[0]));
-        compare("  without order", &rates[1], &rates[0], 0.7);
-        compare("  with order", &rates[2], &rates[0], 0.6);
-    }
-    Ok(())
+/// Who sends, and to whom.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Case {
+    OneHost,
+    /// It can only send to one host.
+    Wrk,
+    ManyHosts,
+    SomeSilent,
+    /// The deliverer still writes its log, since that has no switch. So this shows only what the log costs NATS.
+    AttemptsDropped,
+    OtherBuild,
 }
 
-pub(super) async fn beside_silent_targets(setup: &Setup, rounds: usize) -> Result<()> {
-    setup.add_targets(1000, "CASE WHEN t < 100 THEN 'silent' ELSE 'ok' END").await?;
-    setup.store(EVENTS, "n * 7 % 1000", "n % 10000").await?;
-    let (mut alone, mut beside) = (Vec::new(), Vec::new());
-    for round in 0..rounds {
-        // The log of attempts grows from run to run, so each is first by turns.
-        let mut runs = [("{}", &mut alone), ("{*}", &mut beside)];
-        runs.rotate_left(round % 2);
-        for (events, rates) in runs {
-            rates.push(deliver(setup, &format!("events = '{events}' WHERE name::int < 100"), EVENTS / 10 * 9).await?);
+impl Case {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::OneHost => "waljet, one host",
+            Self::Wrk => "wrk, 2,000 connections",
+            Self::ManyHosts => "waljet, 1,000 hosts",
+            Self::SomeSilent => "waljet, 100 targets silent",
+            Self::AttemptsDropped => "waljet, attempts not stored",
+            Self::OtherBuild => "other build, one host",
         }
     }
-    println!("900 targets alone: {}", described(&alone));
-    compare("beside 100 that never answer", &beside, &alone, 0.95);
-    Ok(())
 }
 
-/// Lets a new deliverer begin with the first event, after a change of the targets.
-async fn deliver(setup: &Setup, change: &str, events: usize) -> Result<f64> {
-    let forget = "TRUNCATE waljet.delivery, waljet.target_state, waljet.target_event, waljet.target_recent, waljet.target_change";
-    setup.client.batch_execute(&format!("UPDATE waljet.target SET {change}; {forget}")).await?;
-    let broker = || Cpu::of(setup.rig.nats.pid().unwrap_or_default());
-    let (before, mut deliverer) = (broker()?, setup.rig.deliverer(&[], &[])?);
-    let rate = rate(setup, events).await?;
-    let [own, broker] =
-        [Cpu::of(deliverer.pid())?, broker()?.since(before)].map(|cpu| cpu.total() * 1e6 / events as f64);
-    eprintln!("  {rate:.0}/s; CPU for each: deliverer {own:.1} µs, nats-server {broker:.1} µs");
-    deliverer.kill()?;
-    // The receiver may still be reading its last requests.
-    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    setup.arrivals().clear();
-    Ok(rate)
+/// What one run has shown.
+#[derive(Debug)]
+pub(super) struct Run {
+    rate: f64,
+    /// Microseconds for each request: the sender, NATS, PostgreSQL, the endpoint.
+    cpu: [f64; 4],
+    memory: f64,
+    /// Both for 100 requests.
+    handshakes: f64,
+    resumed: f64,
 }
 
-async fn rate(setup: &Setup, events: usize) -> Result<f64> {
-    let arrivals = setup.take_arrivals(events).await?;
-    Ok(events as f64 / (arrivals[events - 1].0 - arrivals[0].0).as_secs_f64())
+/// The runs of each case, round by round.
+pub(super) struct Runs(Vec<(Case, Vec<Run>)>);
+
+pub(super) async fn measure(setup: &Setup, rounds: usize) -> Result<Runs> {
+    let mut cases = vec![Case::OneHost, Case::Wrk, Case::ManyHosts, Case::SomeSilent, Case::AttemptsDropped];
+    cases.extend(other_build().map(|_| Case::OtherBuild));
+    setup.add_targets(TARGETS, "''").await?;
+    setup.store(EVENTS, &format!("floor(random() * {TARGETS})"), "n % 10000").await?;
+    let mut runs: Vec<_> = cases.into_iter().map(|case| (case, Vec::new())).collect();
+    let mut race = Race { setup, certificate: Certificate::issue()?, body_bytes: 0 };
+    for round in 1..=rounds {
+        for (case, runs) in &mut runs {
+            let run = race.run(*case).await.context(case.name())?;
+            eprintln!("  round {round}, {}: {:.0}/s", case.name(), run.rate);
+            runs.push(run);
+        }
+    }
+    Ok(Runs(runs))
 }
 
-fn described(rates: &[f64]) -> String {
-    let Spread { median, least, most } = Spread::of(rates.iter().copied());
-    format!("{median:.0}/s ({least:.0} to {most:.0})")
+fn other_build() -> Option<PathBuf> {
+    std::env::var_os("WALJET_OTHER_BUILD").map(PathBuf::from)
 }
 
-fn compare(what: &str, rates: &[f64], with: &[f64], least: f64) {
-    let ratio = Spread::of(rates.iter().zip(with).map(|(rate, other)| rate / other)).median;
-    goal(what, &format!("{}, {ratio:.2} ×", described(rates)), &format!("at least {least} ×"), ratio >= least);
+struct Race<'a> {
+    setup: &'a Setup,
+    certificate: Certificate,
+    /// The size of the deliverer's bodies, which wrk sends, too.
+    body_bytes: u64,
+}
+
+impl Race<'_> {
+    async fn run(&mut self, case: Case) -> Result<Run> {
+        let endpoint = Endpoint::start(&self.certificate, if case == Case::ManyHosts { HOSTS } else { 1 })?;
+        let options = if case == Case::Wrk { self.wrk(&endpoint)? } else { self.deliverer(case, &endpoint).await? };
+        let (mut sender, counts, rig) = (Program::start(options)?, &endpoint.counts, &self.setup.rig);
+        let pids = [Some(sender.pid()), rig.nats.pid(), rig.postgres.pid()];
+        let used = || -> Result<[f64; 4]> {
+            let [sender, nats, postgres] = pids.map(|pid| Cpu::of(pid.context("a server has ended")?));
+            Ok([sender?.total(), nats?.total(), postgres?.total(), thread_ran(THREAD)?])
+        };
+        let connected = wait_for("a connection", 4 * RUN, async || counts.connections.load(Relaxed) > 0).await;
+        connected.with_context(|| sender.log())?;
+        let (began, earlier, before) = (Instant::now(), counts.answers.load(Relaxed), used()?);
+        tokio::time::sleep(RUN).await;
+        let (answers, seconds) = ((counts.answers.load(Relaxed) - earlier) as f64, began.elapsed().as_secs_f64());
+        let after = used()?;
+        ensure!(answers > 0.0 && sender.ended()?.is_none(), "it does not send:\n{}", sender.log());
+        self.body_bytes = counts.body_bytes.load(Relaxed);
+        Ok(Run {
+            rate: answers / seconds,
+            cpu: std::array::from_fn(|of| (after[of] - before[of]) * 1e6 / answers),
+            memory: peak_memory(sender.pid())?,
+            handshakes: counts.handshakes.load(Relaxed) as f64 * 100.0 / answers,
+            resumed: counts.resumed.load(Relaxed) as f64 * 100.0 / answers,
+        })
+    }
+
+    /// One thread, as the deliverer has.
+    fn wrk(&self, endpoint: &Endpoint) -> Result<ProgramOptions> {
+        let program = std::env::var_os("WALJET_WRK").context("WALJET_WRK does not name wrk: run ./bench --webhooks")?;
+        let options = self.setup.rig.program_options(&[]);
+        let script = format!("wrk.method = 'POST'\nwrk.body = string.rep('x', {})\n", self.body_bytes);
+        std::fs::write(options.dir.join("post.lua"), script).context("write the script of wrk")?;
+        let args = format!("-t 1 -c 2000 -d 1m --timeout 15s -s post.lua https://{}/", endpoint.hosts[0]);
+        let (args, log) = (args.split(' ').map(Into::into).collect(), options.dir.join("wrk.log"));
+        Ok(ProgramOptions { program: program.into(), args, log, ..options })
+    }
+
+    /// Lets a new deliverer begin with the first event. Only what it needs to reach the endpoint is set.
+    async fn deliverer(&self, case: Case, endpoint: &Endpoint) -> Result<ProgramOptions> {
+        let Setup { rig, client, .. } = self.setup;
+        let url = |(target, host)| {
+            format!("https://{host}/{}", if case == Case::SomeSilent && target < TARGETS / 10 { "silent" } else { "" })
+        };
+        let urls: Vec<_> = (0..TARGETS).zip(endpoint.hosts.iter().cycle()).map(url).collect();
+        client.execute("UPDATE waljet.target SET url = ($1::text[])[name::int + 1]", &[&urls]).await?;
+        let forget = "TRUNCATE waljet.delivery, waljet.target_state, waljet.target_event, waljet.target_recent,
+            waljet.target_change";
+        client.batch_execute(forget).await?;
+        let broker = async_nats::jetstream::new(async_nats::connect(rig.nats.url()).await?);
+        if broker.get_stream(ATTEMPTS).await.is_ok() {
+            broker.delete_stream(ATTEMPTS).await?;
+        }
+        if case == Case::AttemptsDropped {
+            let subjects = vec!["unused".to_owned()];
+            broker.create_stream(Config { name: ATTEMPTS.to_owned(), subjects, ..Config::default() }).await?;
+        }
+        let options = rig.program_options(&["deliver"]);
+        Ok(ProgramOptions {
+            program: other_build().filter(|_| case == Case::OtherBuild).unwrap_or(options.program),
+            env: vec![
+                ("WALJET_DELIVER__CA".into(), self.certificate.authority().into()),
+                ("WALJET_DELIVER__ALLOW_NETWORKS".into(), "127.0.0.0/8".into()),
+            ],
+            log: options.dir.join("deliver.log"),
+            ..options
+        })
+    }
+}
+
+impl Runs {
+    pub(super) fn rates(&self) -> impl Iterator<Item = (Case, Spread)> {
+        self.0.iter().map(|(case, runs)| (*case, Spread::of(runs.iter().map(|run| run.rate))))
+    }
+
+    /// Prints the medians as Markdown. Each rate is compared with that of wrk in the same round.
+    pub(super) fn print(&self) {
+        let of_wrk = || self.0.iter().filter(|(case, _)| *case == Case::Wrk).flat_map(|(_, runs)| runs);
+        println!(
+            "\n| 1,000 targets, TLS, 100 ms | requests/s | least to most | × wrk | CPU µs: sender | NATS | PostgreSQL \
+             | endpoint | peak MiB | handshakes for 100 requests | resumed |\n|{}",
+            " --- |".repeat(11)
+        );
+        for ((case, Spread { median, least, most }), (_, runs)) in self.rates().zip(&self.0) {
+            let of = |figure: &dyn Fn(&Run) -> f64| Spread::of(runs.iter().map(figure)).median;
+            let [sender, nats, postgres, endpoint] = std::array::from_fn(|who| of(&|run| run.cpu[who]));
+            println!(
+                "| {} | {median:.0} | {least:.0} to {most:.0} | {:.2} | {sender:.1} | {nats:.1} | {postgres:.1} \
+                 | {endpoint:.1} | {:.0} | {:.1} | {:.0} % |",
+                case.name(),
+                Spread::of(runs.iter().zip(of_wrk()).map(|(run, wrk)| run.rate / wrk.rate)).median,
+                of(&|run| run.memory),
+                of(&|run| run.handshakes),
+                of(&|run| run.resumed * 100.0 / run.handshakes),
+            );
+        }
+    }
 }
