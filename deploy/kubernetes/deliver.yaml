@@ -63,7 +63,7 @@ spec:
               path: /readyz?standby=ok
               port: admin
             periodSeconds: 5
-          # Each request in flight has its event in memory. For large events, raise the limit or lower deliver.max_requests.
+          # Each request in flight has a connection in memory. If you raise deliver.max_requests, raise the limit, too.
           resources:
             requests:
               cpu: 100m

@@ -596,8 +596,8 @@ pub const KEYS: &[Key] = &[
     key(
         "deliver.max_requests",
         Kind::Integer { min: 1, max: 10_000 },
-        "512",
-        "The most requests in flight, to all targets together.",
+        "2048",
+        "The most requests in flight, to all targets together. Each needs two open files.",
     ),
     key(
         "deliver.max_concurrency",

@@ -6,6 +6,8 @@
 //! 3. `wire` writes the request and reads the answer, within the deadline of `client`.
 //! 4. `answer` says what the result means.
 //!
+//! `room` and `sessions` limit the memory that servers can make TLS use.
+//!
 //! Redirects are not followed, nothing is decompressed, and the variables of the environment for proxies are ignored.
 
 mod address;
@@ -13,10 +15,13 @@ mod answer;
 mod client;
 mod connection;
 mod connector;
+mod files;
 mod names;
 mod pool;
 #[cfg(test)]
 mod properties;
+mod room;
+mod sessions;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -24,6 +29,7 @@ mod wire;
 
 pub(crate) use answer::Answer;
 pub(crate) use client::{Client, TlsSettings};
+pub(crate) use files::most_requests;
 pub(crate) use names::Resolver;
 pub(crate) use syntax::without_blanks;
 pub use syntax::{check_header, check_proxy, check_url};

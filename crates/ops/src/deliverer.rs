@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::Registry;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -49,7 +48,6 @@ impl Service {
         if let Some((what, hint)) = checks::missing_headers(&config) {
             warn!(hint, "{what}");
         }
-        allow_many_connections();
         let registry = Registry::new();
         let recorder = traces.map(|traces| traces.recorder(&registry)).transpose()?;
         let observer = ProcessObserver::new(registry, recorder);
@@ -119,16 +117,6 @@ pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {
         &config.relay.nats.js_prefix(),
         (&config.relay.stream.stream, &config.relay.stream.subject_space),
     ))
-}
-
-/// The usual limit of 1,024 open files is too low for the requests in flight and the idle connections together.
-fn allow_many_connections() {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current != maximum
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(10_240)), maximum })
-    {
-        warn!(%error, "the limit of open files cannot be raised; requests may fail if it is below 8192");
-    }
 }
 
 async fn wait_for_servers(config: &Config, observer: &ProcessObserver) -> Result<Source, Fault> {

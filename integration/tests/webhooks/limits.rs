@@ -1,8 +1,10 @@
 //! Limits on the requests to a target: those of its row, and those of the configuration above them.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use waljet_integration::newest;
-use waljet_testbed::{Reply, wait_for};
+use waljet_testbed::{Program, Reply, wait_for};
 
 use super::world::{LIMIT, NO_RETRY, OK, World};
 
@@ -54,4 +56,23 @@ async fn a_row_cannot_exceed_the_concurrency_of_the_configuration() -> Result<()
     later_events_arrive(&world).await?;
     assert_eq!(world.requests("greedy").len(), 23);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_low_limit_of_open_files_makes_no_request_fail() -> Result<()> {
+    let mut world = World::start(NO_RETRY, &[]).await?;
+    world.stop()?;
+    world.reply(|_| Reply::Late(Duration::from_millis(200)));
+    let url = world.receiver.url("a");
+    world
+        .sql(&format!("INSERT INTO waljet.target (name, url) SELECT n, '{url}' FROM generate_series(1, 200) n"))
+        .await?;
+    world.commit("a", 1..=1, "n").await?;
+    let mut options = world.rig.program_options(&["deliver"]);
+    let program = std::mem::replace(&mut options.program, "sh".into());
+    options.args.splice(..0, ["-c".into(), r#"ulimit -n 128 && exec "$0" "$@""#.into(), program.into()]);
+    world.deliverer = Program::start(options)?;
+    world.until("(SELECT sum(delivered + failed_attempts) >= 200 FROM waljet.target_status)").await?;
+    assert_eq!(world.accepted("a").len(), 200);
+    world.logs("the limit of open files allows fewer requests").await
 }

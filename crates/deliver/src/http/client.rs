@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::FusedFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
-use rustls::client::Resumption;
 use tokio::io::{AsyncRead, BufReader};
 use tokio::time::{Instant, timeout_at};
 use waljet_fault::Fault;
@@ -18,9 +17,10 @@ use waljet_tls::{Names, Session, Verify};
 
 use super::answer::Answer;
 use super::connection::{ANSWER_BYTES, Connection};
-use super::connector::Connector;
+use super::connector::{Connector, Tls};
 use super::names::Resolver;
 use super::pool::Pool;
+use super::sessions::Sessions;
 use super::syntax::check_proxy;
 use super::wire::{self, Framing, Head, Spelling};
 use crate::error::SETTINGS;
@@ -31,8 +31,6 @@ use crate::rules::Reason;
 const GLANCE: Duration = Duration::from_millis(250);
 /// The buffer of each request in flight.
 const READ_AT_ONCE: usize = 2048;
-/// The TLS sessions that can be resumed: rustls reserves 8 for each host.
-const SESSIONS: usize = 8 * 1200;
 
 const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 
@@ -48,7 +46,7 @@ pub(crate) struct Client {
 
 /// The settings of TLS for each set of files. Thousands of targets may name the same large file of authorities.
 #[derive(Debug, Default)]
-pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, Arc<rustls::ClientConfig>>);
+pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, Tls>);
 
 /// The authorities, and the client's certificate and key.
 type TlsFiles<'a> = (Option<&'a Path>, Option<(&'a Path, &'a Path)>);
@@ -71,9 +69,7 @@ impl Client {
             Entry::Occupied(entry) => entry.get().clone(),
             Entry::Vacant(entry) => {
                 let session = Session { verify: Verify::Name, authorities, identity, names: &NAMES };
-                let mut config = session.prepare()?.config;
-                config.resumption = Resumption::in_memory_sessions(SESSIONS);
-                entry.insert(Arc::new(config)).clone()
+                entry.insert((Arc::new(session.prepare()?.config), Sessions::default())).clone()
             }
         };
         let proxy = access.proxy.as_deref().map(check_proxy).transpose();
@@ -126,7 +122,7 @@ impl Client {
     /// It reads while it writes: a server may refuse a large request before it has read it.
     async fn exchange(&self, over: &mut Connection, request: &Request<Bytes>, deadline: Instant) -> (Answer, Duration) {
         let spelling = if self.access.title_case_headers { Spelling::Title } else { Spelling::Lower };
-        let (reader, mut writer) = tokio::io::split(over.begin());
+        let (reader, mut writer) = tokio::io::split(over.socket());
         let mut writing = pin!(wire::write(&mut writer, request, spelling).fuse());
         let (mut reading, mut is_written) = (pin!(read(reader, deadline)), false);
         let (answer, keep_alive) = loop {

@@ -11,6 +11,8 @@ use futures_util::stream::FuturesUnordered;
 use http::uri::Scheme;
 use http::{HeaderValue, Uri};
 use ipnet::IpNet;
+use rustls::ClientConfig;
+use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -22,6 +24,7 @@ use super::answer::Answer;
 use super::connection::{Connection, Metered};
 use super::names::{NameCache, Resolver, Unresolved};
 use super::pool::Origin;
+use super::sessions::Sessions;
 use super::wire::Head;
 use crate::options::Access;
 use crate::rules::Reason;
@@ -38,6 +41,9 @@ const UNSENT: usize = 16 << 10;
 /// The address of a proxy, and the value of `Proxy-Authorization`.
 pub(super) type Proxy = (Uri, Option<HeaderValue>);
 
+/// The settings of TLS, and the sessions that were made with them.
+pub(super) type Tls = (Arc<ClientConfig>, Sessions);
+
 #[derive(Debug)]
 pub(super) struct Connector {
     names: NameCache,
@@ -46,16 +52,11 @@ pub(super) struct Connector {
     allowed: Vec<IpNet>,
     proxy: Option<Proxy>,
     trusts_proxy: bool,
-    tls: Arc<rustls::ClientConfig>,
+    tls: Tls,
 }
 
 impl Connector {
-    pub(super) fn new(
-        access: &Access,
-        proxy: Option<Proxy>,
-        resolver: Resolver,
-        tls: Arc<rustls::ClientConfig>,
-    ) -> Self {
+    pub(super) fn new(access: &Access, proxy: Option<Proxy>, resolver: Resolver, tls: Tls) -> Self {
         Self {
             names: NameCache::new(resolver),
             lookup_time: access.timeout / 2,
@@ -86,7 +87,7 @@ impl Connector {
                 Some((_, login)) => tunnel(socket, &format!("{host}:{port}"), login.as_ref()).await?,
                 None => socket.map_err(|error| Answer::of_error(&error, Reason::Unreachable))?,
             };
-            if is_plain { Ok(Connection::new(socket)) } else { self.handshake(host, socket).await }
+            if is_plain { Ok(Connection::new(socket, 0)) } else { self.handshake(host, socket).await }
         };
         let late = if self.proxy.is_some() { Reason::Proxy } else { Reason::ConnectTimeout };
         let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(late.into()));
@@ -128,10 +129,13 @@ impl Connector {
         let name = ServerName::try_from(without_brackets(host).to_owned());
         let name = name.map_err(|_| Answer::explained(Reason::Tls, "no certificate can have the name of this host"))?;
         let limit = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(UNSENT));
-        match TlsConnector::from(self.tls.clone()).connect_with(name, socket, limit).await {
-            Ok(socket) => Ok(Connection::new(socket)),
-            Err(error) => Err(Answer::of_error(&error, Reason::Tls)),
-        }
+        let (mut config, sessions) = (ClientConfig::clone(&self.tls.0), &self.tls.1);
+        config.resumption = Resumption::store(sessions.of_connection(socket.read.clone()));
+        let socket = TlsConnector::from(Arc::new(config)).connect_with(name, socket, limit).await;
+        let socket = socket.map_err(|error| Answer::of_error(&error, Reason::Tls))?;
+        let certificates = socket.get_ref().1.peer_certificates().unwrap_or_default();
+        let bytes = certificates.iter().map(|certificate| size_of_val(certificate) + certificate.len()).sum();
+        Ok(Connection::new(socket, bytes))
     }
 }
 

@@ -9,14 +9,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
 use super::connection::Connection;
+use super::files::most_requests;
 
 /// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
 pub(super) const IDLE: Duration = Duration::from_secs(4);
 /// How often old connections are closed.
 const SWEEP: Duration = Duration::from_millis(500);
-/// The idle connections of all pools. Beyond them, a new one is closed, not an old one: if more hosts take turns than
-/// there are places, the oldest connection is the one that is needed next.
-static PLACES: Semaphore = Semaphore::const_new(2048);
+/// The memory of the idle connections of all pools. Beyond it, a new one is closed, not an old one: if more hosts take
+/// turns than there are places, the oldest connection is the one that is needed next.
+const IDLE_BYTES: usize = 24 << 20;
+static PLACES: Semaphore = Semaphore::const_new(IDLE_BYTES);
 
 /// Scheme, host and port.
 pub(super) type Origin = (Scheme, Authority);
@@ -50,8 +52,10 @@ impl Pool {
     }
 
     /// Keeps a connection for a time, if there is a place.
-    pub(super) fn put(&self, origin: Origin, connection: Connection, time: Duration) {
-        let Ok(place) = PLACES.try_acquire() else { return };
+    pub(super) fn put(&self, origin: Origin, mut connection: Connection, time: Duration) {
+        let Some(bytes) = connection.rest() else { return };
+        // Where open files are scarcer than memory, each takes so much that they suffice.
+        let Ok(place) = PLACES.try_acquire_many(bytes.max(IDLE_BYTES / most_requests()) as u32) else { return };
         let mut connections = lock(&self.0);
         let idle = Idle { connection, until: Instant::now() + time, _place: place };
         connections.by_origin.entry(origin).or_default().push(idle);

@@ -68,6 +68,7 @@ impl<B: Clone> Dispatcher<B> {
                 now: Time::default(),
                 limits,
                 random,
+                busy: 0,
                 ahead: 0,
                 in_lanes: 0,
                 parked: 0,
@@ -93,8 +94,8 @@ impl<B: Clone> Dispatcher<B> {
     /// Returns when something has to be done even if nothing happens.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         let (timer, now) = (self.timers.first().map(|(at, _)| *at), self.shared.now);
-        let times = [timer, self.reader_waits_until(), self.crashes.alone_until(now), self.permits.wake_at(now)];
-        times.into_iter().flatten().min()
+        let times = [timer, self.crashes.alone_until(now), self.permits.wake_at(now)];
+        times.into_iter().chain([self.reader_waits_until(), self.scans_wait_until()]).flatten().min()
     }
 
     /// Changes a target, or adds one whose events are after `start_after`.
@@ -195,11 +196,13 @@ impl<B: Clone> Dispatcher<B> {
         let Slot { target, ticket, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
         let shared = &mut self.shared;
         let (ahead, in_lanes, parked) = (target.backlog.ahead.len(), target.lanes.len(), target.lanes.parked());
+        let was_busy = target.is_busy();
         if target.is_paused() || target.health.is_unhealthy() {
             target.up_since = shared.now;
         }
         let result = change(target, shared);
         target.park_blocked(shared);
+        shared.busy = shared.busy + usize::from(target.is_busy()) - usize::from(was_busy);
         shared.ahead = shared.ahead + target.backlog.ahead.len() - ahead;
         shared.in_lanes = shared.in_lanes + target.lanes.len() - in_lanes;
         shared.parked = shared.parked + target.lanes.parked() - parked;
@@ -220,7 +223,7 @@ impl<B: Clone> Dispatcher<B> {
             }
             self.timers.extend(wake.map(|at| (at, id)));
         }
-        self.reading.update(id, demand, Demand::of(target, shared));
+        self.reading.update(id, (demand, ahead), (Demand::of(target, shared), target.backlog.ahead.len()));
         if !std::mem::replace(is_changed, true) {
             self.saving.changed.push(id);
         }

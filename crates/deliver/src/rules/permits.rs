@@ -13,7 +13,7 @@ const SLACK: Duration = Duration::from_millis(50);
 /// No large request starts while those in flight have this many bytes.
 pub(super) const LARGE_BYTES: usize = 24 << 20;
 /// A request up to this size is not large: the number of permits limits the memory of all these.
-pub(super) const SMALL: usize = 16 << 10;
+pub(super) const SMALL: usize = 4 << 10;
 
 /// How long a request will keep its permit, and whether its target has one already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

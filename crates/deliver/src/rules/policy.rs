@@ -95,7 +95,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            requests: 512,
+            requests: 2048,
             first_pause: Duration::from_secs(5),
             longest_pause: Duration::from_secs(300),
             retry_for: Duration::from_secs(3 * 24 * 3600),

@@ -80,6 +80,8 @@ pub(super) struct Shared {
     pub(super) now: Time,
     pub(super) limits: Limits,
     pub(super) random: fastrand::Rng,
+    /// The targets that have a request in flight, and are not slow.
+    pub(super) busy: usize,
     /// The events in all backlogs that are in memory.
     pub(super) ahead: usize,
     /// The events in all lanes, and the parked ones among them.
@@ -151,6 +153,14 @@ impl<B: Clone> Target<B> {
         self.policy.paused || self.health.pause_cause.is_some()
     }
 
+    fn is_slow(&self) -> bool {
+        self.latency >= SLOW || self.health.is_silent()
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.in_flight > 0 && !self.is_slow()
+    }
+
     pub(super) fn is_flowing(&self, now: Time) -> bool {
         self.health.last_success_at.is_some_and(|at| now.since(at) <= RECENT)
     }
@@ -215,7 +225,7 @@ impl<B: Clone> Target<B> {
         let ready_at = if self.health.is_unhealthy() { self.next_test(shared)? } else { self.next_turn(shared)? };
         let at = ready_at.max(self.health.not_before).max(self.rate_at.before(BURST)).max(self.pace.next_start());
         let class = match self.in_flight {
-            _ if self.latency >= SLOW || self.health.is_silent() => Class::Slow,
+            _ if self.is_slow() => Class::Slow,
             0 if self.latency < QUICK => Class::First,
             _ => Class::Further,
         };

@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use waljet_consumer::reader::{Gap, Page, Position, Stream};
+use waljet_consumer::reader::{Gap, Position, Stream};
 use waljet_fault::Fault;
 
-use self::intake::Scanner;
+use self::intake::{Held, Scanner};
 use super::maintenance::Maintenance;
 use super::observer::State;
 use super::saver::{Reply, Saver};
@@ -23,9 +23,10 @@ use super::{Deliverer, notices};
 use crate::attempts::AttemptLog;
 use crate::endpoint::Endpoint;
 use crate::error::STREAM;
+use crate::http::most_requests;
 use crate::message::Message;
 use crate::registry::Registry;
-use crate::rules::{Dispatcher, Outcome, Sequence, Time};
+use crate::rules::{Dispatcher, Limits, Outcome, Sequence, Time};
 use crate::store::{Database, Lease, Next, Recent, Save};
 use crate::stream::follow;
 
@@ -49,8 +50,7 @@ pub(super) struct Session {
     clock: (Time, Instant),
     head: Position,
     began_after: Sequence,
-    /// The page of the main reader that waits for the changes of targets, and when it has arrived.
-    page: Option<(Page, Instant)>,
+    held: Held,
     scanner: Scanner,
     sender: Arc<Sender>,
     requests: JoinSet<Finished>,
@@ -76,7 +76,7 @@ impl Session {
         let log = AttemptLog::new(&deliverer.source, &lease.installation);
         let mut session = Self {
             dispatcher: Dispatcher::new(
-                prepared.options.limits,
+                within_open_files(prepared.options.limits),
                 head.sequence.cast_signed(),
                 lease.handover(),
                 fastrand::u64(..),
@@ -85,7 +85,7 @@ impl Session {
             clock: (lease.now, taken),
             head,
             began_after: lease.began_after,
-            page: None,
+            held: Held::default(),
             scanner: Scanner::default(),
             maintenance: Maintenance::start(sender.clone(), log, deliverer.settings.clone()),
             sender,
@@ -120,7 +120,7 @@ impl Session {
             tokio::select! {
                 Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
                 Some(page) = pages.next(), if self.takes_page() => match page {
-                    Ok(page) => self.page = Some((page, Instant::now())),
+                    Ok(page) => self.held.push(page),
                     Err(gap) => break End::Gap(gap),
                 },
                 page = self.scanner.page() => if let Err(gap) = self.scanned(page) {
@@ -262,4 +262,14 @@ impl Session {
             fault.hint("nothing is lost: the next deliverer sends these events again, with the same ids")
         })
     }
+}
+
+/// A request that finds no file for its connection would count as a failure of its target.
+fn within_open_files(limits: Limits) -> Limits {
+    let requests = limits.requests.min(most_requests());
+    if requests < limits.requests {
+        let hint = "raise the hard limit (ulimit -Hn) to three times deliver.max_requests, or lower that";
+        tracing::warn!(requests, hint, "the limit of open files allows fewer requests than deliver.max_requests");
+    }
+    Limits { requests, ..limits }
 }

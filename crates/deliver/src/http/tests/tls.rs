@@ -12,11 +12,11 @@ use rustls::server::ServerSessionMemoryCache;
 use rustls::{HandshakeKind, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
-use tokio::sync::Barrier;
+use tokio::sync::{Barrier, oneshot};
 use tokio_rustls::TlsAcceptor;
 use waljet_testbed::{Authority, Validity};
 
-use crate::http::{Answer, Client, Resolver};
+use crate::http::{Answer, Client, Resolver, most_requests};
 use crate::options::Access;
 use crate::rules::Reason;
 
@@ -32,7 +32,13 @@ struct Server {
 impl Server {
     /// It answers when this many requests are there, so they are certain to be in flight together.
     fn start(authority: &Authority, together: usize) -> Self {
-        let chain = CertificateDer::pem_file_iter(authority.path("server.crt")).unwrap().map(Result::unwrap).collect();
+        Self::with_chain(authority, together, 1)
+    }
+
+    /// It repeats its certificate until the chain has about this many bytes.
+    fn with_chain(authority: &Authority, together: usize, bytes: usize) -> Self {
+        let certificate = CertificateDer::from_pem_file(authority.path("server.crt")).unwrap();
+        let chain = vec![certificate.clone(); bytes.div_ceil(certificate.len())];
         let key = PrivateKeyDer::from_pem_file(authority.path("server.key")).unwrap();
         let config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
@@ -94,12 +100,30 @@ fn client(trusted: &Authority) -> Client {
     Client::new(&access, Resolver { resolve: |_| Ok(vec![[127, 0, 0, 1].into()]), ..Resolver::SYSTEM }).unwrap()
 }
 
+/// While a blocking task runs, the paused clock stands still. So no connection grows old on a busy machine.
+fn stop_clock() -> oneshot::Sender<()> {
+    let (running, ended) = oneshot::channel();
+    tokio::task::spawn_blocking(move || ended.blocking_recv());
+    running
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_with_huge_chains_take_turns_and_leave_no_session() {
+    let (_stopped, authority) = (stop_clock(), authority(Validity::InForce));
+    let (server, client) = (Server::with_chain(&authority, 1, 60_000), client(&authority));
+    // This raises the limit of open files.
+    assert!(most_requests() >= 300);
+    let hosts: Vec<_> = (0..300).map(|number| format!("h{number}.hooks.test")).collect();
+    server.send_all(&client, &hosts, "").await;
+    server.send_all(&client, &hosts, "").await;
+    // 12 MiB have room for 260 of them.
+    let [full, resumed] = server.handshakes();
+    assert!((340..600).contains(&full) && resumed == 0, "{full} full, {resumed} resumed");
+}
+
 #[tokio::test(start_paused = true)]
 async fn many_targets_on_one_host_or_on_many_keep_their_connections_and_resume_their_sessions() {
-    // While a blocking task runs, the paused clock stands still. So no connection grows old on a busy machine.
-    let (_running, ended) = tokio::sync::oneshot::channel::<()>();
-    tokio::task::spawn_blocking(move || ended.blocking_recv());
-    let authority = authority(Validity::InForce);
+    let (_stopped, authority) = (stop_clock(), authority(Validity::InForce));
     for count in [1, TARGETS] {
         let (server, client) = (Server::start(&authority, TARGETS), client(&authority));
         let hosts: Vec<_> = (0..TARGETS).map(|number| format!("h{}.hooks.test", number % count)).collect();

@@ -14,12 +14,14 @@ use crate::rules::outcome::Notice;
 use crate::rules::target::{Shared, Target};
 use crate::rules::{Sequence, TargetId, Time};
 
-/// The main reader reads at least one page in this time. So slow targets fall behind, and their events are counted.
+/// Each reader reads at least one page in this time. So slow targets fall behind, and their events are counted.
 const PATIENCE: Duration = Duration::from_millis(50);
 /// How many pages are read for one target before the next one is served.
 const PAGES_IN_A_ROW: u32 = 32;
 /// A scan begins up to this many messages earlier, if other targets can then share it.
 const NEAR: Sequence = 2000;
+/// The targets of a reader have plenty with as many events in memory as this many windows take.
+const PLENTY: usize = 4;
 
 /// What a target needs from the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,6 +59,10 @@ pub(super) struct Reading {
     /// The main reader has read everything up to this sequence.
     pub(super) head: Sequence,
     read_at: Time,
+    scanned_at: Time,
+    /// The events in memory of the targets that could use more from the main reader, and from scans.
+    from_main: usize,
+    from_scans: usize,
     /// How many targets have these demands.
     more: usize,
     enough: usize,
@@ -71,7 +77,22 @@ impl Reading {
         Self { head, ..Self::default() }
     }
 
-    pub(super) fn update(&mut self, id: TargetId, known: &mut Demand, demand: Demand) {
+    fn sum_for(&mut self, demand: Demand) -> Option<&mut usize> {
+        match demand {
+            Demand::More => Some(&mut self.from_main),
+            Demand::Scan(_) => Some(&mut self.from_scans),
+            Demand::Nothing | Demand::Enough | Demand::Later => None,
+        }
+    }
+
+    /// Takes the demand of a target and its events in memory, before and after a change.
+    pub(super) fn update(&mut self, id: TargetId, (known, had): (&mut Demand, usize), (demand, has): (Demand, usize)) {
+        if let Some(sum) = self.sum_for(*known) {
+            *sum -= had;
+        }
+        if let Some(sum) = self.sum_for(demand) {
+            *sum += has;
+        }
         match std::mem::replace(known, demand) {
             before if before == demand => return,
             Demand::Nothing => {}
@@ -96,12 +117,28 @@ impl Reading {
 }
 
 impl<B: Clone> Dispatcher<B> {
-    /// Returns until when the main reader should wait. Besides for a large save, it only waits if no target could use
-    /// another event: reading on would make fast targets fall behind, and their events would be read twice.
+    /// Returns whether hundreds of targets are being sent to, and these events keep them busy. Reading on would leave no
+    /// memory for bodies, so most events would be read a second time, one by one. Fewer or slow targets never cause this.
+    fn is_plenty(&self, events: usize) -> bool {
+        let Shared { busy, limits, .. } = &self.shared;
+        *busy >= limits.requests.div_ceil(4) && events >= PLENTY * limits.window
+    }
+
+    /// Returns whether the main reader should slow down. Besides for a large save, it only does if more events would not
+    /// be sent sooner: reading on would make fast targets fall behind, and their events would be read twice.
+    pub(crate) fn has_read_enough(&self) -> bool {
+        let Reading { more, enough, from_main, .. } = self.reading;
+        more == 0 && enough > 0 || self.permits.are_all_used() || self.is_plenty(from_main) || self.has_large_save()
+    }
+
+    /// Returns until when the main reader should wait.
     pub(crate) fn reader_waits_until(&self) -> Option<Time> {
-        let is_useless = self.reading.more == 0 && self.reading.enough > 0 || self.permits.are_all_used();
-        Some(self.reading.read_at + PATIENCE)
-            .filter(|until| (is_useless || self.has_large_save()) && *until > self.shared.now)
+        Some(self.reading.read_at + PATIENCE).filter(|until| self.has_read_enough() && *until > self.shared.now)
+    }
+
+    pub(super) fn scans_wait_until(&self) -> Option<Time> {
+        let Reading { scanned_at, from_scans, .. } = self.reading;
+        Some(scanned_at + PATIENCE).filter(|until| self.is_plenty(from_scans) && *until > self.shared.now)
     }
 
     /// Takes the next messages of the main reader, which has now read everything up to `to`.
@@ -126,13 +163,17 @@ impl<B: Clone> Dispatcher<B> {
 
     /// Returns after which sequence the next page of a scan should begin, if a target needs one.
     pub(crate) fn next_scan(&mut self) -> Option<Sequence> {
-        if self.has_large_save() {
+        if self.has_large_save() || self.scans_wait_until().is_some() {
             return None;
         }
-        let Reading { scans, current, .. } = &mut self.reading;
+        let Reading { scans, current, scanned_at, .. } = &mut self.reading;
+        *scanned_at = self.shared.now;
         if current.1 == 0 || !scans.contains_key(&current.0) {
+            let mut in_turn = scans.range((Bound::Excluded(current.0), Bound::Unbounded)).chain(&*scans);
+            // Those that are close have just had their turn, too.
+            let (served, first) = (scans.get(&current.0), in_turn.clone().next());
             let (next, _) =
-                scans.range((Bound::Excluded(current.0), Bound::Unbounded)).next().or(scans.first_key_value())?;
+                in_turn.find(|(_, at)| served.is_none_or(|served| (*at - served).abs() > NEAR)).or(first)?;
             *current = (*next, PAGES_IN_A_ROW);
         }
         current.1 -= 1;

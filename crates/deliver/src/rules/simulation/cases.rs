@@ -155,6 +155,20 @@ fn slow_requests_use_their_half_of_the_permits_and_do_not_start_in_waves() {
 }
 
 #[test]
+fn a_backlog_of_many_busy_targets_is_read_as_fast_as_it_is_sent() {
+    let mut world = World::new(1, Limits { requests: 256, window: 64, ..Limits::default() });
+    (0..100).for_each(|id| world.add_target(id, POLICY));
+    world.step = Duration::from_millis(2);
+    world.endpoint = Box::new(|_, _, _| Answer::After(Duration::from_millis(100)));
+    (0..5000).for_each(|key| world.publish(key, &[(key % 100).into()]));
+    for _ in 0..1500 {
+        world.step();
+        assert!(world.database.head < world.seen.len() as i64 + 1000, "{} are read", world.database.head);
+    }
+    assert_eq!(world.arrived.len(), 5000);
+}
+
+#[test]
 fn a_rate_is_used_and_not_exceeded() {
     let mut world = world(1000, |_| Answer::Status(200));
     *world.policy(0) = Policy { interval: Duration::from_millis(200), ..POLICY };

@@ -1,6 +1,7 @@
 //! Passes the pages of the stream to the rules.
 
 use std::cell::LazyCell;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -12,6 +13,38 @@ use crate::message::{Memory, Message};
 use crate::registry::Registry;
 use crate::rules::{Arrival, Matched, Time};
 use crate::stream::Scans;
+
+/// The most events, and the most bytes of their payloads, that wait for the changes of targets.
+const HELD: (usize, usize) = (1024, 2 << 20);
+
+/// The pages of the main reader that wait for the changes of targets, each with the time of its arrival. One question
+/// serves all of them.
+#[derive(Default)]
+pub(super) struct Held {
+    pages: VecDeque<(Page, Instant)>,
+    events: usize,
+    bytes: usize,
+}
+
+impl Held {
+    pub(super) fn push(&mut self, page: Page) {
+        self.events += page.events.len().max(1);
+        self.bytes += payload_bytes(&page);
+        self.pages.push_back((page, Instant::now()));
+    }
+
+    fn pop_if(&mut self, is_known: impl Fn(Instant) -> bool) -> Option<Page> {
+        self.pages.front().filter(|(page, at)| page.events.is_empty() || is_known(*at))?;
+        let (page, _) = self.pages.pop_front()?;
+        self.events -= page.events.len().max(1);
+        self.bytes -= payload_bytes(&page);
+        Some(page)
+    }
+}
+
+fn payload_bytes(page: &Page) -> usize {
+    page.events.iter().map(|(_, event)| event.payload().len()).sum()
+}
 
 type ScanResult = Result<Arc<Page>, Gap>;
 
@@ -43,26 +76,27 @@ impl Scanner {
 
 impl Session {
     pub(super) fn takes_page(&self) -> bool {
-        self.page.is_none() && self.dispatcher.reader_waits_until().is_none()
+        let has_room = self.held.events < HELD.0 && self.held.bytes < HELD.1 && !self.dispatcher.has_read_enough();
+        (has_room || self.held.pages.is_empty()) && self.dispatcher.reader_waits_until().is_none()
     }
 
-    /// Passes the page of the main reader to the rules, or asks for the changes that it waits for.
+    /// Passes the pages of the main reader to the rules, and asks for the changes that others wait for.
     ///
     /// A change of a target applies to the events that are committed with it. It was committed before they arrived
     /// here, so a question after their arrival finds it.
     pub(super) fn read(&mut self, now: Instant) {
-        let ready = self.page.take_if(|(page, at)| page.events.is_empty() || self.saver.knows_changes_until(*at));
-        if let Some((page, _)) = ready {
+        while let Some(page) = self.held.pop_if(|arrived| self.saver.knows_changes_until(arrived)) {
             let messages = matched(&page, &mut self.registry, &self.sender.memory);
             self.dispatcher.read(messages, page.to.sequence.cast_signed());
             self.head = page.to;
-        } else if self.poll_at().is_some_and(|at| at <= now) {
+        }
+        if self.poll_at().is_some_and(|at| at <= now) {
             self.saver.poll(self.applied.clone());
         }
     }
 
     pub(super) fn poll_at(&self) -> Option<Instant> {
-        self.page.as_ref().and(self.saver.poll_at())
+        self.held.pages.front().and(self.saver.poll_at())
     }
 
     /// Begins to read the page that the rules want next.

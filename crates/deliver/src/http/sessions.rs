@@ -1,0 +1,163 @@
+//! The TLS sessions that can be resumed, limited in bytes. Each has a copy of its server's certificates.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustls::NamedGroup;
+use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
+use rustls::pki_types::ServerName;
+
+use super::room::USUAL;
+
+/// The most bytes. Beyond half of them, a new session replaces one of its own host.
+const SESSION_BYTES: usize = 12 << 20;
+const OF_A_HOST: usize = 8;
+/// The memory of an entry besides certificates and ticket, roughly.
+const OVERHEAD: usize = 256;
+
+enum Session {
+    Tls12(Tls12ClientSessionValue),
+    /// It is used only once.
+    Tls13(Tls13ClientSessionValue),
+}
+
+#[derive(Default)]
+struct Host {
+    group: Option<NamedGroup>,
+    /// With their bytes, the newest one last.
+    sessions: VecDeque<(Session, usize)>,
+}
+
+impl Host {
+    fn bytes(&self) -> usize {
+        OVERHEAD + self.sessions.iter().map(|(_, bytes)| OVERHEAD + bytes).sum::<usize>()
+    }
+}
+
+#[derive(Default)]
+struct Hosts {
+    by_name: HashMap<ServerName<'static>, Host>,
+    bytes: usize,
+}
+
+/// Clones share the sessions.
+#[derive(Clone, Default)]
+pub(super) struct Sessions(Arc<Mutex<Hosts>>);
+
+impl fmt::Debug for Sessions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sessions").finish_non_exhaustive()
+    }
+}
+
+impl Sessions {
+    /// Returns the store for one connection, which has read as many bytes as this counter says.
+    pub(super) fn of_connection(&self, read: Arc<AtomicUsize>) -> Arc<dyn ClientSessionStore> {
+        Arc::new(OfConnection { sessions: self.clone(), read, resumed: AtomicUsize::new(0) })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Hosts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes a host, which is told whether there is much room. Then others leave until all fit.
+    fn change<T>(&self, name: &ServerName<'_>, change: impl FnOnce(&mut Host, bool) -> T) -> T {
+        let (Hosts { by_name, bytes }, name) = (&mut *self.lock(), name.to_owned());
+        let mut host = by_name.remove(&name).inspect(|host| *bytes -= host.bytes()).unwrap_or_default();
+        let result = change(&mut host, *bytes < SESSION_BYTES / 2);
+        *bytes += host.bytes();
+        // Not the oldest: if more hosts take turns than fit, that is the one that is needed next.
+        while *bytes > SESSION_BYTES
+            && let Some((_, other)) = by_name.extract_if(|_, _| true).next()
+        {
+            *bytes -= other.bytes();
+        }
+        by_name.insert(name, host);
+        result
+    }
+}
+
+/// rustls does not say how large a session is. But all of it was read from its connection, or is from the session that
+/// this has resumed.
+#[derive(Debug)]
+struct OfConnection {
+    sessions: Sessions,
+    read: Arc<AtomicUsize>,
+    resumed: AtomicUsize,
+}
+
+impl OfConnection {
+    fn keep(&self, name: &ServerName<'_>, session: Session) {
+        let bytes = self.read.load(Relaxed).max(self.resumed.load(Relaxed));
+        // Resuming a larger one would give a connection its certificates without room for them.
+        if bytes > USUAL {
+            return;
+        }
+        self.sessions.change(name, |host, has_room| {
+            let is_one_of_several = has_room && matches!(session, Session::Tls13(_));
+            let others = if is_one_of_several { OF_A_HOST - 1 } else { 0 };
+            host.sessions.drain(..host.sessions.len().saturating_sub(others));
+            host.sessions.push_back((session, bytes));
+        });
+    }
+}
+
+impl ClientSessionStore for OfConnection {
+    fn set_kx_hint(&self, name: ServerName<'static>, group: NamedGroup) {
+        self.sessions.change(&name, |host, _| host.group = Some(group));
+    }
+
+    fn kx_hint(&self, name: &ServerName<'_>) -> Option<NamedGroup> {
+        self.sessions.change(name, |host, _| host.group)
+    }
+
+    fn set_tls12_session(&self, name: ServerName<'static>, session: Tls12ClientSessionValue) {
+        self.keep(&name, Session::Tls12(session));
+    }
+
+    fn tls12_session(&self, name: &ServerName<'_>) -> Option<Tls12ClientSessionValue> {
+        self.sessions.change(name, |host, _| {
+            let (Session::Tls12(session), bytes) = host.sessions.back()? else { return None };
+            self.resumed.store(*bytes, Relaxed);
+            Some(session.clone())
+        })
+    }
+
+    fn remove_tls12_session(&self, name: &ServerName<'static>) {
+        self.sessions.change(name, |host, _| host.sessions.retain(|(session, _)| matches!(session, Session::Tls13(_))));
+    }
+
+    fn insert_tls13_ticket(&self, name: ServerName<'static>, session: Tls13ClientSessionValue) {
+        self.keep(&name, Session::Tls13(session));
+    }
+
+    fn take_tls13_ticket(&self, name: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
+        self.sessions.change(name, |host, _| match host.sessions.pop_back()? {
+            (Session::Tls13(session), bytes) => {
+                self.resumed.store(bytes, Relaxed);
+                Some(session)
+            }
+            other => {
+                host.sessions.push_back(other);
+                None
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_leave_when_the_bytes_are_used() {
+        let (sessions, most) = (Sessions::default(), SESSION_BYTES / OVERHEAD);
+        let store = sessions.of_connection(Arc::default());
+        let name = |number| ServerName::try_from(format!("h{number}.test")).unwrap();
+        (0..most + 100).for_each(|number| store.set_kx_hint(name(number), NamedGroup::secp384r1));
+        assert_eq!(store.kx_hint(&name(most + 99)), Some(NamedGroup::secp384r1));
+        assert_eq!(sessions.lock().by_name.len(), most);
+    }
+}
