@@ -25,6 +25,8 @@ async fn a_change_applies_in_order_to_the_events_that_are_committed_with_it() ->
         let (name, between) = (format!("type{round}"), if round % 2 == 0 { "COMMIT; BEGIN;" } else { "" });
         let (change, new, known) = (add(&name), of_type(2 * round - 1, &name), of_type(2 * round, "known"));
         service.batch_execute(&format!("BEGIN; {change} {between} {new} {known} COMMIT")).await?;
+        // Otherwise a busy relay brings all events at once, when the deliverer has long had the changes.
+        world.delivered("a", 2 * round as usize).await?;
     }
     assert_eq!(world.delivered("a", 20).await?, numbers(1..=20));
 
