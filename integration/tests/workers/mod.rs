@@ -2,8 +2,8 @@
 
 mod batches;
 mod commands;
-mod guard;
 mod declarations;
+mod guard;
 mod of_the_crate;
 mod protocol;
 mod puppet;
