@@ -25,7 +25,6 @@ const ANSWER_AFTER: Duration = Duration::from_millis(100);
 /// What it has seen since its start.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
-    pub(super) connections: AtomicU64,
     pub(super) handshakes: AtomicU64,
     pub(super) resumed: AtomicU64,
     pub(super) answers: AtomicU64,
@@ -91,7 +90,6 @@ impl Endpoint {
 }
 
 async fn serve(socket: TcpStream, acceptor: TlsAcceptor, counts: Arc<Counts>) -> io::Result<()> {
-    counts.connections.fetch_add(1, Relaxed);
     socket.set_nodelay(true)?;
     let socket = acceptor.accept(socket).await?;
     counts.handshakes.fetch_add(1, Relaxed);

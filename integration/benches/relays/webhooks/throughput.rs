@@ -1,4 +1,4 @@
-//! Requests a second from a backlog, beside wrk. Each run begins without connections, so it includes the handshakes.
+//! Requests a second from a backlog, beside wrk. The first requests are not timed: they wait for thousands of handshakes.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,9 +14,10 @@ use crate::meter::{Cpu, peak_memory, thread_ran};
 use crate::report::Spread;
 
 const TARGETS: usize = 1000;
-/// How long a run takes from its first connection, and more events than can be sent in that time.
-const RUN: Duration = Duration::from_secs(8);
-const EVENTS: usize = 170_000;
+/// A run is timed from this many answers on. There are more events than it can send.
+const WARM_UP: u64 = 10_000;
+const RUN: Duration = Duration::from_secs(6);
+const EVENTS: usize = 150_000;
 const ATTEMPTS: &str = "WALJET_ATTEMPTS";
 
 /// Who sends, and to whom.
@@ -52,7 +53,7 @@ pub(super) struct Run {
     /// Microseconds for each request: the sender, NATS, PostgreSQL, the endpoint.
     cpu: [f64; 4],
     memory: f64,
-    /// Both for 100 requests.
+    /// Both for 100 requests, with those that are not timed.
     handshakes: f64,
     resumed: f64,
 }
@@ -98,20 +99,20 @@ impl Race<'_> {
             let [sender, nats, postgres] = pids.map(|pid| Cpu::of(pid.context("a server has ended")?));
             Ok([sender?.total(), nats?.total(), postgres?.total(), thread_ran(THREAD)?])
         };
-        let connected = wait_for("a connection", 4 * RUN, async || counts.connections.load(Relaxed) > 0).await;
-        connected.with_context(|| sender.log())?;
+        let warm = wait_for("the first answers", 8 * RUN, async || counts.answers.load(Relaxed) >= WARM_UP).await;
+        warm.with_context(|| sender.log())?;
         let (began, earlier, before) = (Instant::now(), counts.answers.load(Relaxed), used()?);
         tokio::time::sleep(RUN).await;
         let (answers, seconds) = ((counts.answers.load(Relaxed) - earlier) as f64, began.elapsed().as_secs_f64());
-        let after = used()?;
+        let (after, all) = (used()?, answers + earlier as f64);
         ensure!(answers > 0.0 && sender.ended()?.is_none(), "it does not send:\n{}", sender.log());
         self.body_bytes = counts.body_bytes.load(Relaxed);
         Ok(Run {
             rate: answers / seconds,
             cpu: std::array::from_fn(|of| (after[of] - before[of]) * 1e6 / answers),
             memory: peak_memory(sender.pid())?,
-            handshakes: counts.handshakes.load(Relaxed) as f64 * 100.0 / answers,
-            resumed: counts.resumed.load(Relaxed) as f64 * 100.0 / answers,
+            handshakes: counts.handshakes.load(Relaxed) as f64 * 100.0 / all,
+            resumed: counts.resumed.load(Relaxed) as f64 * 100.0 / all,
         })
     }
 
