@@ -301,7 +301,7 @@ mod tests {
         }
     }
 
-    struct Log(std::sync::mpsc::Sender<String>);
+    struct Log(std::sync::mpsc::SyncSender<String>);
 
     impl tracing::Subscriber for Log {
         fn event(&self, event: &tracing::Event<'_>) {
@@ -321,7 +321,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_outage_is_logged_once_with_its_code() {
-        let (log, lines) = std::sync::mpsc::channel();
+        let (log, lines) = std::sync::mpsc::sync_channel(1000);
         let looked = Keeper::new(Unavailable(AtomicU32::new(0))).perform(Job::Look("billing".to_owned()));
         assert!(looked.with_subscriber(Log(log)).await.is_err());
         let lines: Vec<_> = lines.try_iter().collect();
