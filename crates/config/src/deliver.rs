@@ -12,7 +12,7 @@ use waljet_job::halt;
 
 use super::resolve::Effective;
 use super::value::{Value, network};
-use super::values::Values;
+use super::values::{Listen, Values};
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::Secret;
 
@@ -29,15 +29,6 @@ pub struct Deliver {
     pub token: Option<Secret>,
     /// The files that keys of targets were read from.
     pub secret_files: Vec<PathBuf>,
-}
-
-/// The address of the deliverer's or the dispatcher's admin endpoint.
-#[derive(Clone, Debug)]
-pub struct Listen {
-    /// Host and port.
-    pub address: String,
-    /// Whether nobody has chosen it.
-    pub is_default: bool,
 }
 
 impl Deliver {

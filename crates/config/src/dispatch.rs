@@ -3,7 +3,7 @@
 use waljet_dispatch::Options;
 use waljet_relay::RelayOptions;
 
-use super::deliver::Listen;
+use super::values::Listen;
 use super::values::Values;
 
 /// The settings of `waljet dispatch`.

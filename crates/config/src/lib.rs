@@ -38,7 +38,7 @@ use waljet_postgres::{ConnectOptions, read_text};
 use waljet_relay::RelayOptions;
 
 pub use self::dispatch::Dispatch;
-pub use deliver::{Deliver, Listen};
+pub use deliver::Deliver;
 pub use dev::{DEV_SETTINGS, DevSettings};
 pub use libpq::typed as typed_database;
 use origin::{Given, ValueOrigin};
@@ -47,6 +47,7 @@ pub use resolve::Effective;
 use resolve::File;
 pub use show::{show, show_json};
 use value::Raw;
+pub use values::Listen;
 
 use crate::error::CONFIG_FILE;
 use crate::secret::Secret;

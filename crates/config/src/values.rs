@@ -7,10 +7,19 @@ use waljet_jetstream::Secret;
 use waljet_pipeline::FromColumn;
 use waljet_postgres::ConnectOptions;
 
+use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::value::Value;
-use super::{Listen, libpq};
+
+/// The address of the deliverer's or the dispatcher's admin endpoint.
+#[derive(Clone, Debug)]
+pub struct Listen {
+    /// Host and port.
+    pub address: String,
+    /// Whether nobody has chosen it.
+    pub is_default: bool,
+}
 
 /// Returns checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the
 /// defaults finds it.
