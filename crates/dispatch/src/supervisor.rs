@@ -220,7 +220,7 @@ impl Consumer {
 fn with_hint(fault: Fault, consumer: &str, database: &ConnectOptions) -> Fault {
     if fault.action == Action::Gap {
         let command = format!("waljet consumers accept-gap {}", shell_operand(consumer));
-        fault.hint(format!("publish the missing events again with waljet replay; then continue with: {command}"))
+        fault.hint(format!("to see how to fill the gap, or to continue without its events: {command}"))
     } else if fault.code == DATABASE {
         let role = shell_option("--dispatcher", database.user());
         fault.hint(format!("if a privilege is missing, as the owner of schema waljet: waljet init --consumer {role}"))

@@ -112,6 +112,33 @@ async fn a_gap_stops_only_its_consumer_until_it_is_accepted() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_printed_commands_fill_a_gap_and_repeat_no_event_of_the_stream() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    let mut billing = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    shop.until_status("billing", |billing| billing["state"] == "owner").await?;
+    shop.dispatcher.kill()?;
+    shop.publish("created", ONE, 2).await?;
+    stored(&shop.rig, 2).await?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.purge().await?;
+    shop.publish("created", ONE, 1).await?;
+    stored(&shop.rig, 1).await?;
+    shop.dispatcher.start_again()?;
+    shop.until_status("billing", |billing| billing["problem"]["code"] == "consumer-events-expired").await?;
+
+    let advice = run_cli(&shop.rig, &["consumers", "accept-gap", "billing"]).await?.err;
+    let commands: Vec<_> = advice.lines().filter_map(|line| line.strip_prefix("  waljet ")).collect();
+    ensure!(commands.len() == 2, "{advice}");
+    for command in commands {
+        shop.run(&command.split(' ').collect::<Vec<_>>()).await?;
+    }
+    shop.publish("created", ONE, 1).await?;
+    for number in [3, 1, 2, 4] {
+        assert_eq!(billing.work().await?.numbers, [number]);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_process_runs_all_parts_and_continues_without_one_that_has_to_stop() -> Result<()> {
     let mut shop = Shop::open(newest().await?).await?;
     shop.dispatcher.kill()?;

@@ -162,7 +162,11 @@ impl Outlet for RemoteWorkers {
         self.rules.has_room()
     }
 
-    fn read(&mut self, flow: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
+    fn read(&mut self, flow: &mut Flow<Event>, mut arrived: Arrived<Event>) -> Read {
+        // For workers, a replay only fills a gap. It mostly covers more, and those events must not take effect twice.
+        if !arrived.ignored && arrived.message.replay().is_some() {
+            arrived.id = arrived.message.original_id().into();
+        }
         // Declarations have their time from a database, too, and mostly from the same one.
         let committed = arrived.message.commit_time().unwrap_or(arrived.position.stored_at);
         self.rules.read(flow, arrived, committed)

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use waljet_event::matches_pattern;
-use waljet_fault::{Fault, plain_text, shell_operand};
+use waljet_event::headers::commit_time;
+use waljet_event::{Timestamp, matches_pattern};
+use waljet_fault::{Fault, plain_text, shell_operand, shell_option};
 use waljet_job::halt;
-use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
 use super::Consumers;
 use super::reading::locate;
@@ -16,6 +17,8 @@ use crate::{Effect, Operation, Outcome};
 
 /// A dispatcher that has just started needs a moment to find a gap.
 const GAP_WAIT: Duration = Duration::from_secs(3);
+/// How long before its message an event may have been written, in microseconds.
+const RELAY_DELAY: i64 = 60_000_000;
 
 /// The gap after which a consumer continues.
 #[derive(Debug, Serialize)]
@@ -54,6 +57,7 @@ impl Consumers {
     ) -> Operation<'a, GapAcceptance> {
         Box::pin(async move {
             let ((tables, mut declaration), deadline) = (self.declared(name).await?, Instant::now() + GAP_WAIT);
+            let position = locate(&self.databases, name).await?.consumer;
             while declaration.gap.is_none() && Instant::now() < deadline {
                 sleep(GAP_WAIT / 10).await;
                 declaration =
@@ -69,11 +73,18 @@ impl Consumers {
             if accepted {
                 tables.accept_gap(name, &gap, replays).await?;
             }
-            let again = "events that a catch-up has stored again take effect again, unless the workers have the option \
-                inbox; so do the copies of a replay that --replay names, after later events of their aggregates";
+            let again = "copies take effect after later events of their aggregates. Unless the workers have the option \
+                inbox, an event that has left the stream takes effect again if a replay or a catch-up brings it back";
+            let filling = (!accepted && replays.is_empty()).then(|| how_to_fill(name, position.as_ref()));
+            let later = replays.iter().map(|run| {
+                format!(
+                    "copies of run {run:?} also count if they come later: waljet replay {}",
+                    shell_option("--run", run)
+                )
+            });
             let what = format!("consumer {name:?} would continue without the events that the stream has lost");
             let report = GapAcceptance { name: declaration.name, gap, replays: replays.to_vec(), accepted };
-            Ok(Outcome::of(report).remark(again).and(effect.confirm(&what)))
+            Ok(Outcome::of(report).remarks(filling).remarks(later).remark(again).and(effect.confirm(&what)))
         })
     }
 
@@ -110,11 +121,23 @@ impl Consumers {
     }
 }
 
+/// Returns the two commands that bring the lost events back from the outbox.
+fn how_to_fill(name: &str, consumer: Option<&ConsumerRow>) -> String {
+    let (position, stored_at) = consumer.map_or((0, None), |row| (row.position, row.stored_at));
+    let since = stored_at.filter(|_| position > 0).map_or(0, |time| time.0.saturating_sub(RELAY_DELAY));
+    let (since, name) = (commit_time(Timestamp(since)).unwrap_or_default(), shell_operand(name));
+    format!(
+        "to fill the gap from the outbox instead (choose an earlier time if the relay was over a minute behind):\n  \
+         waljet replay --since {since} --run gap{position} --yes\n  \
+         waljet consumers accept-gap --replay gap{position} --yes {name}"
+    )
+}
+
 /// Says what a consumer of workers waits for, if anything.
 pub(super) fn remark(consumer: &super::ConsumerState) -> Option<String> {
     let (name, workers) = (plain_text(&shell_operand(&consumer.name)), consumer.of_workers.as_ref()?);
     if consumer.gap.is_some() {
-        Some(format!("{name} stops at a gap; to continue: waljet consumers accept-gap {name}"))
+        Some(format!("{name} stops at a gap; to see the ways to continue: waljet consumers accept-gap {name}"))
     } else if workers.workers.is_none() {
         Some(format!("no dispatcher serves {name}; start one: waljet dispatch"))
     } else if workers.workers == Some(0) {

@@ -49,7 +49,7 @@ pub(crate) struct Replay {
     /// Publish at most this many events a second
     #[arg(long, value_name = "EVENTS")]
     rate: Option<NonZeroU32>,
-    /// Continue a replay that ended early, with the range that it printed: nothing is published twice
+    /// Name the replay, or continue one that ended early, with the range that it printed: nothing is published twice
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
     /// Publish the events; without this flag, only their number is shown
@@ -105,20 +105,23 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
             replay = replay::prepare(&config.relay, asked, &Terminal) => replay?,
         };
         if !args.yes || replay.plan.events == 0 {
-            return print(replay.dry_run(), args.json, text);
+            // Without --run, the real replay gets another name.
+            return print(replay.dry_run(), args.json, |plan| {
+                text(plan, args.run.as_deref().unwrap_or("gets its name with --yes"))
+            });
         }
         // A person reads the plan while it is carried out.
         if !args.json {
-            data(&text(&replay.plan))?;
+            data(&text(&replay.plan, &replay.plan.run))?;
         }
         print(replay.publish(&mut shutdown, &Terminal).await?, args.json, |_| String::new())
     })
 }
 
-fn text(plan: &Plan) -> String {
+fn text(plan: &Plan, run: &str) -> String {
     let size = plan.bytes.map(|bytes| format!(" ({})", human_bytes(bytes))).unwrap_or_default();
     let mut rows = vec![
-        ("run", plan.run.clone()),
+        ("run", run.to_owned()),
         ("from", if plan.from == "wal" { "the WAL" } else { "the table" }.to_owned()),
         ("events", format!("{}{size}", plan.events)),
     ];
