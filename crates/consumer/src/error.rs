@@ -49,20 +49,18 @@ pub const CODES: &[(Code, &str)] = &[
     (TAKEN_OVER, "Another process has become the owner of the consumer. Roll back; that process does the work."),
     (
         STREAM_RECREATED,
-        "The stream was deleted and created again, so events may be missing. Publish them again with `waljet replay`, \
-         or accept the gap: the message has its id for `accept_gap`.",
+        "The stream was deleted and created again, so events may be missing. The message says how to fill the gap, or \
+         to accept it.",
     ),
     (
         STREAM_WENT_BACK,
         "The stream has lost its newest messages, as after a restored backup or a power cut. Events may be missing, \
-         and others have their sequences. Publish them again with `waljet replay`, or accept the gap: the message has \
-         its id for `accept_gap`.",
+         and others have their sequences. The message says how to fill the gap, or to accept it.",
     ),
     (
         EVENTS_EXPIRED,
-        "The stream has lost messages that the consumer had not read: they expired or were purged. Publish them again \
-         with `waljet replay`, or accept the gap: the message has its id for `accept_gap`. To avoid it, let the stream \
-         keep messages for longer than any outage.",
+        "The stream has lost messages that the consumer had not read: they expired or were purged. The message says \
+         how to fill the gap, or to accept it. To avoid it, let the stream keep messages for longer than any outage.",
     ),
 ];
 

@@ -1,5 +1,6 @@
 //! The error codes of the dispatcher. Those of a single consumer are the ones of `waljet-consumer`.
 
+pub use waljet_consumer::error::CODES as OF_CONSUMERS;
 use waljet_fault::Code;
 
 /// The database has no functions for workers.

@@ -42,7 +42,7 @@ pub(crate) fn codes() -> [(&'static str, Vec<(Code, &'static str)>); 6] {
         ("PostgreSQL", waljet_postgres::CODES.to_vec()),
         ("NATS", waljet_jetstream::CODES.to_vec()),
         ("Delivery", waljet_pipeline::error::CODES.to_vec()),
-        ("Workers", waljet_dispatch::error::CODES.to_vec()),
+        ("Workers", [waljet_dispatch::error::CODES, waljet_dispatch::error::OF_CONSUMERS].concat()),
         ("Webhooks", waljet_deliver::error::CODES.to_vec()),
     ]
 }

@@ -113,8 +113,8 @@ fn errors_page() -> String {
 fn effect(code: Code) -> Option<String> {
     // Only the process that runs a catch-up repeats it. For the next one, it is a gap.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
-    let [(_, of_commands), ..] = codes();
-    if code == NOT_DRAINED || of_commands.iter().chain(waljet_deliver::error::CODES).any(|(own, _)| *own == code) {
+    let [(_, of_commands), .., (_, of_workers), (_, of_webhooks)] = codes();
+    if code == NOT_DRAINED || [of_commands, of_workers, of_webhooks].concat().iter().any(|(own, _)| *own == code) {
         return None;
     }
     let effect = match action {
