@@ -51,6 +51,8 @@ pub struct Trace {
     pub consumers: Vec<Step>,
     /// The targets that want it.
     pub targets: Vec<Step>,
+    /// Why some consumers or targets could not be read, and are not listed.
+    pub unread: Vec<String>,
 }
 
 /// Where an event is. Scripts rely on the names of these states.
@@ -182,9 +184,11 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         };
         let stream = InStream { name: relay.stream.stream.clone(), ..stored.map(InStream::of).unwrap_or_default() };
         let relay = if state == State::Pending { Some(ask_relay(config).await) } else { None };
-        let (id, meaning, consumers, targets) = (id.to_owned(), state.meaning(), Vec::new(), Vec::new());
-        let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter: letter, consumers, targets };
+        let (id, meaning, dead_letter) = (id.to_owned(), state.meaning(), letter);
+        let (consumers, targets, unread) = Default::default();
+        let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets, unread };
         let unread = Box::pin(trace.follow(config)).await;
+        trace.unread.clone_from(&unread);
         let unread =
             unread.into_iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
         Ok(Outcome::of(trace).remarks(unread).shows_fault(!matches!(state, State::Stored | State::Pending)))

@@ -25,6 +25,7 @@ export async function lookUp(submitted) {
       row('stream', { name: '', state: trace.state, what, hint: null }),
       ...trace.consumers.map((step) => row('consumer', step)),
       ...trace.targets.map((step) => row('target', step)),
+      ...trace.unread.map((why) => row('others', { name: '', state: 'not readable', what: why, hint: null })),
     ];
     fill('lookup-result', table(['Where', 'State', 'What happened'], rows));
   } catch (error) {

@@ -114,6 +114,7 @@ export interface Trace {
   dead_letter: { letter: number; error: string } | null;
   consumers: Step[];
   targets: Step[];
+  unread: string[];
 }
 
 export interface Verdict {

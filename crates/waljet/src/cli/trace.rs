@@ -29,12 +29,12 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
 }
 
 fn text(
-    trace::Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets }: &trace::Trace,
+    trace::Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets, .. }: &trace::Trace,
 ) -> String {
     let row = match (table.committed, table.written_at) {
         (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
         (Some(true), None) => format!("{}, there", table.name),
-        (Some(false), _) => format!("{}, no committed row of this id", table.name),
+        (Some(false), _) => format!("{}, no committed row of this id, or it was cleaned up", table.name),
         (None, _) => format!("not read: {}; hint: {}", word(&table.fault), word(&table.hint)),
     };
     let mut rows = vec![("event", id.clone()), ("state", format!("{}: {meaning}", word(state))), ("table", row)];
