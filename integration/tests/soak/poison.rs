@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::Value;
 use waljet_integration::{pause, run_cli, status};
 use waljet_testbed::{Comparison, Pair, Rig, connect, wait_for};
@@ -77,12 +77,18 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
     }
     // A relay may be in a long pause by now.
     wait_for("the relay to be ready", LIMIT, async || bench.rig.ready().await.map(|()| true)).await?;
+    // The parked events of a busy aggregate are published batch by batch. That does not end before the load stops.
+    bench.stop_load().await;
     poison(&bench.rig, &mut random).await?;
     // The last event comes after all events that can be refused.
     let seen = async || Ok::<_, anyhow::Error>(fix(&bench.rig).await?.0 > 0);
-    wait_for("the last of them to be set aside", LIMIT, seen).await.with_context(|| bench.rig.log())?;
-    // The parked events of a busy aggregate are published batch by batch. That does not end before the load stops.
-    bench.stop_load().await;
+    let mut stored = bench.rig.stored().await?;
+    while let Err(error) = wait_for("the last of them to be set aside", LIMIT, seen).await {
+        let now_stored = bench.rig.stored().await?;
+        if std::mem::replace(&mut stored, now_stored) == now_stored {
+            return Err(error.context(standstill(&bench.rig).await));
+        }
+    }
     // There may be tens of thousands, and their speed depends on the machine. So only a standstill is a fault.
     let mut least = usize::MAX;
     while least > 0 {
