@@ -519,7 +519,7 @@ pub const KEYS: &[Key] = &[
     unset(
         "consumers.databases",
         Kind::Urls,
-        "The databases of services that use the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
+        "Other databases with workers or the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
          consumers in its metrics and on the status page.",
     ),
     unset(

@@ -202,7 +202,7 @@ fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
 fn with_hint(fault: Fault) -> Fault {
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
         fault.hint(
-            "connect with the role that owns table waljet.consumer; docs/consumers.md has the grants for monitoring",
+            "connect with the role that owns table waljet.consumer; docs/dispatcher.md has the grants for status and metrics",
         )
     } else if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
         fault.hint(

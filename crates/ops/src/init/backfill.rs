@@ -20,7 +20,7 @@ pub(super) async fn run(
     // The other steps of `init` run as that owner. A backfill cannot: its transactions take several requests.
     if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
         reporter.remark(&format!(
-            "warning: role {owner} owns schema waljet or its tables, so it can run code as the superuser who runs a \
+            "warning: role {owner} owns schema waljet, or its tables, so it can run code as the superuser who runs a \
              backfill or a relay; put the relay's role into postgres.url"
         ));
     }
