@@ -16,6 +16,8 @@ use crate::protocol::EventHead;
 /// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for
 /// each other.
 const LONGEST_KEY: usize = 500;
+/// A larger payload fills most of the buffer in which it has arrived.
+const LARGEST_COPY: usize = 32 << 10;
 
 /// An event of the stream.
 ///
@@ -52,7 +54,10 @@ impl Event {
     pub(crate) fn new(message: Message, stream: &str) -> Self {
         let id = message.header(headers::MSG_ID).map(|id| headers::decoded(id).into());
         let id = id.unwrap_or_else(|| format!("{stream}:{}", message.position.sequence).into());
-        Self { id, subject: message.subject, headers: PackedHeaders::new(&message.headers), payload: message.payload }
+        // The payload is a part of the connection's buffer, all of which would stay in memory with it.
+        let is_small = message.payload.len() <= LARGEST_COPY;
+        let payload = if is_small { Bytes::copy_from_slice(&message.payload) } else { message.payload };
+        Self { id, subject: message.subject, headers: PackedHeaders::new(&message.headers), payload }
     }
 
     /// Returns what turns the messages of a stream into events.

@@ -102,6 +102,11 @@ impl Cursor {
         self.max_bytes = bytes;
     }
 
+    /// Returns whether the next call asks the server for more messages.
+    pub(crate) fn will_ask(&self) -> bool {
+        self.left == 0
+    }
+
     /// Returns how many more messages the consumer's replica had at its last answer.
     #[must_use]
     pub fn pending(&self) -> u64 {
@@ -115,7 +120,7 @@ impl Cursor {
     /// A message may have been lost. The cursor must not be used any more, and neither after a cancelled call.
     pub async fn next(&mut self) -> Result<Option<Message>, Refused> {
         loop {
-            if self.left == 0 {
+            if self.will_ask() {
                 let subject = format!("{}.CONSUMER.MSG.NEXT.{}", self.requests.prefix, self.name);
                 let expires = EXPIRES.as_nanos() as u64;
                 let body = json!({ "batch": self.batch, "max_bytes": self.max_bytes, "expires": expires }).to_string();

@@ -11,7 +11,7 @@ use crate::gap::{Gap, same_stream};
 use crate::{Broker, Cursor, Message, Part, Refused, StreamPosition};
 
 /// Messages that are asked for at once, and their bytes.
-const BATCH: u64 = 500;
+const BATCH: u64 = 250;
 const BATCH_BYTES: u64 = 4 << 20;
 /// A message waits until the channel has fewer messages than it would take of its size to fill these bytes.
 const CHANNEL_BYTES: usize = 2 << 20;
@@ -127,6 +127,12 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             self.obstacle = None;
         }
         loop {
+            // Messages that arrive while the channel is full wait in the client, where they take several times the
+            // memory.
+            let places = (self.messages.max_capacity() / 2).min(BATCH as usize);
+            if cursor.will_ask() && self.messages.reserve_many(places).await.is_err() {
+                return Ok(());
+            }
             let message = tokio::select! {
                 message = cursor.next() => message?,
                 () = self.messages.closed() => return Ok(()),
