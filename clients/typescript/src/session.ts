@@ -13,7 +13,7 @@ const REQUEST_INTERVAL = 1000;
 /** A task that has waited for so long goes back, so that another worker can run it. */
 const QUEUE_LIMIT = 1000;
 /** While more tasks wait than are answered, answers are collected for so long, and share a request. */
-const COLLECTION_LIMIT = 5;
+const COLLECTION_LIMIT = 20;
 /** After so long without a reply, the subject may be out of date. */
 const SILENCE_LIMIT = 5000;
 const DECLARE_INTERVAL = 2000;

@@ -33,11 +33,11 @@ pub(crate) trait Outlet: Send {
     /// It must be cancel safe.
     fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> impl Future<Output = Result<(), End>> + Send;
 
-    /// Starts what can start without waiting.
-    fn start(&mut self, _flow: &mut Flow<Event>) {}
+    /// Starts what can start without waiting, if `may_start`.
+    fn start(&mut self, _flow: &mut Flow<Event>, _may_start: bool) {}
 
-    /// Returns whether it can take a message.
-    fn has_room(&self) -> bool {
+    /// Returns whether it should get another message.
+    fn wants_message(&self, _flow: &Flow<Event>) -> bool {
         true
     }
 

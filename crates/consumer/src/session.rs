@@ -25,7 +25,7 @@ const HEARTBEAT: Duration = Duration::from_secs(3);
 /// How often the stream is looked at while nothing happens.
 const IDLE: Duration = Duration::from_secs(5);
 /// Messages between the reader and the rules.
-const READ_AHEAD: usize = 256;
+const READ_AHEAD: usize = 500;
 
 /// What the stream looked like, and what was read and finished before it was asked.
 type Look = BoxFuture<'static, (u64, Position, Result<Seen, Refused>)>;
@@ -111,9 +111,7 @@ impl<O: Outlet> Session<O> {
                 return Ok(self.finish(service).await);
             }
             let may_start = !self.stopping && self.ownership.holds();
-            if may_start {
-                self.outlet.start(&mut self.flow);
-            }
+            self.outlet.start(&mut self.flow, may_start);
             let can_read = self.can_read();
             self.next_job(service);
             tokio::select! {
@@ -159,7 +157,7 @@ impl<O: Outlet> Session<O> {
     }
 
     fn can_read(&mut self) -> bool {
-        !self.stopping && self.outlet.has_room() && self.flow.make_room(self.now())
+        !self.stopping && self.flow.make_room(self.now()) && self.outlet.wants_message(&self.flow)
     }
 
     /// Takes a message and those that have arrived with it, so that they can share a batch.

@@ -14,7 +14,7 @@ from ._threads import Threads
 LONGEST_WAIT = 1.0
 
 # While more tasks wait than are answered, answers are collected for up to so many seconds, and share a request.
-LONGEST_COLLECTION = 0.005
+LONGEST_COLLECTION = 0.02
 
 # Python cannot end a thread. So many handlers may go on after their timeout without taking the place of another one;
 # otherwise the attempts of one event that hangs would stop the whole worker.

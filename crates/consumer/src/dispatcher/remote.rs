@@ -148,7 +148,10 @@ impl Outlet for RemoteWorkers {
         Ok(())
     }
 
-    fn start(&mut self, flow: &mut Flow<Event>) {
+    fn start(&mut self, flow: &mut Flow<Event>, may_start: bool) {
+        if !may_start {
+            return self.rules.stop_assigning();
+        }
         let limit = self.post.max_payload;
         let assignments = self.rules.assign(flow, self.ownership.since.elapsed(), limit);
         self.results.sent(&assignments);
@@ -158,8 +161,8 @@ impl Outlet for RemoteWorkers {
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.rules.has_room()
+    fn wants_message(&self, flow: &Flow<Event>) -> bool {
+        self.rules.wants_message(flow)
     }
 
     fn read(&mut self, flow: &mut Flow<Event>, mut arrived: Arrived<Event>) -> Read {
@@ -186,7 +189,7 @@ impl Outlet for RemoteWorkers {
             self.declaration_age = 0;
             return Some(Job::Declaration(issuer.owned));
         }
-        self.rules.check().map(|events| Job::Check(issuer.owned, events))
+        self.rules.check(flow).map(|events| Job::Check(issuer.owned, events))
     }
 
     fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {

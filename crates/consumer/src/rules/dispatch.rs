@@ -10,6 +10,7 @@
 //! 2. **The row of an event stays while a ticket for it may still be claimed**: see [`Dispatch::keep`].
 
 mod assignment;
+mod demand;
 mod intake;
 mod verdict;
 mod workers;
@@ -99,6 +100,9 @@ pub(crate) struct Dispatch<M> {
     /// The tasks about which the database has to be asked, and those about which it is being asked.
     ended: Vec<(Task, Answer)>,
     checking: Vec<(Task, Answer)>,
+    checked_at: Beat,
+    /// After the last assignments, no worker could take another task.
+    are_all_busy: bool,
     troubles: HashMap<Arc<str>, Trouble>,
     /// The sequences after the stored position for which a ticket may still be claimed, and how many lie before it.
     doubtful: BTreeSet<u64>,
@@ -122,6 +126,8 @@ impl<M> Dispatch<M> {
             last_task: 0,
             ended: Vec::new(),
             checking: Vec::new(),
+            checked_at: 0,
+            are_all_busy: false,
             troubles: HashMap::new(),
             doubtful: BTreeSet::new(),
             kept: 0,
@@ -131,11 +137,6 @@ impl<M> Dispatch<M> {
             failed: 0,
             has_given_up: false,
         }
-    }
-
-    /// Returns whether [`Dispatch::read`] can take a message.
-    pub(crate) fn has_room(&self) -> bool {
-        !self.intake.is_full()
     }
 
     /// Takes a message from the stream, with the time of its event's commit.

@@ -144,6 +144,16 @@ impl<M> Flow<M> {
         self.running
     }
 
+    /// Returns how many events of the stream are in memory and have not started.
+    pub(super) fn waiting_from_stream(&self) -> usize {
+        self.events - self.running - self.loaded.events
+    }
+
+    /// Returns how many lanes have an event that can start.
+    pub(super) fn ready_lanes(&self) -> usize {
+        self.ready.len()
+    }
+
     /// Returns whether the database has events that are tried later, or dead letters.
     pub(crate) fn has_stored(&self) -> bool {
         self.held > 0

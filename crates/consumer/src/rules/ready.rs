@@ -16,6 +16,10 @@ impl Ready {
         self.queues.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.queues.values().map(VecDeque::len).sum()
+    }
+
     pub(super) fn push(&mut self, kind: &Arc<str>, key: Arc<str>) {
         self.turns += 1;
         self.queues.entry(kind.clone()).or_default().push_back((self.turns, key));

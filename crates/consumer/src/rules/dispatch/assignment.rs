@@ -54,6 +54,7 @@ impl<M> Dispatch<M> {
                 }
             }
         }
+        self.note_demand(now);
         assignments
     }
 

@@ -39,11 +39,12 @@ pub(super) struct Trouble {
 }
 
 impl<M> Dispatch<M> {
-    /// Returns the tickets of all tasks that have ended, unless there are none. Answer with [`Dispatch::checked`].
-    pub(crate) fn check(&mut self) -> Option<Vec<Ticket>> {
-        if self.ended.is_empty() || !self.checking.is_empty() {
+    /// Returns the tickets of all tasks that have ended, if it is time to ask. Answer with [`Dispatch::checked`].
+    pub(crate) fn check(&mut self, flow: &Flow<M>) -> Option<Vec<Ticket>> {
+        if self.ended.is_empty() || !self.checking.is_empty() || self.can_check_later(flow) {
             return None;
         }
+        self.checked_at = self.beat;
         self.checking = take(&mut self.ended);
         let mut tickets = Vec::new();
         for (task, answer) in &self.checking {

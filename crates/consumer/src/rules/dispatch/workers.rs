@@ -17,8 +17,11 @@ pub(super) const SILENT: Beat = 6;
 const AILING: u32 = 3;
 /// A worker's speed is measured over this time.
 const PERIOD: Duration = Duration::from_millis(50);
-/// It gets ahead what it does in one of so many parts of that time, which hides the way to it and back.
-const AHEAD: usize = 5;
+/// It gets ahead what it does in one of so many parts of that time, which hides the way to it and back, and
+/// lets many tasks share a message.
+const AHEAD: usize = 2;
+/// But at most so many tasks for each that it runs.
+const MOST_AHEAD: usize = 4;
 /// For how many types the offers are remembered.
 const REMEMBERED_KINDS: usize = 1_000;
 
@@ -83,7 +86,7 @@ impl Worker {
 
     /// Returns how busy it is, in thousandths of its concurrency. `None` if it can take no task.
     pub(super) fn load(&self, beat: Beat, now: Time) -> Option<usize> {
-        let ahead = (self.finished_in(period(now)).1 / AHEAD).min(2 * self.concurrency);
+        let ahead = (self.finished_in(period(now)).1 / AHEAD).min(MOST_AHEAD * self.concurrency);
         let tasks = self.tasks + self.other_tasks;
         let is_present = !self.is_unreachable && beat - self.heard <= ABSENT;
         (is_present && tasks < self.concurrency + ahead).then(|| 1000 * tasks / self.concurrency)
@@ -141,6 +144,11 @@ impl Workers {
     /// Returns those that do not stop.
     pub(super) fn running(&self) -> impl Iterator<Item = (&Inbox, &Worker)> {
         self.all.iter().filter(|(_, worker)| !worker.is_stopping())
+    }
+
+    /// Returns whether a handler of one of them takes several events at once.
+    pub(super) fn have_batches(&self) -> bool {
+        self.running().flat_map(|(_, worker)| &worker.handlers).any(|handler| handler.batch > 1)
     }
 
     /// Returns the types of their handlers.

@@ -17,7 +17,7 @@ const EVICTION: Duration = Duration::from_secs(1);
 /// What some events take of the memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Amount {
-    events: usize,
+    pub(super) events: usize,
     bytes: usize,
 }
 

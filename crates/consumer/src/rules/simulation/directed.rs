@@ -79,11 +79,12 @@ impl Scene {
             let request = Request { concurrency, handlers: vec![handler], working, answers: Vec::new() };
             self.rules.hear(&mut self.flow, &inbox.into(), request, self.now);
         }
-        if let Some(tickets) = self.rules.check() {
+        if let Some(tickets) = self.rules.check(&self.flow) {
             let committed: HashSet<_> = tickets.into_iter().filter(|ticket| self.database.is_done(*ticket)).collect();
             self.rules.checked(&mut self.flow, &committed, self.now);
         }
         while self.flow.make_room(self.now)
+            && self.rules.wants_message(&self.flow)
             && let Some(message) = self.stream.next(self.read)
         {
             self.read = message.position.sequence;
@@ -162,6 +163,35 @@ impl Scene {
 
 fn events(task: &Assignment<Message>) -> Vec<(usize, u32)> {
     task.events.iter().filter_map(|work| work.message.event).collect()
+}
+
+#[test]
+fn little_is_read_ahead_until_a_worker_has_a_free_place() {
+    let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
+    scene.publish([0]);
+    scene.take();
+    scene.publish([0; 30].into_iter().chain([1]));
+    scene.pass(2);
+    assert_eq!(scene.read, 1 + 12, "the task, and an eighth of the memory");
+    scene.workers.push(("two", 1, handler("*", 1, 30)));
+    assert_eq!(events(&scene.take())[0].0, 1, "it gets the event behind the long lane");
+}
+
+#[test]
+fn answers_share_a_query_only_while_the_workers_have_other_events() {
+    let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
+    scene.publish(0..20);
+    scene.pass(1);
+    let mut queries = Vec::new();
+    while let Some(task) = scene.given.pop() {
+        scene.succeed(&task);
+        scene.given = scene.rules.assign(&mut scene.flow, scene.now, usize::MAX);
+        if let Some(tickets) = scene.rules.check(&scene.flow) {
+            queries.push(tickets.len());
+            scene.rules.checked(&mut scene.flow, &tickets.into_iter().collect(), scene.now);
+        }
+    }
+    assert_eq!(queries, [1, 4, 3, 3, 2, 2, 1, 1, 1, 1, 1]);
 }
 
 #[test]

@@ -49,7 +49,7 @@ impl Dispatcher {
             6..12 => {
                 if let Some(committed) = self.committed.take() {
                     self.rules.checked(flow, &committed, now);
-                } else if let Some(tickets) = self.rules.check() {
+                } else if let Some(tickets) = self.rules.check(flow) {
                     self.committed = Some(tickets.into_iter().filter(|ticket| database.is_done(*ticket)).collect());
                 }
             }

@@ -134,7 +134,8 @@ impl Process {
             // The reader begins again, and gets messages a second time.
             self.cursor = self.cursor.saturating_sub(random.u64(..5));
         }
-        if !self.flow.make_room(now) {
+        let has_room = self.flow.make_room(now);
+        if !has_room || self.dispatcher.as_ref().is_some_and(|dispatcher| !dispatcher.rules.wants_message(&self.flow)) {
             return Ok(());
         }
         let Some(message) = stream.next(self.cursor) else { return Ok(()) };
