@@ -6,6 +6,7 @@
 mod by_label;
 mod gauges;
 mod known;
+mod registered;
 
 use prometheus::{
     Counter, Error, Gauge, GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
@@ -15,6 +16,7 @@ use prometheus::{
 pub(crate) use self::by_label::ByLabel;
 pub use self::by_label::LabelOptions;
 pub use self::known::KnownGauge;
+pub use self::registered::registered;
 use crate::{Operation, ReadBack, ReadBacks};
 
 /// The label value of `waljet_ignored_total` for events that a rule of the route drops.
@@ -74,39 +76,18 @@ impl Metrics {
     ///
     /// The registry already contains one of the names.
     pub fn register(registry: &Registry) -> Result<Self, Error> {
-        let counters = |name, help, label| {
-            let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
-            registry.register(Box::new(counters.clone()))?;
-            Ok::<_, Error>(counters)
-        };
-        let counter = |name, help| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok::<_, Error>(counter)
-        };
-        let gauge = |name, help| {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, Error>(gauge)
-        };
-        let gauges = |name, help, label| {
-            let gauges = IntGaugeVec::new(Opts::new(name, help), &[label])?;
-            registry.register(Box::new(gauges.clone()))?;
-            Ok::<_, Error>(gauges)
-        };
-        let failing = GaugeVec::new(
-            Opts::new(
-                "waljet_failing_seconds",
-                "How long an operation has been failing and retried, by end and reason.",
-            ),
-            &["end", "reason"],
-        )?;
-        registry.register(Box::new(failing.clone()))?;
+        let counter = |name, help| registered(registry, IntCounter::new(name, help)?);
+        let counters = |name, help, label| registered(registry, IntCounterVec::new(Opts::new(name, help), &[label])?);
+        let gauge = |name, help| registered(registry, IntGauge::new(name, help)?);
+        let gauges = |name, help, label| registered(registry, IntGaugeVec::new(Opts::new(name, help), &[label])?);
+        let known = |name, help| KnownGauge::register(registry, name, help);
         let histogram = |name, help| {
-            let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS.to_vec()))?;
-            registry.register(Box::new(histogram.clone()))?;
-            Ok::<_, Error>(histogram)
+            registered(registry, Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS.to_vec()))?)
         };
+        let failing = Opts::new(
+            "waljet_failing_seconds",
+            "How long an operation has been failing and retried, by end and reason.",
+        );
         let events = counters("waljet_events_total", "Events by outcome.", "outcome")?;
         let ignored = counters(
             "waljet_ignored_total",
@@ -124,9 +105,7 @@ impl Metrics {
             "waljet_oldest_unacked_seconds",
             "Time since the oldest unacknowledged event was received; 0 if there is none.",
         )?;
-        registry.register(Box::new(oldest_unacked.clone()))?;
         let read_back_seconds = Counter::new("waljet_read_back_seconds_total", "Time spent reading the stream back.")?;
-        registry.register(Box::new(read_back_seconds.clone()))?;
         Ok(Self {
             stored: events.with_label_values(&["stored"]),
             duplicate: events.with_label_values(&["duplicate"]),
@@ -152,7 +131,7 @@ impl Metrics {
                 "waljet_read_back_found_total",
                 "Events found by read-backs at or past the position where publishing resumed.",
             )?,
-            read_back_seconds,
+            read_back_seconds: registered(registry, read_back_seconds)?,
             commit_to_ack: histogram(
                 "waljet_commit_to_ack_seconds",
                 "From the commit of a transaction to the acknowledgement of each of its events.",
@@ -164,27 +143,20 @@ impl Metrics {
             by_label: None,
             in_flight_events: gauge("waljet_in_flight_events", "Events received and not acknowledged yet.")?,
             in_flight_bytes: gauge("waljet_in_flight_bytes", "Bytes of events received and not acknowledged yet.")?,
-            received_lsn: KnownGauge::register(
-                registry,
-                "waljet_received_lsn",
-                "Position up to which WAL was received, in bytes.",
-            )?,
-            confirmed_lsn: KnownGauge::register(
-                registry,
+            received_lsn: known("waljet_received_lsn", "Position up to which WAL was received, in bytes.")?,
+            confirmed_lsn: known(
                 "waljet_confirmed_lsn",
                 "Position up to which everything is stored, in bytes, as reported to the slot.",
             )?,
-            lag_bytes: KnownGauge::register(
-                registry,
+            lag_bytes: known(
                 "waljet_lag_bytes",
                 "WAL between the confirmed position and the end of the server's WAL.",
             )?,
-            lag_seconds: KnownGauge::register(
-                registry,
+            lag_seconds: known(
                 "waljet_lag_seconds",
                 "Time since the commit of the oldest event that is not confirmed as stored; 0 if all are stored.",
             )?,
-            oldest_unacked,
+            oldest_unacked: registered(registry, oldest_unacked)?,
             ready: gauge("waljet_ready", "1 if /readyz says ready, otherwise 0.")?,
             not_ready: gauges(
                 "waljet_not_ready",
@@ -198,7 +170,7 @@ impl Metrics {
                 "Dead letters that wait for an operator, by reason.",
                 "reason",
             )?,
-            failing,
+            failing: registered(registry, GaugeVec::new(failing, &["end", "reason"])?)?,
         })
     }
 

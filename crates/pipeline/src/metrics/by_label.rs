@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use prometheus::{Error, IntCounter, IntCounterVec, Opts, Registry};
 
+use super::registered::registered;
 use crate::{PackedRow, RawEvent};
 
 /// The label value for everything beyond the limit.
@@ -51,8 +52,7 @@ impl ByLabel {
             "waljet_stored_events_total",
             "Stored events, by the labels that [metrics] configures; other beyond metrics.max_series.",
         );
-        let counters = IntCounterVec::new(opts, &names)?;
-        registry.register(Box::new(counters.clone()))?;
+        let counters = registered(registry, IntCounterVec::new(opts, &names)?)?;
         Ok(Self { options, counters, known: HashMap::new() })
     }
 

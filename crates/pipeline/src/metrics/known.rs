@@ -2,6 +2,8 @@
 
 use prometheus::{Error, GaugeVec, Opts, Registry};
 
+use super::registered::registered;
+
 /// A gauge without labels. An unknown value is not 0: the page then omits the gauge.
 #[derive(Clone, Debug)]
 pub struct KnownGauge(GaugeVec);
@@ -13,9 +15,7 @@ impl KnownGauge {
     ///
     /// The registry already contains the name.
     pub fn register(registry: &Registry, name: &str, help: &str) -> Result<Self, Error> {
-        let gauge = GaugeVec::new(Opts::new(name, help), &[])?;
-        registry.register(Box::new(gauge.clone()))?;
-        Ok(Self(gauge))
+        registered(registry, GaugeVec::new(Opts::new(name, help), &[])?).map(Self)
     }
 
     /// Sets the value, or removes the gauge from the page.
