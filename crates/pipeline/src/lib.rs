@@ -30,6 +30,7 @@
 
 #![forbid(unsafe_code)]
 
+mod as_text;
 mod beat;
 mod broker_view;
 pub mod changes;
@@ -59,6 +60,7 @@ mod stream_mark;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub use as_text::as_text;
 pub use beat::{beats, next_beat};
 pub use broker_view::BrokerView;
 pub use changes::{Change, Changes, Part};

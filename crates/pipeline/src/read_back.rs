@@ -6,6 +6,8 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 use waljet_event::Position;
 
+use crate::as_text;
+
 /// The cost of finding out which events a stream contains, and which information it no longer has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ReadBack {
@@ -17,7 +19,7 @@ pub struct ReadBack {
     #[serde(rename = "seconds", serialize_with = "seconds")]
     pub took: Duration,
     /// Which necessary information the stream no longer has.
-    #[serde(serialize_with = "text")]
+    #[serde(serialize_with = "as_text")]
     pub missing: Option<Missing>,
     /// The duplicate window: how long the broker itself remembers ids.
     #[serde(skip)]
@@ -77,13 +79,6 @@ pub struct ReadBacks {
 
 fn seconds<S: Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(value.as_secs_f64())
-}
-
-fn text<S: Serializer>(value: &Option<Missing>, serializer: S) -> Result<S::Ok, S::Error> {
-    match value {
-        Some(value) => serializer.collect_str(value),
-        None => serializer.serialize_none(),
-    }
 }
 
 #[cfg(test)]

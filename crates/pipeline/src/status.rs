@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
 use self::lag::Lag;
 use crate::error::{CONNECTING, STALLED};
-use crate::{Changes, Checkpoint, Metrics, Opened, Part, PublisherMode, ReadBack, ReadBacks, Waiting, WindowOptions};
+use crate::{
+    Changes, Checkpoint, Metrics, Opened, Part, PublisherMode, ReadBack, ReadBacks, Waiting, WindowOptions, as_text,
+};
 
 /// If events are waiting and none was acknowledged for this long, the relay is not ready. It must report that within 10
 /// s.
@@ -82,10 +84,10 @@ pub struct SourceStatus {
     /// The cluster and timeline.
     pub history: Option<History>,
     /// The position up to which WAL was received.
-    #[serde(serialize_with = "text")]
+    #[serde(serialize_with = "as_text")]
     pub received_lsn: Option<Lsn>,
     /// The position up to which everything is stored, as reported to PostgreSQL.
-    #[serde(serialize_with = "text")]
+    #[serde(serialize_with = "as_text")]
     pub confirmed_lsn: Option<Lsn>,
 }
 
@@ -105,7 +107,7 @@ pub struct SinkStatus {
     /// The sequence of the last event that was acknowledged or found in the stream.
     pub last_sequence: Option<u64>,
     /// The position of that event.
-    #[serde(serialize_with = "text")]
+    #[serde(serialize_with = "as_text")]
     pub last_position: Option<Position>,
     /// The cost of the last read-back of the stream, and which information the stream no longer had.
     pub read_back: Option<ReadBack>,
@@ -119,7 +121,7 @@ pub struct CheckpointStatus {
     /// The kind of store: `postgres`, `nats` or `none`.
     pub store: &'static str,
     /// The position. The slot is never past it.
-    #[serde(serialize_with = "text")]
+    #[serde(serialize_with = "as_text")]
     pub confirmed_lsn: Option<Lsn>,
     /// A sequence that the stream had reached at that time.
     pub stream_sequence: Option<u64>,
@@ -586,11 +588,4 @@ fn report(slot: &mut Option<FaultReport>, fault: &Fault) {
 
 fn seconds(now: Instant, since: Instant) -> f64 {
     now.duration_since(since).as_secs_f64()
-}
-
-fn text<T: std::fmt::Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
-    match value {
-        Some(value) => serializer.collect_str(value),
-        None => serializer.serialize_none(),
-    }
 }

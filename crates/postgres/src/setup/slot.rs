@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::as_text;
 
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
@@ -74,11 +75,6 @@ pub struct Advanced {
     pub from: Lsn,
     /// The position now. The server does not send events between the two any more.
     pub to: Lsn,
-}
-
-/// Serialises a position in its text form.
-pub(crate) fn as_text<S: Serializer>(lsn: &Option<Lsn>, serializer: S) -> Result<S::Ok, S::Error> {
-    lsn.map(|lsn| lsn.to_string()).serialize(serializer)
 }
 
 impl SlotState {

@@ -22,14 +22,14 @@ use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
-use waljet_pipeline::{FailureLog, Horizon, Visible, next_beat};
+use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
 
 use crate::connect::control::{Control, SharedControl, flag, text};
 use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
 use crate::setup::held_back::WalHolder;
 use crate::setup::publication::Published;
-use crate::setup::slot::{SlotState, as_text};
+use crate::setup::slot::SlotState;
 use crate::setup::{held_back, slot};
 use crate::source::replication::slot_monitor::{HEARTBEAT, SlotMonitor};
 use crate::sql::quote_literal;
