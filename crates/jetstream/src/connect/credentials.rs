@@ -2,6 +2,7 @@
 
 use async_nats::{Auth as Proof, ServerAddr};
 use nkeys::KeyPair;
+use percent_encoding::percent_decode_str;
 use waljet_fault::{Action, Fault};
 
 use crate::error;
@@ -96,23 +97,7 @@ fn decorated(text: &str) -> Option<Credentials> {
 
 /// Decodes the percent encoding in a server address.
 fn decoded(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(&byte) = bytes.get(at) {
-        let hex = (byte == b'%').then(|| text.get(at + 1..at + 3)).flatten();
-        match hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(value) => {
-                out.push(value);
-                at += 3;
-            }
-            None => {
-                out.push(byte);
-                at += 1;
-            }
-        }
-    }
-    String::from_utf8(out).unwrap_or_else(|_| text.to_owned())
+    percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned()
 }
 
 #[cfg(test)]
