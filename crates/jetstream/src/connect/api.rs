@@ -18,7 +18,7 @@ use waljet_stream::{Part, Requests, Selection};
 
 use crate::connect::answer::{ApiError, parse};
 use crate::connect::client::{Connection, ConnectionEvents, Reconnect};
-use crate::connect::stored::{Message, StoredHeaders, body, is_marker, message, stored};
+use crate::connect::stored::{Message, StoredHeaders, body, is_marker, message};
 use crate::options::NatsOptions;
 use crate::{error, subject};
 
@@ -180,8 +180,7 @@ impl Api {
         if let Some(found) = Box::pin(self.peek(stream, ">", sequence)).await.filter(|found| found.seq == sequence) {
             return Ok(Some(found));
         }
-        let request = format!("STREAM.MSG.GET.{stream}");
-        message(&self.request_raw(&request, json!({ "seq": sequence }).to_string().into()).await?)
+        self.get(stream, &json!({ "seq": sequence })).await
     }
 
     /// Reads the first message with a subject of `filter` and at least this sequence, perhaps without its body.
@@ -193,7 +192,7 @@ impl Api {
     ) -> Result<Option<Message>, ApiError> {
         match Box::pin(self.peek(stream, filter, sequence)).await {
             Some(found) => Ok(Some(found)),
-            None => self.next_whole(stream, filter, sequence).await,
+            None => self.get(stream, &json!({ "seq": sequence, "next_by_subj": filter })).await,
         }
     }
 
@@ -204,27 +203,23 @@ impl Api {
 
     /// Requests the stream's information, with this number of blanks in the request.
     pub(crate) async fn padded(&self, stream: &str, size: usize) -> Result<(), ApiError> {
-        let _: Value = self.request(&format!("STREAM.INFO.{stream}"), vec![b' '; size].into()).await?;
-        Ok(())
+        self.command(&format!("STREAM.INFO.{stream}"), vec![b' '; size].into()).await
     }
 
     /// Creates a stream.
     pub(crate) async fn create_stream(&self, stream: &str, settings: &Value) -> Result<(), ApiError> {
-        let _: Value = self.request(&format!("STREAM.CREATE.{stream}"), settings.to_string().into()).await?;
-        Ok(())
+        self.command(&format!("STREAM.CREATE.{stream}"), settings.to_string().into()).await
     }
 
     /// Removes a stream.
     pub(crate) async fn delete_stream(&self, stream: &str) -> Result<(), ApiError> {
-        let _: Value = self.request(&format!("STREAM.DELETE.{stream}"), Bytes::new()).await?;
-        Ok(())
+        self.command(&format!("STREAM.DELETE.{stream}"), Bytes::new()).await
     }
 
     /// Removes all messages below `filter`, or only those up to a sequence.
     pub(crate) async fn purge(&self, stream: &str, filter: &str, up_to: Option<u64>) -> Result<(), ApiError> {
         let query = json!({ "filter": filter, "seq": up_to.map_or(0, |last| last + 1) });
-        let _: Value = self.request(&format!("STREAM.PURGE.{stream}"), query.to_string().into()).await?;
-        Ok(())
+        self.command(&format!("STREAM.PURGE.{stream}"), query.to_string().into()).await
     }
 
     /// Returns the streams that store subjects of `filter`.
@@ -240,8 +235,7 @@ impl Api {
 
     /// Reads the account's information. This fails if the account has no JetStream.
     pub(crate) async fn account(&self) -> Result<(), ApiError> {
-        let _: Value = self.request("INFO", Bytes::new()).await?;
-        Ok(())
+        self.command("INFO", Bytes::new()).await
     }
 
     /// Reads one message from the stream's leader. A marker that the server wrote for a removed message belongs to no
@@ -260,10 +254,9 @@ impl Api {
         filters: &[String],
         sequence: u64,
     ) -> Result<Option<StoredHeaders>, ApiError> {
-        let request = format!("STREAM.MSG.GET.{stream}");
-        let answer = self.request_raw(&request, json!({ "seq": sequence }).to_string().into()).await?;
+        let found = self.get(stream, &json!({ "seq": sequence })).await?;
         let below = |found: &Message| filters.iter().any(|filter| subject::covers(filter, &found.subject));
-        Ok(message(&answer)?.filter(below).map(|found| StoredHeaders::read(found.seq, &found.headers())))
+        Ok(found.filter(below).as_ref().map(Message::stored_headers))
     }
 
     /// Reads the last message that matches `filter`, from the stream's leader.
@@ -271,18 +264,13 @@ impl Api {
     /// This is not a direct get, because any replica may answer that, even if it lacks the latest messages. The answer
     /// has the whole message: see [`may_end_leaf_connection`](Self::may_end_leaf_connection).
     pub(crate) async fn last_message(&self, stream: &str, filter: &str) -> Result<Option<StoredHeaders>, ApiError> {
-        let query = json!({ "last_by_subj": filter }).to_string();
-        stored(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.into()).await?)
+        Ok(self.get(stream, &json!({ "last_by_subj": filter })).await?.as_ref().map(Message::stored_headers))
     }
 
     /// Reads the sequence and the body of the last message on `subject`, from the stream's leader.
     pub(crate) async fn last_value(&self, stream: &str, subject: &str) -> Result<Option<(u64, Vec<u8>)>, ApiError> {
-        let request = format!("STREAM.MSG.GET.{stream}");
-        let query = json!({ "last_by_subj": subject }).to_string();
-        let Some(Message { seq, data, .. }) = message(&self.request_raw(&request, query.into()).await?)? else {
-            return Ok(None);
-        };
-        Ok(Some((seq, body(&data)?)))
+        let found = self.get(stream, &json!({ "last_by_subj": subject })).await?;
+        found.map(|Message { seq, data, .. }| Ok((seq, body(&data)?))).transpose()
     }
 
     /// Reads the sequence, subject and body of the first message that matches `filter`, at or after a sequence, from
@@ -293,37 +281,18 @@ impl Api {
         filter: &str,
         sequence: u64,
     ) -> Result<Option<(u64, String, Vec<u8>)>, ApiError> {
-        let request = format!("STREAM.MSG.GET.{stream}");
-        let query = json!({ "seq": sequence, "next_by_subj": filter }).to_string();
-        let found = message(&self.request_raw(&request, query.into()).await?)?;
+        let found = self.get(stream, &json!({ "seq": sequence, "next_by_subj": filter })).await?;
         found.map(|Message { seq, subject, data, .. }| Ok((seq, subject, body(&data)?))).transpose()
     }
 
-    /// Reads the first whole message with a subject of `filter` and at least this sequence, from the stream's leader.
-    pub(crate) async fn next_whole(
-        &self,
-        stream: &str,
-        filter: &str,
-        sequence: u64,
-    ) -> Result<Option<Message>, ApiError> {
-        let query = json!({ "seq": sequence, "next_by_subj": filter }).to_string();
-        message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.into()).await?)
+    /// Reads the whole message that a query selects, from the stream's leader.
+    async fn get(&self, stream: &str, query: &Value) -> Result<Option<Message>, ApiError> {
+        message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)
     }
 
     /// Reads the subject and the time of a message.
     pub(crate) async fn place(&self, stream: &str, sequence: u64) -> Result<Option<(String, String)>, ApiError> {
         Ok(self.head(stream, sequence).await?.map(|Message { subject, time, .. }| (subject, time)))
-    }
-
-    /// Reads the first message that matches `filter`, at or after a sequence, from the stream's leader.
-    pub(crate) async fn next_message(
-        &self,
-        stream: &str,
-        filter: &str,
-        sequence: u64,
-    ) -> Result<Option<StoredHeaders>, ApiError> {
-        let found = self.next_head(stream, filter, sequence).await?;
-        Ok(found.map(|found| StoredHeaders::read(found.seq, &found.headers())))
     }
 
     /// Reads the sequences between the stream's first and last one that were removed.
@@ -385,25 +354,27 @@ impl Api {
     /// Creates a durable consumer.
     pub(crate) async fn create_durable(&self, stream: &str, name: &str, config: &Value) -> Result<(), ApiError> {
         let body = json!({ "stream_name": stream, "config": config }).to_string();
-        let _: Value = self.request(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await?;
-        Ok(())
+        self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
     }
 
     /// Lets a consumer continue at a sequence, and forget what it has delivered.
     pub(crate) async fn reset_consumer(&self, stream: &str, name: &str, sequence: u64) -> Result<(), ApiError> {
         let body = json!({ "seq": sequence }).to_string();
-        let _: Value = self.request(&format!("CONSUMER.RESET.{stream}.{name}"), body.into()).await?;
-        Ok(())
+        self.command(&format!("CONSUMER.RESET.{stream}.{name}"), body.into()).await
     }
 
     /// Deletes a consumer.
     pub(crate) async fn delete_consumer(&self, stream: &str, consumer: &str) -> Result<(), ApiError> {
-        let _: Value = self.request(&format!("CONSUMER.DELETE.{stream}.{consumer}"), Bytes::new()).await?;
-        Ok(())
+        self.command(&format!("CONSUMER.DELETE.{stream}.{consumer}"), Bytes::new()).await
     }
 
     async fn request<T: DeserializeOwned>(&self, subject: &str, body: Bytes) -> Result<T, ApiError> {
         parse(&self.request_raw(subject, body).await?)
+    }
+
+    /// Sends a request whose answer matters only if it is an error.
+    async fn command(&self, subject: &str, body: Bytes) -> Result<(), ApiError> {
+        self.request::<Value>(subject, body).await.map(drop)
     }
 
     /// Sends a request, and waits for the answer, the time limit, or the server's error that the user lacks the

@@ -60,7 +60,7 @@ impl StoredHeaders {
 
 /// Parses an answer to `STREAM.MSG.GET` into the information that a publisher needs.
 pub(crate) fn stored(answer: &[u8]) -> Result<Option<StoredHeaders>, ApiError> {
-    Ok(message(answer)?.map(|found| StoredHeaders::read(found.seq, &found.headers())))
+    Ok(message(answer)?.as_ref().map(Message::stored_headers))
 }
 
 /// Returns whether these are the headers of a marker, which the server writes for a removed message
@@ -101,6 +101,11 @@ impl Message {
     /// Returns the header block in the form of NATS.
     pub(crate) fn headers(&self) -> Vec<u8> {
         self.hdrs.as_ref().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default()
+    }
+
+    /// Returns the information that a publisher needs.
+    pub(crate) fn stored_headers(&self) -> StoredHeaders {
+        StoredHeaders::read(self.seq, &self.headers())
     }
 }
 

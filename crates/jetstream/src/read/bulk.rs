@@ -18,7 +18,7 @@ use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::client::connect;
 use crate::connect::link::{self, Consumed, Link, Outgoing};
-use crate::connect::stored::{Message, StoredHeaders};
+use crate::connect::stored::Message;
 use crate::options::NatsOptions;
 use crate::read::failed;
 use crate::read::placed::places;
@@ -173,8 +173,7 @@ impl BulkReader {
                 let first = self.api.next_head(&self.stream, ">", state.first_seq).await;
                 if let Some(first) = first.map_err(|error| self.failed(error))? {
                     // The database's clock may be ahead of the broker's.
-                    up_to = headers::parse_commit_time(&first.time)
-                        .max(StoredHeaders::read(first.seq, &first.headers()).commit_time);
+                    up_to = headers::parse_commit_time(&first.time).max(first.stored_headers().commit_time);
                 }
             }
             let replaces = config.max_msgs_per_subject > 0 && !config.discard_new_per_subject;

@@ -13,7 +13,7 @@ use waljet_stream::{Cursor, Part, Selection};
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::StoredHeaders;
+use crate::connect::stored::{Message, StoredHeaders};
 use crate::read::placed::places;
 
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
@@ -70,16 +70,12 @@ impl<'a> Scan<'a> {
 
     /// Reads the first message at or after a sequence.
     pub(crate) async fn next(&mut self, sequence: u64) -> Result<Option<StoredHeaders>, Fault> {
-        let mut first: Option<StoredHeaders> = None;
+        let mut found = Vec::new();
         for filter in &self.filters {
-            let next = self.api.next_message(self.stream, filter, sequence).await.map_err(|e| self.failed(e))?;
-            let is_first = |next: &StoredHeaders| first.as_ref().is_none_or(|first| next.sequence < first.sequence);
-            if let Some(next) = next.filter(is_first) {
-                first = Some(next);
-            }
+            found.extend(self.api.next_head(self.stream, filter, sequence).await.map_err(|e| self.failed(e))?);
         }
-        self.messages += u64::from(first.is_some());
-        Ok(first)
+        self.messages += u64::from(!found.is_empty());
+        Ok(found.iter().min_by_key(|message| message.seq).map(Message::stored_headers))
     }
 
     /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in
