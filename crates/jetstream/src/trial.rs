@@ -70,7 +70,7 @@ impl TrialStream {
             let what = format!("{} takes TLS only, and a test has to read what the consumer says", nats.describe());
             return Err(Fault::new(error::OPTIONS, what).hint(FOR_TESTS));
         }
-        let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
+        let api = Api::on_client(&client, nats, nats.connect_timeout);
         let user = user(nats, &servers)?;
         let address = format!("{}:{}", server.host(), server.port());
         let stream = Self { client, api, name: name.to_owned(), prefix: String::new(), address, user };

@@ -125,19 +125,14 @@ pub(crate) struct ConsumerConfig {
 
 impl Api {
     /// Creates the API on a connection that a lane owns.
-    pub(crate) fn new(connection: &Connection, prefix: String, timeout: Duration) -> Self {
-        Self {
-            client: connection.client.clone(),
-            events: Some(connection.events.clone()),
-            origin: Some(connection.origin.clone()),
-            prefix,
-            timeout,
-        }
+    pub(crate) fn new(connection: &Connection, nats: &NatsOptions, timeout: Duration) -> Self {
+        let Connection { client, events, origin } = connection;
+        Self { events: Some(events.clone()), origin: Some(origin.clone()), ..Self::on_client(client, nats, timeout) }
     }
 
     /// Creates the API on an existing client.
-    pub(crate) fn on_client(client: &Client, prefix: String, timeout: Duration) -> Self {
-        Self { client: client.clone(), events: None, origin: None, prefix, timeout }
+    pub(crate) fn on_client(client: &Client, nats: &NatsOptions, timeout: Duration) -> Self {
+        Self { client: client.clone(), events: None, origin: None, prefix: nats.js_prefix(), timeout }
     }
 
     /// Returns the way to the shared reader.
@@ -199,6 +194,19 @@ impl Api {
     /// Reads the stream's information from its leader.
     pub(crate) async fn stream_info(&self, stream: &str) -> Result<StreamInfo, ApiError> {
         self.request(&format!("STREAM.INFO.{stream}"), Bytes::new()).await
+    }
+
+    /// Like [`stream_info`](Self::stream_info), with the usual fault.
+    pub(crate) async fn state(&self, stream: &str) -> Result<StreamInfo, Fault> {
+        self.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))
+    }
+
+    /// Like [`stream_info`](Self::stream_info); `None` if the stream does not exist. A fault names `what` was done.
+    pub(crate) async fn find_stream(&self, what: &str, stream: &str) -> Result<Option<StreamInfo>, Fault> {
+        match self.stream_info(stream).await {
+            Err(ApiError::Broker { err_code: 10059, .. }) => Ok(None),
+            found => found.map(Some).map_err(|error| error.fault(what, stream)),
+        }
     }
 
     /// Requests the stream's information, with this number of blanks in the request.

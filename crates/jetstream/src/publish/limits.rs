@@ -42,7 +42,7 @@ impl Limits {
 pub(crate) async fn now(nats: &NatsOptions, known_servers: &[String], stream: &str) -> Option<Limits> {
     let info = async {
         let connection = Connection::open(nats, known_servers, Reconnect::Once).await.ok()?;
-        Api::new(&connection, nats.js_prefix(), TIMEOUT).stream_info(stream).await.ok()
+        Api::new(&connection, nats, TIMEOUT).stream_info(stream).await.ok()
     };
     let read = async {
         let (info, max_payload) = tokio::join!(info, max_payload(nats, known_servers));

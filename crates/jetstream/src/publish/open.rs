@@ -166,7 +166,7 @@ impl JetStreamSink {
     }
 
     pub(crate) fn api(&self, limit: Duration) -> Option<Api> {
-        self.connection.as_ref().map(|connection| Api::new(connection, self.nats.js_prefix(), limit))
+        self.connection.as_ref().map(|connection| Api::new(connection, &self.nats, limit))
     }
 
     pub(crate) fn disconnect(&mut self) {
@@ -181,7 +181,7 @@ impl JetStreamSink {
     /// Reads the state for a replay, whose copies have no position among the events of the stream.
     async fn state(&self, api: &Api) -> Result<(StreamInfo, Tail), Fault> {
         let name = &self.stream.stream;
-        let info = api.stream_info(name).await.map_err(|e| e.fault("read the state of the stream", name))?;
+        let info = api.state(name).await?;
         Ok((info, Tail::default()))
     }
 
@@ -255,8 +255,8 @@ pub async fn works_with_other_publishers(
         // sequence of the first one.
         ModeChoice::Chain | ModeChoice::Atomic => false,
         ModeChoice::Auto => {
-            let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-            let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+            let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+            let info = api.state(stream).await?;
             fast::unsupported(&client.server_info().version, &info, stream).is_none() || shared(&info, subject_space)
         }
     };
@@ -273,9 +273,5 @@ fn show(watch: &mut SinkWatch, info: &StreamInfo, mode: PublisherMode) {
     watch.connected = true;
     watch.mode = Some(mode);
     watch.last_sequence = info.state.last_seq;
-    watch.messages = info.state.messages;
-    watch.bytes = info.state.bytes;
-    watch.duplicate_window_seconds = u64::try_from(info.config.duplicate_window).unwrap_or(0) / 1_000_000_000;
-    watch.replicas = info.config.num_replicas;
-    watch.leader = info.cluster.as_ref().and_then(|cluster| cluster.leader.clone());
+    watch.learn(info);
 }

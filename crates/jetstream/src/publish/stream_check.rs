@@ -25,7 +25,7 @@ impl JetStreamSink {
         let (stream, space) = (&self.stream.stream, &self.stream.subject_space);
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
         let now = Instant::now();
-        let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+        let info = api.state(stream).await?;
         if info.created != opened.created {
             let what = format!("stream {stream:?} was recreated while it was opened");
             return Err(Fault::acting(error::STREAM_WENT_BACK, Action::Retry, what));

@@ -92,7 +92,7 @@ impl BulkReader {
     pub fn open<'a>(nats: &'a NatsOptions, stream: &'a str, space: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
             let client = connect(nats).await?;
-            let api = Api::on_client(&client, nats.js_prefix(), SILENCE);
+            let api = Api::on_client(&client, nats, SILENCE);
             let info = api.stream_info(stream).await.map_err(|error| error.fault("read the stream", stream))?;
             // The server is faster without a filter.
             let is_all = info.config.subjects.iter().all(|subjects| subject::covers(space, subjects));

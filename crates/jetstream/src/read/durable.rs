@@ -91,7 +91,7 @@ impl DurableConsumers {
     ///
     /// Any fault of a request.
     pub async fn read(client: &Client, nats: &NatsOptions, stream: &str, now: Timestamp) -> Result<Self, Fault> {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let listed = api.consumers::<Info>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
         // After the consumers, so that none seems to be ahead of it.
         let times = StreamTimes::read(client, nats, stream).await?;

@@ -94,7 +94,7 @@ impl Follower {
         FollowOptions { stream, space, filter, begin }: FollowOptions<'a>,
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+            let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
             let info = api.stream_info(stream).await.map_err(|error| error.fault("read the stream", stream))?;
             let next = match begin {
                 Begin::Last(count) => (info.state.last_seq + 1).saturating_sub(count).max(info.state.first_seq),

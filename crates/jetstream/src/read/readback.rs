@@ -121,7 +121,7 @@ pub(crate) async fn find_behind(
     wanted: &HashSet<IdDigest>,
     sequence: u64,
 ) -> Result<HashMap<IdDigest, u64>, Fault> {
-    let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+    let info = api.state(stream).await?;
     let mut ids = HashMap::new();
     let range = (sequence + 1).max(info.state.first_seq)..=info.state.last_seq;
     if !range.is_empty() {
@@ -144,7 +144,7 @@ pub(crate) async fn find_dead_letters(
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     search: &LetterSearch,
 ) -> Result<Vec<(u64, u64)>, Fault> {
-    let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+    let info = api.state(stream).await?;
     let (first, last, mut found) = (info.state.first_seq.max(1), info.state.last_seq, Vec::new());
     let Some(oldest) = search.oldest().filter(|_| first <= last) else { return Ok(found) };
     let mut scan = Scan::new(api, stream, space, &info);

@@ -42,13 +42,9 @@ impl Collected {
         let behind = self.before.unwrap_or(0);
         let between = match info.state.num_deleted {
             0 => false,
-            1..=LISTED => {
-                let failed =
-                    |error: crate::connect::answer::ApiError| error.fault("read which messages were removed", stream);
-                api.removed(stream).await.map_err(failed)?.iter().any(|sequence| *sequence > behind)
-            }
+            1..=LISTED => last_removed(api, stream).await? > behind,
             // So many single messages are only removed if the stream does it by itself.
-            _ => !matches!(info.config.retention.as_str(), "" | "limits") || info.config.max_msgs_per_subject > 0,
+            _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
         };
         Ok(between.then_some(if self.before.is_none() && self.first.is_none() {
             Missing::Everything
@@ -56,6 +52,12 @@ impl Collected {
             Missing::Between
         }))
     }
+}
+
+/// Returns the highest sequence that was removed behind the stream's first message, or 0.
+async fn last_removed(api: &Api, stream: &str) -> Result<u64, Fault> {
+    let listed = api.removed(stream).await.map_err(|error| error.fault("read which messages were removed", stream))?;
+    Ok(listed.into_iter().max().unwrap_or(0))
 }
 
 /// Reads what a stream has after the last message that it removed. `published` has the ids of the dead letters that
@@ -73,15 +75,11 @@ pub fn remains<'a>(
 ) -> BoxFuture<'a, Result<Remains, Fault>> {
     Box::pin(async move {
         let StreamOptions { stream, subject_space: space, .. } = options;
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-        let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let info = api.state(stream).await?;
         let removed = match info.state.num_deleted {
             0 => 0,
-            1..=LISTED => {
-                let listed =
-                    api.removed(stream).await.map_err(|e| e.fault("read which messages were removed", stream))?;
-                listed.iter().copied().max().unwrap_or(0)
-            }
+            1..=LISTED => last_removed(&api, stream).await?,
             _ => info.state.last_seq,
         };
         let first = info.state.first_seq.max(removed + 1);

@@ -11,7 +11,7 @@ use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::IdDigest;
 
 use crate::connect::answer::ApiError;
-use crate::connect::api::Api;
+use crate::connect::api::{Api, StreamInfo};
 use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
@@ -57,6 +57,19 @@ pub struct Found {
     pub first_commit: Option<Lsn>,
 }
 
+impl Found {
+    /// Returns the result for a position after the last event.
+    fn at_end(StreamInfo { state, .. }: &StreamInfo) -> Self {
+        Self {
+            sequence: state.last_seq + 1,
+            first_sequence: state.first_seq,
+            last_sequence: state.last_seq,
+            deleted: state.num_deleted,
+            ..Self::default()
+        }
+    }
+}
+
 /// Finds the first event at or past a position.
 ///
 /// # Errors
@@ -73,15 +86,9 @@ pub async fn seek(
     space: &str,
     place: SeekTarget,
 ) -> Result<Found, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
-    let mut found = Found {
-        sequence: info.state.last_seq + 1,
-        first_sequence: info.state.first_seq,
-        last_sequence: info.state.last_seq,
-        deleted: info.state.num_deleted,
-        ..Found::default()
-    };
+    let mut found = Found::at_end(&info);
     let Some(last) = tail.position else { return Ok(found) };
     let before = |message: &StoredHeaders| match place {
         // Events of an earlier cluster have unrelated LSNs.
@@ -147,8 +154,8 @@ pub async fn find(
         Some(since) => seek(client, nats, stream, space, SeekTarget::Time(since)).await?.sequence,
         None => 1,
     };
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let info = api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let info = api.state(stream).await?;
     let range = begin.max(info.state.first_seq).max(1)..=info.state.last_seq;
     if range.is_empty() {
         return Ok(None);
@@ -185,17 +192,10 @@ pub async fn seek_event(
         let hint = "if it has only later events, begin with the first one: waljet seek --lsn 0/0 --consumer NAME";
         return Err(Fault::new(EVENT_NOT_FOUND, format!("stream {stream:?} has no event {id:?}")).hint(hint));
     };
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let info = api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
-    Ok(Found {
-        sequence: event.sequence,
-        position: event.position,
-        commit_time: event.commit_time,
-        first_sequence: info.state.first_seq,
-        last_sequence: info.state.last_seq,
-        deleted: info.state.num_deleted,
-        first_commit: None,
-    })
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let info = api.state(stream).await?;
+    let StoredEvent { sequence, position, commit_time, .. } = event;
+    Ok(Found { sequence, position, commit_time, ..Found::at_end(&info) })
 }
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.
@@ -209,7 +209,7 @@ pub async fn ids_since(
     (stream, space): (&str, &str),
     from: &Position,
 ) -> Result<HashSet<IdDigest>, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
     Ok(read_back(&api, stream, space, &info, &tail, from, Matching::Id).await?.0.ids)
 }
@@ -224,8 +224,8 @@ pub async fn commits(
     nats: &NatsOptions,
     (stream, space): (&str, &str),
 ) -> Result<HashMap<IdDigest, (Position, Timestamp)>, Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let info = api.state(stream).await?;
     let mut commits = HashMap::new();
     let range = info.state.first_seq.max(1)..=info.state.last_seq;
     if !range.is_empty() {
@@ -274,7 +274,7 @@ pub async fn consumer(
     struct Floor {
         stream_seq: u64,
     }
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     match api.consumer_info::<Info>(stream, name).await {
         Ok(Info { name, config, ack_floor, num_pending }) => {
             Ok(Some(Consumer { name, acknowledged: ack_floor.stream_seq, pending: num_pending, config }))
@@ -302,9 +302,9 @@ pub async fn place_consumer(
     before: Option<&Consumer>,
     sequence: u64,
 ) -> Result<(), Fault> {
-    let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-    let info = api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
-    if !matches!(info.config.retention.as_str(), "" | "limits") {
+    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let info = api.state(stream).await?;
+    if info.removes_consumed() {
         let what = format!(
             "stream {stream:?} has {} retention: consumed messages are removed, and deleting a consumer would \
              remove more",

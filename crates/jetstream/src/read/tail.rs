@@ -58,7 +58,7 @@ pub fn read_tail<'a>(
     subject_space: &'a str,
 ) -> BoxFuture<'a, Result<Tail, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         Ok(info_and_tail(&api, stream, subject_space).await?.1)
     })
 }
@@ -74,7 +74,7 @@ pub fn mark<'a>(
     stream: &'a StreamOptions,
 ) -> BoxFuture<'a, Result<StreamMark, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let (info, tail) = info_and_tail(&api, &stream.stream, &stream.subject_space).await?;
         Ok(StreamMark {
             stream: stream.stream.clone(),
@@ -96,9 +96,7 @@ pub fn event_at<'a>(
     stream: &'a str,
     sequence: u64,
 ) -> BoxFuture<'a, Result<Option<Option<Position>>, Fault>> {
-    Box::pin(async move {
-        read_event(&Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT), stream, sequence).await
-    })
+    Box::pin(async move { read_event(&Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT), stream, sequence).await })
 }
 
 pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
@@ -115,14 +113,11 @@ pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result
 /// Any fault of a request.
 pub fn is_whole<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-        match api.stream_info(stream).await {
-            // A stream may have been created with another first sequence than 1.
-            Ok(info) => Ok(info.state.num_deleted == 0
-                && (info.state.last_seq == 0 || info.state.first_seq <= info.config.first_seq.max(1))),
-            Err(ApiError::Broker { err_code: 10059, .. }) => Ok(true),
-            Err(error) => Err(error.fault("read the state of the stream", stream)),
-        }
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let Some(info) = api.find_stream("read the state of the stream", stream).await? else { return Ok(true) };
+        // A stream may have been created with another first sequence than 1.
+        let has_first = info.state.last_seq == 0 || info.state.first_seq <= info.config.first_seq.max(1);
+        Ok(has_first && info.state.num_deleted == 0)
     })
 }
 
@@ -137,7 +132,7 @@ pub fn stream_of<'a>(
     filter: &'a str,
 ) -> BoxFuture<'a, Result<String, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let names = api.streams_on(filter).await.map_err(|error| error.fault("look for streams", filter))?;
         match names.as_slice() {
             [name] => Ok(name.clone()),
@@ -162,7 +157,7 @@ pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &str) -> Resul
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+        let info = api.state(stream).await?;
         let tail = locate(api, stream, space, &info).await?;
         if tail.marked <= info.state.last_seq {
             return Ok((info, tail));

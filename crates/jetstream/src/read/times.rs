@@ -35,9 +35,8 @@ impl StreamTimes {
     /// Any fault of the request.
     pub fn read<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-            let info =
-                api.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))?;
+            let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+            let info = api.state(stream).await?;
             let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
             let (created, last_at) = (parse_commit_time(&info.created), parse_commit_time(&info.state.last_ts));
             Ok(Self { api, stream: stream.to_owned(), subjects: info.config.subjects, created, first, last, last_at })

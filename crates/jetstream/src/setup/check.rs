@@ -36,7 +36,7 @@ pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture
             }
             _ => Check::good("nats server version", server.version.clone()),
         });
-        let api = Api::new(&connection, nats.js_prefix(), nats.connect_timeout);
+        let api = Api::new(&connection, nats, nats.connect_timeout);
         match jetstream(&api, &nats.js_prefix()).await {
             Ok(check) => checks.extend(check),
             Err(check) => {

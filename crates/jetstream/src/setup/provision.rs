@@ -100,11 +100,8 @@ pub enum Outcome {
 pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Result<(), Fault>> {
     Box::pin(async move {
         let client = crate::connect::client::connect(nats).await?;
-        let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
-        match api.stream_info(&options.stream).await {
-            Ok(_) | Err(ApiError::Broker { err_code: 10059, .. }) => Ok(()),
-            Err(error) => Err(error.fault("look for the stream", &options.stream)),
-        }
+        let api = Api::on_client(&client, nats, nats.connect_timeout);
+        api.find_stream("look for the stream", &options.stream).await.map(drop)
     })
 }
 
@@ -116,7 +113,7 @@ pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxF
 pub fn init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Result<Vec<Done>, Fault>> {
     Box::pin(async move {
         let client = crate::connect::client::connect(nats).await?;
-        let api = Api::on_client(&client, nats.js_prefix(), nats.connect_timeout);
+        let api = Api::on_client(&client, nats, nats.connect_timeout);
         let outcome = create(&client, &api, options).await?;
         Ok(vec![Done { what: format!("stream {:?}", options.stream), outcome }])
     })
@@ -124,10 +121,8 @@ pub fn init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<
 
 async fn create(client: &Client, api: &Api, options: &StreamOptions) -> Result<Outcome, Fault> {
     let name = &options.stream;
-    match api.stream_info(name).await {
-        Ok(_) => return Ok(Outcome::Existed),
-        Err(ApiError::Broker { err_code: 10059, .. }) => {}
-        Err(error) => return Err(error.fault("read the stream", name)),
+    if api.find_stream("read the stream", name).await?.is_some() {
+        return Ok(Outcome::Existed);
     }
     let settings = serde_json::json!(plan(options, version(&client.server_info().version)));
     match api.create_stream(name, &settings).await {

@@ -75,10 +75,8 @@ impl Bucket {
             "deny_delete": true,
             "allow_direct": true,
         });
-        match api.stream_info(&stream).await {
-            Ok(_) => return Ok(Done { what, outcome: Outcome::Existed }),
-            Err(ApiError::Broker { err_code: 10059, .. }) => {}
-            Err(error) => return Err(error.fault("read the bucket", &stream)),
+        if api.find_stream("read the bucket", &stream).await?.is_some() {
+            return Ok(Done { what, outcome: Outcome::Existed });
         }
         api.create_stream(&stream, &settings).await.map_err(|error| error.fault("create the bucket", &stream))?;
         Ok(Done { what, outcome: Outcome::Created })
@@ -90,7 +88,7 @@ impl Bucket {
             Some(client) => client.clone(),
             None => client.insert(crate::connect::client::connect(&self.nats).await?).clone(),
         };
-        let api = Api::on_client(&client, self.nats.js_prefix(), self.nats.connect_timeout);
+        let api = Api::on_client(&client, &self.nats, self.nats.connect_timeout);
         Ok((client, api))
     }
 
