@@ -63,7 +63,7 @@ pub(crate) async fn read_back(
     };
     // A message with an id and an unreadable position may be an event of another version of the relay.
     if past || tail.marked > tail.sequence {
-        scan.read(start..=tail.marked, |message| {
+        scan.read(start..=tail.marked, &mut |message| {
             collected.take(message);
             if collected.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
@@ -97,14 +97,11 @@ pub(crate) async fn read_copies(
     let began = Instant::now();
     let mut scan = Scan::new(api, stream, space, info);
     let mut ids = HashSet::new();
-    let range = (behind + 1).max(info.state.first_seq)..=info.state.last_seq;
-    if !range.is_empty() {
-        let take = |message: &stored::StoredHeaders| {
-            ids.extend(message.copy);
-            ControlFlow::Continue(())
-        };
-        scan.read(range, take).await?;
-    }
+    let mut take = |message: &stored::StoredHeaders| {
+        ids.extend(message.copy);
+        ControlFlow::Continue(())
+    };
+    scan.read_from(behind + 1, &mut take).await?;
     let (messages, found) = (scan.messages(), ids.len() as u64);
     let read_back = ReadBack { messages, found, took: began.elapsed(), ..ReadBack::default() };
     Ok((StoredIds { ids, ..StoredIds::default() }, read_back))
@@ -123,14 +120,11 @@ pub(crate) async fn find_behind(
 ) -> Result<HashMap<IdDigest, u64>, Fault> {
     let info = api.state(stream).await?;
     let mut ids = HashMap::new();
-    let range = (sequence + 1).max(info.state.first_seq)..=info.state.last_seq;
-    if !range.is_empty() {
-        let take = |message: &stored::StoredHeaders| {
-            ids.extend(message.id.filter(|id| wanted.contains(id)).map(|id| (id, message.sequence)));
-            if ids.len() == wanted.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        };
-        Scan::new(api, stream, space, &info).read(range, take).await?;
-    }
+    let mut take = |message: &stored::StoredHeaders| {
+        ids.extend(message.id.filter(|id| wanted.contains(id)).map(|id| (id, message.sequence)));
+        if ids.len() == wanted.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    Scan::new(api, stream, space, &info).read_from(sequence + 1, &mut take).await?;
     Ok(ids)
 }
 
@@ -152,13 +146,13 @@ pub(crate) async fn find_dead_letters(
     let before =
         |message: &stored::StoredHeaders| message.position.is_some_and(|position| position.commit_lsn < oldest);
     let start = scan.in_front(first..=last, before).await?.saturating_sub(DISORDER as u64).clamp(first, last);
-    let take = |message: &stored::StoredHeaders| {
+    let mut take = |message: &stored::StoredHeaders| {
         let place = message.position.or(message.late).zip(message.commit_time);
         let number = place.and_then(|(position, at)| search.number_of(message.id, position, at));
         found.extend(number.map(|number| (number, message.sequence)));
         ControlFlow::Continue(())
     };
-    scan.read(start..=last, take).await?;
+    scan.read(start..=last, &mut take).await?;
     Ok(found)
 }
 

@@ -85,16 +85,14 @@ pub fn remains<'a>(
         let first = info.state.first_seq.max(removed + 1);
         published.retain(|_, sequence| *sequence >= first);
         let mut events = Vec::new();
-        if first <= info.state.last_seq {
-            let take = |message: &StoredHeaders| {
-                if let Some(id) = message.id {
-                    published.remove(&id);
-                    events.extend(message.position.map(|_| id));
-                }
-                ControlFlow::Continue(())
-            };
-            Scan::new(&api, stream, space, &info).read(first..=info.state.last_seq, take).await?;
-        }
+        let mut take = |message: &StoredHeaders| {
+            if let Some(id) = message.id {
+                published.remove(&id);
+                events.extend(message.position.map(|_| id));
+            }
+            ControlFlow::Continue(())
+        };
+        Scan::new(&api, stream, space, &info).read_from(first, &mut take).await?;
         Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
     })
 }

@@ -6,7 +6,7 @@
 
 use std::ops::{ControlFlow, RangeInclusive};
 
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Duration, Instant};
 use waljet_fault::Fault;
 use waljet_stream::{Cursor, Part, Selection};
@@ -32,15 +32,18 @@ const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
 /// How often the progress of a long read is logged.
 const PROGRESS: Duration = Duration::from_secs(3);
 
+/// Takes a message, and says whether more are needed.
+type Take<'a> = dyn FnMut(&StoredHeaders) -> ControlFlow<()> + Send + 'a;
+
 /// A reader of one stream, which counts its messages.
 #[derive(Debug)]
 pub(crate) struct Scan<'a> {
     api: &'a Api,
     stream: &'a str,
+    /// The stream as it was when the reader was made.
+    info: &'a StreamInfo,
     /// Filters for the subjects under which the stream stores the messages.
     filters: Vec<String>,
-    /// Whether the stream removes consumed messages.
-    consumed: bool,
     at_once: u64,
     messages: u64,
     last_logged: Instant,
@@ -48,19 +51,11 @@ pub(crate) struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     /// Creates a reader for the messages of `stream` below `space`.
-    pub(crate) fn new(api: &'a Api, stream: &'a str, space: &'a str, info: &StreamInfo) -> Self {
+    pub(crate) fn new(api: &'a Api, stream: &'a str, space: &'a str, info: &'a StreamInfo) -> Self {
         let filters = places(space, info.config.subject_transform.as_ref());
         let size = info.state.bytes / info.state.messages.max(1);
         let at_once = (BYTES_AT_ONCE / size.max(1)).clamp(1, AT_ONCE);
-        Self {
-            api,
-            stream,
-            filters,
-            consumed: info.removes_consumed(),
-            at_once,
-            messages: 0,
-            last_logged: Instant::now(),
-        }
+        Self { api, stream, info, filters, at_once, messages: 0, last_logged: Instant::now() }
     }
 
     /// Returns how many messages were read so far.
@@ -116,12 +111,22 @@ impl<'a> Scan<'a> {
     /// # Errors
     ///
     /// Any fault of a request. The messages that were read so far are then not enough for a decision.
-    pub(crate) async fn read(
-        &mut self,
+    pub(crate) fn read<'s>(
+        &'s mut self,
         range: RangeInclusive<u64>,
-        mut take: impl FnMut(&StoredHeaders) -> ControlFlow<()> + Send,
-    ) -> Result<(), Fault> {
-        if self.consumed {
+        take: &'s mut Take<'s>,
+    ) -> BoxFuture<'s, Result<(), Fault>> {
+        Box::pin(self.read_range(range, take))
+    }
+
+    /// Like [`read`](Self::read), for all messages from a sequence on.
+    pub(crate) async fn read_from(&mut self, sequence: u64, take: &mut Take<'_>) -> Result<(), Fault> {
+        let range = sequence.max(self.info.state.first_seq)..=self.info.state.last_seq;
+        if range.is_empty() { Ok(()) } else { self.read(range, take).await }
+    }
+
+    async fn read_range(&mut self, range: RangeInclusive<u64>, take: &mut Take<'_>) -> Result<(), Fault> {
+        if self.info.removes_consumed() {
             return self.read_singly(range, take).await;
         }
         let (mut from, end) = range.into_inner();
@@ -145,7 +150,7 @@ impl<'a> Scan<'a> {
                 return self.read_singly(from..=end, take).await;
             };
             let before = from;
-            let is_done = Box::pin(self.pull(&mut cursor, &mut from, end, &mut take)).await.is_break();
+            let is_done = Box::pin(self.pull(&mut cursor, &mut from, end, take)).await.is_break();
             Box::pin(cursor.close()).await;
             if is_done {
                 break;
@@ -154,23 +159,19 @@ impl<'a> Scan<'a> {
             singly = if from > before { 1 } else { (singly * 2).min(BATCH) };
             if singly > 2 {
                 let (to, mut is_done) = (end.min(from + singly), false);
-                let note = |message: &StoredHeaders| {
+                let mut note = |message: &StoredHeaders| {
                     let flow = take(message);
                     is_done = flow.is_break();
                     flow
                 };
-                self.read_singly(from..=to, note).await?;
+                self.read_singly(from..=to, &mut note).await?;
                 from = if is_done { end } else { to } + 1;
             }
         }
         Ok(())
     }
 
-    async fn read_singly(
-        &mut self,
-        range: RangeInclusive<u64>,
-        mut take: impl FnMut(&StoredHeaders) -> ControlFlow<()> + Send,
-    ) -> Result<(), Fault> {
+    async fn read_singly(&mut self, range: RangeInclusive<u64>, take: &mut Take<'_>) -> Result<(), Fault> {
         let (mut sequence, end) = range.into_inner();
         let mut at_once = 1;
         while let Some(message) = self.next(sequence).await?.filter(|message| message.sequence <= end) {
@@ -195,13 +196,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads as far as the consumer gets. Breaks if nothing more is needed.
-    async fn pull(
-        &mut self,
-        cursor: &mut Cursor,
-        from: &mut u64,
-        end: u64,
-        take: &mut (impl FnMut(&StoredHeaders) -> ControlFlow<()> + Send),
-    ) -> ControlFlow<()> {
+    async fn pull(&mut self, cursor: &mut Cursor, from: &mut u64, end: u64, take: &mut Take<'_>) -> ControlFlow<()> {
         while cursor.pending() > 0
             && let Ok(Some(message)) = cursor.next().await
         {

@@ -100,7 +100,7 @@ pub async fn seek(
     let mut scan = Scan::new(&api, stream, space, &info);
     let first = info.state.first_seq.max(1);
     let low = scan.in_front(first..=tail.sequence, before).await?.saturating_sub(DISORDER as u64).max(first);
-    scan.read(low..=tail.sequence, |message| {
+    scan.read(low..=tail.sequence, &mut |message| {
         let Some(position) = message.position.filter(|_| !before(message)) else { return ControlFlow::Continue(()) };
         let first_commit = found.first_commit.map_or(position.commit_lsn, |first| first.min(position.commit_lsn));
         found.first_commit = Some(first_commit);
@@ -156,13 +156,9 @@ pub async fn find(
     };
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
-    let range = begin.max(info.state.first_seq).max(1)..=info.state.last_seq;
-    if range.is_empty() {
-        return Ok(None);
-    }
     let (id, mut found) = (IdDigest::of(id), None);
     let mut scan = Scan::new(&api, stream, space, &info);
-    scan.read(range, |message| {
+    scan.read_from(begin.max(1), &mut |message| {
         if message.id != Some(id) {
             return ControlFlow::Continue(());
         }
@@ -227,14 +223,11 @@ pub async fn commits(
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
     let mut commits = HashMap::new();
-    let range = info.state.first_seq.max(1)..=info.state.last_seq;
-    if !range.is_empty() {
-        let take = |message: &StoredHeaders| {
-            commits.extend(message.id.zip(message.position.or(message.late).zip(message.commit_time)));
-            ControlFlow::Continue(())
-        };
-        Scan::new(&api, stream, space, &info).read(range, take).await?;
-    }
+    let mut take = |message: &StoredHeaders| {
+        commits.extend(message.id.zip(message.position.or(message.late).zip(message.commit_time)));
+        ControlFlow::Continue(())
+    };
+    Scan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
     Ok(commits)
 }
 

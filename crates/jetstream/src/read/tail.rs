@@ -198,7 +198,7 @@ async fn locate(api: &Api, stream: &str, space: &str, info: &StreamInfo) -> Resu
         // There may be no messages so far back.
         let next = scan.next(low).await?.map(|next| next.sequence);
         if let Some(start) = next.filter(|start| *start < high) {
-            scan.read(start..=high - 1, |message| {
+            scan.read(start..=high - 1, &mut |message| {
                 if message.id.is_some() || message.unreadable {
                     tail.marked = tail.marked.max(message.sequence);
                 }
