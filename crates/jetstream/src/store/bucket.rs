@@ -30,6 +30,8 @@ const BATCH: u64 = 256;
 pub(crate) struct Bucket {
     nats: NatsOptions,
     name: &'static str,
+    /// Creates the fault for a bucket that does not exist.
+    missing: fn() -> Fault,
     client: Mutex<Option<Client>>,
     /// The largest message that the server accepts from this user, after it was first needed.
     most: Mutex<Option<usize>>,
@@ -47,8 +49,8 @@ pub(crate) struct Value {
 }
 
 impl Bucket {
-    pub(crate) fn new(nats: NatsOptions, name: &'static str) -> Self {
-        Self { nats, name, client: Mutex::new(None), most: Mutex::new(None) }
+    pub(crate) fn new(nats: NatsOptions, name: &'static str, missing: fn() -> Fault) -> Self {
+        Self { nats, name, missing, client: Mutex::new(None), most: Mutex::new(None) }
     }
 
     /// Returns the name of the bucket's stream.
@@ -111,15 +113,14 @@ impl Bucket {
         result
     }
 
-    /// Reads a key with its sequence, from the leader; `None` if it never existed, or was purged. `missing` creates the
-    /// fault for a bucket that does not exist.
-    pub(crate) async fn get(&self, key: &str, missing: impl FnOnce() -> Fault) -> Result<Option<Value>, Fault> {
+    /// Reads a key with its sequence, from the leader; `None` if it never existed, or was purged.
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<Value>, Fault> {
         let stream = self.stream();
         match self.api().await?.1.last_value(&stream, &self.subject(key)).await {
             Ok(found) => {
                 Ok(found.map(|(sequence, value)| Value { key: key.to_owned(), sequence, value: value.into() }))
             }
-            Err(ApiError::Broker { err_code: 10059, .. }) => Err(missing()),
+            Err(ApiError::Broker { err_code: 10059, .. }) => Err((self.missing)()),
             Err(error) => Err(error.fault("read the bucket", &stream)),
         }
     }
@@ -178,26 +179,14 @@ impl Bucket {
         purged.map_err(|error| error.fault("remove old keys of the bucket", &stream))
     }
 
-    /// Reads all keys of a filter in the order of their last changes. `missing` creates the fault for a bucket that
-    /// does not exist.
-    pub(crate) async fn all(&self, filter: &str, missing: impl FnOnce() -> Fault) -> Result<Vec<Value>, Fault> {
-        let mut values = Vec::new();
-        self.each(filter, missing, |value| values.push(value)).await.map(|()| values)
-    }
-
-    /// Like [`all`](Self::all), but keeps nothing. A key that is changed meanwhile may come twice.
-    pub(crate) async fn each(
-        &self,
-        filter: &str,
-        missing: impl FnOnce() -> Fault,
-        mut each: impl FnMut(Value),
-    ) -> Result<(), Fault> {
+    /// Reads all keys of a filter in the order of their last changes. A key that is changed meanwhile may come twice.
+    pub(crate) async fn each(&self, filter: &str, each: &mut (dyn FnMut(Value) + Send)) -> Result<(), Fault> {
         let (api, stream, subject) = (self.api().await?.1, self.stream(), self.subject(filter));
         let failed = |error: ApiError| error.fault("read the bucket", &stream);
         let mut from = match api.next_value(&stream, &subject, 1).await {
             Ok(Some((first, ..))) => first,
             Ok(None) => return Ok(()),
-            Err(ApiError::Broker { err_code: 10059, .. }) => return Err(missing()),
+            Err(ApiError::Broker { err_code: 10059, .. }) => return Err((self.missing)()),
             Err(error) => return Err(failed(error)),
         };
         // A replica that lacks the latest changes may serve the consumer. Only the leader knows which is the last one.

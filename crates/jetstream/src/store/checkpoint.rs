@@ -57,7 +57,7 @@ impl CheckpointBucket {
     /// Creates a store for the checkpoint of a slot and a stream.
     #[must_use]
     pub fn new(nats: NatsOptions, stream: &str, slot: &str) -> Self {
-        Self { bucket: Bucket::new(nats, CHECKPOINT_BUCKET), key: format!("{stream}.{slot}") }
+        Self { bucket: Bucket::new(nats, CHECKPOINT_BUCKET, missing), key: format!("{stream}.{slot}") }
     }
 
     /// Creates the bucket if it does not exist.
@@ -66,7 +66,7 @@ impl CheckpointBucket {
     ///
     /// Any fault of the connection, and the broker's reason for not creating it.
     pub fn init<'a>(&'a self, options: &'a StreamOptions) -> BoxFuture<'a, Result<Done, Fault>> {
-        Box::pin(async move { self.bucket.init(options).await })
+        Box::pin(self.bucket.init(options))
     }
 
     /// Checks whether the checkpoint can be read.
@@ -86,7 +86,7 @@ impl CheckpointBucket {
 
     /// Reads the key with its sequence, 0 if it does not exist.
     async fn read(&self) -> Result<(u64, Option<Checkpoint>), Fault> {
-        let Some(Value { sequence, value, .. }) = self.bucket.get(&self.key, missing).await? else {
+        let Some(Value { sequence, value, .. }) = self.bucket.get(&self.key).await? else {
             return Ok((0, None));
         };
         // A deleted key has an empty value.

@@ -80,7 +80,7 @@ impl DeadLetterBucket {
     /// Creates a store for the dead letters of a slot and a stream.
     #[must_use]
     pub fn new(nats: NatsOptions, stream: &str, slot: &str, clock: fn() -> Timestamp) -> Self {
-        let bucket = Bucket::new(nats, DEAD_LETTER_BUCKET);
+        let bucket = Bucket::new(nats, DEAD_LETTER_BUCKET, missing);
         Self { bucket, prefix: format!("{stream}.{slot}"), token: random(), last: Mutex::default(), clock }
     }
 
@@ -114,12 +114,12 @@ impl DeadLetterBucket {
 
     /// Reads the list data of all dead letters, and returns the last used number. The number of a dead letter that
     /// somebody deleted by hand is not used again. Only what `pick` returns is kept: whole records need much memory.
-    async fn records<T>(
+    async fn records<T: Send>(
         &self,
-        mut pick: impl FnMut(u64, Record) -> Option<T>,
+        mut pick: impl FnMut(u64, Record) -> Option<T> + Send,
     ) -> Result<(BTreeMap<u64, T>, u64), Fault> {
         let (mut picked, mut last, mut invalid) = (BTreeMap::new(), 0, None);
-        let each = |value: Value| {
+        let mut each = |value: Value| {
             let number = value.key.rsplit('.').nth(1).and_then(|number| number.parse::<u64>().ok());
             let record = (!value.value.is_empty()).then(|| serde_json::from_slice(&value.value)).transpose();
             let (Some(number), Ok(record)) = (number, record) else {
@@ -132,14 +132,14 @@ impl DeadLetterBucket {
                 None => picked.remove(&number),
             };
         };
-        self.bucket.each(&format!("{}.*.letter", self.prefix), missing, each).await?;
+        self.bucket.each(&format!("{}.*.letter", self.prefix), &mut each).await?;
         let Some(key) = invalid else { return Ok((picked, last)) };
         let what = format!("the value of key {key:?} in bucket {DEAD_LETTER_BUCKET:?} is not a dead letter");
         Err(Fault::new(error::UNEXPECTED_ANSWER, what))
     }
 
     async fn record(&self, number: u64) -> Result<Option<(u64, Record)>, Fault> {
-        let value = self.bucket.get(&self.key(number, "letter"), missing).await?;
+        let value = self.bucket.get(&self.key(number, "letter")).await?;
         Ok(value.and_then(|value| Some((value.sequence, serde_json::from_slice(&value.value).ok()?))))
     }
 
@@ -195,7 +195,7 @@ impl DeadLetterBucket {
         let mut event = Vec::new();
         for part in 0..record.event.parts {
             let key = self.key(number, &format!("part.{}.{part}", record.event.version));
-            let Some(value) = self.bucket.get(&key, missing).await? else { return Ok(None) };
+            let Some(value) = self.bucket.get(&key).await? else { return Ok(None) };
             event.extend_from_slice(&value.value);
         }
         Ok(split(&event.into()))
@@ -205,7 +205,7 @@ impl DeadLetterBucket {
     /// relay writes its token again.
     async fn confirm_owner(&self) -> Result<u64, Fault> {
         let (key, token) = (format!("{}.relay", self.prefix), Bytes::copy_from_slice(self.token.as_bytes()));
-        if let Some(relay) = self.bucket.get(&key, missing).await?.filter(|relay| relay.value == token)
+        if let Some(relay) = self.bucket.get(&key).await?.filter(|relay| relay.value == token)
             && let Some(at) = self.bucket.replace(&key, Some(relay.sequence), token).await?
         {
             return Ok(at);
@@ -234,7 +234,7 @@ impl DeadLetterBucket {
 
     /// Reads a value that belongs to no single dead letter. A bucket that does not exist has none.
     async fn shared<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
-        match self.bucket.settle(self.bucket.get(&format!("{}.{name}", self.prefix), missing).await).await {
+        match self.bucket.settle(self.bucket.get(&format!("{}.{name}", self.prefix)).await).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(None),
             found => Ok(found?.and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok())),
         }
@@ -245,7 +245,7 @@ impl DeadLetterBucket {
         let key = format!("{}.{name}", self.prefix);
         let write = async {
             for _ in 0..ATTEMPTS {
-                let found = self.bucket.get(&key, missing).await?;
+                let found = self.bucket.get(&key).await?;
                 let (sequence, old) = found.map(|found| (found.sequence, found.value)).unwrap_or_default();
                 if self.bucket.put(&key, Some(sequence), next(&old).into()).await? {
                     return Ok(());
@@ -261,7 +261,7 @@ impl DeadLetterBucket {
         let ask = self.key(number, "ask");
         // After a failed retry, an operator decides again. The notification about that has a later sequence.
         let is_refused = matches!(outcome, Outcome::Refused { .. });
-        let answered = if is_refused { self.bucket.get(&ask, missing).await? } else { None };
+        let answered = if is_refused { self.bucket.get(&ask).await? } else { None };
         match (self.change(number, Notify::No, |record| record.settle(outcome, now)).await?, answered) {
             // An empty history means that no operator has requested anything.
             (Some(record), _) if !record.open && !record.history.is_empty() => self.bucket.purge(&ask, None).await,
@@ -279,32 +279,26 @@ impl DeadLetterBucket {
         let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::place).collect();
         // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may
         // use numbers, too. A call that succeeded is also repeated, if a step of the caller failed after it.
-        let mut last = held.take().filter(|(_, before)| before.is_disjoint(&wanted)).map(|(last, _)| last);
-        let mut known = HashMap::new();
-        if last.is_none() {
-            let pick =
-                |_, record: Record| record.place().is_some_and(|place| wanted.contains(&place)).then_some(record);
-            let (records, highest) = self.records(pick).await?;
-            known.extend(records.into_iter().filter_map(|(number, record)| Some((record.place()?, (number, record)))));
-            last = Some(highest);
-        }
-        let mut last = last.unwrap_or(0);
-        let numbered: Vec<(u64, Result<Record, &DeadLetter>)> = dead_letters
-            .iter()
-            .map(|dead_letter| match known.remove(&dead_letter.place()) {
-                Some((number, record)) => (number, Ok(record)),
-                None => {
-                    last += 1;
-                    (last, Err(dead_letter))
+        let remembered = held.take().filter(|(_, before)| before.is_disjoint(&wanted));
+        let pick = |_, record: Record| record.place().is_some_and(|place| wanted.contains(&place)).then_some(record);
+        let (records, mut last) = match remembered {
+            Some((last, _)) => (BTreeMap::new(), last),
+            None => self.records(pick).await?,
+        };
+        let mut known: HashMap<_, _> =
+            records.into_iter().filter_map(|(number, record)| Some((record.place()?, (number, record)))).collect();
+        let mut prepared = Vec::new();
+        for dead_letter in dead_letters {
+            let found = known.remove(&dead_letter.place());
+            // A new dead letter gets the next number, of which its future takes a copy.
+            last += u64::from(found.is_none());
+            prepared.push(async move {
+                if let Some((number, record)) = found {
+                    return Ok((number, record, true));
                 }
-            })
-            .collect();
-        let prepared = numbered.into_iter().map(async |(number, dead_letter)| match dead_letter {
-            Ok(record) => Ok((number, record, true)),
-            Err(dead_letter) => {
-                Ok::<_, Fault>((number, Record::new(dead_letter, self.put_event(number, dead_letter).await?), false))
-            }
-        });
+                Ok::<_, Fault>((last, Record::new(dead_letter, self.put_event(last, dead_letter).await?), false))
+            });
+        }
         let prepared = try_join_all(prepared).await?;
         let mut stored = Vec::with_capacity(dead_letters.len());
         let mut at = self.confirm_owner().await?;
@@ -379,8 +373,9 @@ impl DeadLetters for DeadLetterBucket {
                 }
                 Ok::<_, Fault>(found.filter(Record::is_asked).map(|record| record.open_letter(number)))
             };
-            let mut dead_letters = Vec::new();
-            for asks in self.bucket.all(&format!("{}.*.ask", self.prefix), missing).await?.chunks(AT_ONCE) {
+            let (mut all, mut dead_letters) = (Vec::new(), Vec::new());
+            self.bucket.each(&format!("{}.*.ask", self.prefix), &mut |ask| all.push(ask)).await?;
+            for asks in all.chunks(AT_ONCE) {
                 dead_letters.extend(try_join_all(asks.iter().map(look)).await?.into_iter().flatten());
             }
             dead_letters.sort_unstable_by_key(|dead_letter| dead_letter.number);
