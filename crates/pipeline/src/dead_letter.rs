@@ -71,10 +71,11 @@ impl Default for DeadLetterOptions {
 }
 
 /// The state of a dead letter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterState {
     /// It cannot be published, and waits for an operator.
+    #[default]
     Dead,
     /// It can be published, and waits behind a dead letter of its ordering key.
     Parked,

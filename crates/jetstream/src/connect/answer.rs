@@ -35,16 +35,14 @@ impl ApiError {
 }
 
 /// The error in an answer.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct Reason {
     /// The class of the error, as in HTTP.
-    #[serde(default)]
     pub(crate) code: u64,
     /// JetStream's own error code.
-    #[serde(default)]
     pub(crate) err_code: u64,
     /// The description.
-    #[serde(default)]
     pub(crate) description: String,
 }
 

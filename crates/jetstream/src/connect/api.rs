@@ -39,7 +39,6 @@ pub(crate) struct StreamInfo {
     #[serde(default)]
     pub(crate) created: String,
     pub(crate) state: StreamState,
-    #[serde(default)]
     pub(crate) cluster: Option<ClusterInfo>,
 }
 
@@ -234,7 +233,6 @@ impl Api {
     pub(crate) async fn streams_on(&self, filter: &str) -> Result<Vec<String>, ApiError> {
         #[derive(Deserialize)]
         struct Names {
-            #[serde(default)]
             streams: Option<Vec<String>>,
         }
         let names: Names = self.request("STREAM.NAMES", json!({ "subject": filter }).to_string().into()).await?;
@@ -311,7 +309,6 @@ impl Api {
         }
         #[derive(Deserialize)]
         struct State {
-            #[serde(default)]
             deleted: Option<Vec<u64>>,
         }
         let body = json!({ "deleted_details": true }).to_string();

@@ -78,7 +78,6 @@ pub(crate) struct Message {
     pub(crate) subject: String,
     #[serde(default)]
     pub(crate) time: String,
-    #[serde(default)]
     hdrs: Option<String>,
     #[serde(default)]
     pub(crate) data: String,

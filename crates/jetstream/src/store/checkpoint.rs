@@ -31,23 +31,15 @@ struct Record {
     system_id: String,
     timeline: u32,
     confirmed_lsn: String,
-    #[serde(default)]
     stream: Option<String>,
-    #[serde(default)]
     stream_created: Option<String>,
     #[serde(default)]
     stream_sequence: u64,
-    #[serde(default)]
     stream_event: Option<String>,
-    #[serde(default)]
     last_commit: Option<String>,
-    #[serde(default)]
     snapshot: Option<String>,
-    #[serde(default)]
     snapshot_after: Option<String>,
-    #[serde(default)]
     publication: Option<String>,
-    #[serde(default)]
     gap: Option<String>,
     #[serde(default)]
     at_unix_micros: i64,

@@ -10,7 +10,7 @@ use waljet_pipeline::{DeadLetter, DeadLetterState, OpenDeadLetter, Outcome, RawE
 const SHOWN: usize = 1024;
 
 /// A dead letter without its event. Times are microseconds since 1970.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) state: DeadLetterState,
     /// Whether it is not settled yet.
@@ -40,7 +40,7 @@ pub(super) struct Record {
 }
 
 /// The location of a dead letter's event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Parts {
     /// The name of the present version: each edit creates a new one.
     pub(super) version: String,
@@ -59,20 +59,10 @@ impl Record {
             last_at: letter.at.unix_micros(),
             position: letter.position.to_string(),
             commit_time: letter.commit_time.unix_micros(),
-            key: None,
-            event_id: None,
-            aggregate_type: None,
-            aggregate_id: None,
-            event_type: None,
-            tenant_id: None,
-            schema_version: None,
-            payload_bytes: None,
-            size: 0,
             event,
             subject: letter.subject.clone(),
             sent_after: letter.sent_after,
-            sequence: None,
-            history: Vec::new(),
+            ..Self::default()
         };
         record.show(&letter.event);
         record
