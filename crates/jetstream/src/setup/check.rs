@@ -96,10 +96,7 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
     if let Some(wide) = filters.iter().find(|filter| subject::overlap(filter, &inboxes) || *filter == ">") {
         let what = format!("stream {stream:?} stores {wide:?}, which includes replies of the broker");
         let fault = Fault::new(error::STREAM_CAPTURES_REPLIES, what);
-        checks.push(Check::fault(
-            "stream subjects",
-            fault.hint(format!("nats stream edit {} --subjects={}", shell_word(stream), shell_word(space))),
-        ));
+        checks.push(Check::fault("stream subjects", fault.hint(set_subjects(stream, space))));
     } else if filters.iter().any(|filter| subject::covers(filter, space)) {
         checks.push(Check::good("stream subjects", format!("{taken} covers {space}")));
     } else {
@@ -109,14 +106,17 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         let kept = filters.iter().filter(|filter| !subject::covers(space, filter));
         let all = kept.chain([space]).map(String::as_str).collect::<Vec<_>>().join(",");
         let hint = format!(
-            "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: nats \
-             stream edit {} --subjects={}",
-            shell_word(stream),
-            shell_word(&all)
+            "if another relay uses this stream, set nats.stream to a new name and run waljet init; otherwise: {}",
+            set_subjects(stream, &all)
         );
         checks.push(Check::fault("stream subjects", fault.hint(hint)));
     }
     checks
+}
+
+/// Returns the command that replaces the subjects of a stream.
+fn set_subjects(stream: &str, subjects: &str) -> String {
+    format!("nats stream edit {} --subjects={}", shell_word(stream), shell_word(subjects))
 }
 
 /// Finds other streams with the same subjects.
@@ -126,15 +126,10 @@ async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
     if others.is_empty() {
         return None;
     }
-    let what = format!("subjects of {:?} belong to stream {}", options.subject_space, others.join(", "));
-    let fault = Fault::new(error::STREAM_OVERLAP, what);
-    Some(Check::fault(
-        "other streams",
-        fault.hint(format!(
-            "nats stream edit {} with other subjects, or another prefix in route.subject",
-            others.join(", ")
-        )),
-    ))
+    let others = others.join(", ");
+    let what = format!("subjects of {:?} belong to stream {others}", options.subject_space);
+    let hint = format!("nats stream edit {others} with other subjects, or another prefix in route.subject");
+    Some(Check::fault("other streams", Fault::new(error::STREAM_OVERLAP, what).hint(hint)))
 }
 
 /// Reports the mode that `publisher.mode = "auto"` uses, and whether the stream supports atomic mode if that is
@@ -143,17 +138,14 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
     let (stream, space, name) = (&options.stream, &options.subject_space, "publisher mode");
     let others = info.config.subjects.iter().map(String::as_str).filter(|filter| !subject::covers(space, filter));
     let others: Vec<&str> = others.collect();
+    let narrow = format!("give the outbox a stream of its own, or narrow this one: {}", set_subjects(stream, space));
     if options.atomic {
         return match atomic::unsupported(server, info, stream) {
             None if others.is_empty() => Check::good(name, "atomic: each transaction in one batch"),
             None => Check::warning(
                 name,
                 format!("atomic, one transaction at a time: stream {stream:?} also stores {}", others.join(", ")),
-                format!(
-                    "give the outbox a stream of its own, or narrow this one: nats stream edit {} --subjects={}",
-                    shell_word(stream),
-                    shell_word(space)
-                ),
+                narrow,
             ),
             Some((why, hint)) => {
                 let what = format!("publisher.mode is atomic: {why}");
@@ -170,12 +162,7 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
                 "auto is lanes, one event of each key at a time: stream {stream:?} also stores {}, and {why}",
                 others.join(", ")
             ),
-            format!(
-                "{hint}; or give the outbox a stream of its own, or narrow this one: nats stream edit {} \
-                 --subjects={}",
-                shell_word(stream),
-                shell_word(space)
-            ),
+            format!("{hint}; or {narrow}"),
         ),
     }
 }
@@ -184,29 +171,21 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
 fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
     let (stream, config) = (&options.stream, &info.config);
     let mut checks = Vec::new();
-    let halt = |code, what: &str, hint: String| {
-        Fault::acting(code, Action::Halt, format!("stream {stream:?} {what}")).hint(hint)
+    let edit = |option: &str| format!("nats stream edit {} {option}", shell_word(stream));
+    let mut halt = |name: &str, code, what: &str, hint: &str| {
+        let fault = Fault::acting(code, Action::Halt, format!("stream {stream:?} {what}"));
+        checks.push(Check::fault(name, fault.hint(hint)));
     };
     if config.sealed {
         let hint = format!("create another stream and set nats.stream; nats stream info {}", shell_word(stream));
-        checks.push(Check::fault(
-            "stream sealed",
-            halt(error::STREAM_SEALED, "is sealed and never accepts messages again", hint),
-        ));
+        halt("stream sealed", error::STREAM_SEALED, "is sealed and never accepts messages again", &hint);
     }
     if config.no_ack {
-        let hint = format!("nats stream edit {} --ack", shell_word(stream));
-        checks.push(Check::fault(
-            "stream acknowledgements",
-            halt(error::STREAM_NO_ACK, "sends no acknowledgements (no_ack)", hint),
-        ));
+        halt("stream acknowledgements", error::STREAM_NO_ACK, "sends no acknowledgements (no_ack)", &edit("--ack"));
     }
     if config.mirror.is_some() {
-        let hint = "set nats.stream to the mirror's origin".to_owned();
-        checks.push(Check::fault(
-            "stream mirror",
-            halt(error::STREAM_MIRROR, "is a mirror and accepts no messages", hint),
-        ));
+        let hint = "set nats.stream to the mirror's origin";
+        halt("stream mirror", error::STREAM_MIRROR, "is a mirror and accepts no messages", hint);
     }
     let mut warn = |name: &str, what: String, hint: String| checks.push(Check::warning(name, what, hint));
     if config.retention == "interest" && info.state.consumer_count == 0 {
@@ -217,7 +196,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
                 "create the consumers first, or create stream {stream:?} with retention limits (waljet init --print)"
             ),
         );
-    } else if !config.retention.is_empty() && config.retention != "limits" {
+    } else if info.removes_consumed() {
         warn(
             "stream retention",
             format!(
@@ -246,14 +225,14 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "duplicate window",
             format!("the broker remembers message ids for {window:?}, which is shorter than a restart may take"),
-            format!("nats stream edit {} --dupe-window=2m", shell_word(stream)),
+            edit("--dupe-window=2m"),
         );
     }
     if config.max_age > 0 && nanos(config.max_age) < options.duplicate_window {
         warn(
             "stream age",
             format!("messages are kept for {:?} only, and their ids with them", nanos(config.max_age)),
-            format!("nats stream edit {} --max-age=TIME", shell_word(stream)),
+            edit("--max-age=TIME"),
         );
     }
     let limited = config.max_bytes > 0 || config.max_msgs > 0;
@@ -261,10 +240,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "stream discard",
             "at its limit, the stream removes its oldest events, even if nobody has read them".into(),
-            format!(
-                "nats stream edit {} --discard=new, which makes new events wait in the database",
-                shell_word(stream)
-            ),
+            edit("--discard=new, which makes new events wait in the database"),
         );
     }
     if config.max_msgs_per_subject > 0 {
@@ -276,7 +252,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             } else {
                 format!("only the last {most} events of each subject are kept")
             },
-            format!("nats stream edit {} --max-msgs-per-subject=-1", shell_word(stream)),
+            edit("--max-msgs-per-subject=-1"),
         );
     }
     if config.subject_transform.is_some() {
@@ -299,7 +275,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             "the stream allows rollup headers, which remove messages; waljet refuses them in rows, but other \
              publishers may send them"
                 .into(),
-            format!("nats stream edit {} --no-allow-rollup", shell_word(stream)),
+            edit("--no-allow-rollup"),
         );
     }
     let replicas = config.num_replicas.max(1);
