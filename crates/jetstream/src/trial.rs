@@ -10,12 +10,13 @@ use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
 use crate::connect::answer::ApiError;
-use crate::connect::api::{Api, ConsumerInfo};
+use crate::connect::api::{Api, nanos};
 use crate::connect::client::{addresses, connect};
 use crate::connect::credentials::Credentials;
 use crate::connect::version::{Version, version};
 use crate::error;
 use crate::options::NatsOptions;
+use crate::read::durable::ConsumerInfo;
 
 /// How many messages may be unacknowledged at once while the events are published.
 const AT_ONCE: usize = 500;
@@ -164,18 +165,13 @@ impl TrialStream {
     pub async fn progress(&self) -> Result<Progress, Fault> {
         let consumers = self.api.consumers(&self.name).await;
         let consumers = consumers.map_err(|error| error.fault("look at the consumers", &self.name))?;
-        let open = |consumer: &ConsumerInfo| consumer.num_pending + consumer.num_ack_pending;
         let acknowledges = |consumer: &ConsumerInfo| !matches!(consumer.config.ack_policy.as_str(), "" | "none");
         Ok(Progress {
             consumers: consumers.len(),
-            open: consumers.iter().map(open).sum(),
+            open: consumers.iter().map(ConsumerInfo::waiting).sum(),
             acknowledges: consumers.iter().any(acknowledges),
             one_at_a_time: consumers.iter().all(|consumer| consumer.config.max_ack_pending == 1),
-            ack_wait: consumers
-                .iter()
-                .map(|consumer| Duration::from_nanos(consumer.config.ack_wait))
-                .max()
-                .unwrap_or_default(),
+            ack_wait: consumers.iter().map(|consumer| nanos(consumer.config.ack_wait)).max().unwrap_or_default(),
         })
     }
 

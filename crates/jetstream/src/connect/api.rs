@@ -22,6 +22,11 @@ use crate::connect::stored::{Message, StoredHeaders, body, is_marker, message};
 use crate::options::NatsOptions;
 use crate::{error, subject};
 
+/// Converts nanoseconds of the API.
+pub(crate) fn nanos(value: i64) -> Duration {
+    Duration::from_nanos(u64::try_from(value).unwrap_or(0))
+}
+
 /// The JetStream API of one account.
 #[derive(Clone, Debug)]
 pub(crate) struct Api {
@@ -98,28 +103,6 @@ pub(crate) struct StreamState {
 #[serde(default)]
 pub(crate) struct ClusterInfo {
     pub(crate) leader: Option<String>,
-}
-
-/// How far a consumer is, as `CONSUMER.LIST` describes it.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ConsumerInfo {
-    pub(crate) config: ConsumerConfig,
-    /// Messages that it has not been given yet.
-    pub(crate) num_pending: u64,
-    /// Messages that it has not acknowledged.
-    pub(crate) num_ack_pending: u64,
-}
-
-/// The settings of a consumer that say how messages are delivered again.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ConsumerConfig {
-    pub(crate) ack_policy: String,
-    /// In nanoseconds.
-    pub(crate) ack_wait: u64,
-    /// How many messages it may have without having acknowledged them; less than 1 for any number.
-    pub(crate) max_ack_pending: i64,
 }
 
 impl Api {

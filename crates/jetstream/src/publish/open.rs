@@ -9,7 +9,7 @@ use waljet_event::Position;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::client::{Connection, Reconnect, addresses};
 use crate::connect::link::{self, Link};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, shown};
@@ -73,7 +73,7 @@ impl JetStreamSink {
                 window: self.lane.window,
                 replicated: info.config.num_replicas > 1,
                 shared: others,
-                duplicate_window: Duration::from_nanos(info.config.duplicate_window.try_into().unwrap_or(0)),
+                duplicate_window: nanos(info.config.duplicate_window),
             })
         });
         let units = (mode == PublisherMode::Atomic).then(|| {

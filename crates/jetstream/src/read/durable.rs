@@ -54,14 +54,17 @@ pub struct StuckMessage {
     pub deliveries: Option<u64>,
 }
 
+/// A consumer, as `CONSUMER.LIST` describes it.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Info {
+pub(crate) struct ConsumerInfo {
     created: String,
-    config: Config,
+    pub(crate) config: ConsumerConfig,
     delivered: Place,
     ack_floor: Place,
+    /// Messages that it has not been given yet.
     num_pending: u64,
+    /// Messages that it has not acknowledged.
     num_ack_pending: u64,
     num_redelivered: u64,
     num_waiting: u64,
@@ -70,10 +73,15 @@ struct Info {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Config {
+pub(crate) struct ConsumerConfig {
     durable_name: String,
     filter_subject: String,
     filter_subjects: Vec<String>,
+    pub(crate) ack_policy: String,
+    /// In nanoseconds.
+    pub(crate) ack_wait: i64,
+    /// How many messages it may have without having acknowledged them; less than 1 for any number.
+    pub(crate) max_ack_pending: i64,
 }
 
 #[derive(Default, Deserialize)]
@@ -92,13 +100,14 @@ impl DurableConsumers {
     /// Any fault of a request.
     pub async fn read(client: &Client, nats: &NatsOptions, stream: &str, now: Timestamp) -> Result<Self, Fault> {
         let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-        let listed = api.consumers::<Info>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
+        let listed =
+            api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
         // After the consumers, so that none seems to be ahead of it.
         let times = StreamTimes::read(client, nats, stream).await?;
         let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
         let (mut consumers, mut lookups) = (Vec::new(), 0);
         for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
-            let (subjects, waiting) = (info.config.subjects(), info.num_pending + info.num_ack_pending);
+            let (subjects, waiting) = (info.config.subjects(), info.waiting());
             // With nothing in flight, the floor may be older than where the consumer began.
             let position =
                 if info.num_ack_pending == 0 { info.delivered.stream_seq } else { info.ack_floor.stream_seq };
@@ -128,7 +137,7 @@ impl DurableConsumers {
     }
 }
 
-impl Config {
+impl ConsumerConfig {
     fn subjects(&self) -> Vec<String> {
         match (&self.filter_subjects[..], &*self.filter_subject) {
             ([], "") => vec![">".to_owned()],
@@ -138,7 +147,12 @@ impl Config {
     }
 }
 
-impl Info {
+impl ConsumerInfo {
+    /// Returns how many messages are not delivered yet, or not acknowledged.
+    pub(crate) fn waiting(&self) -> u64 {
+        self.num_pending + self.num_ack_pending
+    }
+
     fn stuck_on(&self, sequence: u64) -> Option<StuckMessage> {
         // If no later message was delivered, each delivery after the floor was one of this message.
         let deliveries = self.delivered.consumer_seq.saturating_sub(self.ack_floor.consumer_seq);

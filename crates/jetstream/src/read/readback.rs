@@ -13,13 +13,13 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 use waljet_event::Position;
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{IdDigest, ReadBack, StoredIds};
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::stored;
 use crate::options::StreamOptions;
 use crate::options::{MAX_WINDOW, Matching};
@@ -76,7 +76,7 @@ pub(crate) async fn read_back(
         found: stored.ids.len() as u64,
         took: began.elapsed(),
         missing,
-        duplicate_window: Duration::from_nanos(info.config.duplicate_window.try_into().unwrap_or(0)),
+        duplicate_window: nanos(info.config.duplicate_window),
     };
     tracing::debug!(%stream, from = start, to = tail.marked, complete = stored.through.is_none(), "stream read back");
     Ok((stored, read_back))

@@ -17,7 +17,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::recovery::Remains;
 use waljet_pipeline::{IdDigest, Missing};
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::stored::StoredHeaders;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::readback::Collected;
@@ -116,7 +116,7 @@ impl Memory {
         if self.0.as_ref().is_none_or(|(known, _)| *known != server.server_id) {
             self.0 = Some((server.server_id.clone(), now));
         }
-        let window = Duration::from_nanos(info.config.duplicate_window.try_into().unwrap_or(0));
+        let window = nanos(info.config.duplicate_window);
         self.0.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)).min(window)
     }
 }

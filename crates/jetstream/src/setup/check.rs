@@ -1,12 +1,10 @@
 //! The checks of the broker: one line for each, with its remedy.
 
-use std::time::Duration;
-
 use futures_util::future::BoxFuture;
 use waljet_fault::{Action, Check, Fault, shell_word};
 
 use crate::connect::answer::ApiError;
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::client::{Connection, Reconnect};
 use crate::connect::version::version;
 use crate::options::{DEFAULT_DUPLICATE_WINDOW, NatsOptions, StreamOptions};
@@ -292,11 +290,6 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         Check::good("stream replicas", format!("{replicas}, led by {}", leader.as_deref().unwrap_or("nobody")))
     });
     checks
-}
-
-/// Converts nanoseconds of the API.
-fn nanos(value: i64) -> Duration {
-    Duration::from_nanos(u64::try_from(value).unwrap_or(0))
 }
 
 #[cfg(test)]
