@@ -11,6 +11,8 @@ pub use waljet_pipeline::gap::{other_cluster, slot_moved};
 use waljet_pipeline::{Confirmed, Identity};
 pub use waljet_schema::SCHEMA_NEWER;
 
+use crate::sql::quote_ident;
+
 /// The connection options are not valid.
 pub const CONNECT_OPTIONS: Code = Code::halt("postgres-options");
 /// No address answered.
@@ -373,6 +375,16 @@ pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
 /// Returns the fault for a connection option that is not valid.
 pub(crate) fn invalid(message: impl Into<String>) -> Fault {
     Fault::new(CONNECT_OPTIONS, message)
+}
+
+/// Sets the hint of a fault, if it has this code.
+pub(crate) fn hint_for(code: Code, fault: Fault, hint: impl Into<String>) -> Fault {
+    if fault.code == code { fault.hint(hint) } else { fault }
+}
+
+/// Adds a hint with the missing privileges, if that is the fault. `table` is SQL.
+pub(crate) fn hint_grant(fault: Fault, privileges: &str, table: &str, role: &str) -> Fault {
+    hint_for(PRIVILEGE, fault, format!("GRANT {privileges} ON {table} TO {};", quote_ident(role)))
 }
 
 /// Returns the fault for a failed read or write.

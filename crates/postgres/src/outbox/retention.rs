@@ -22,7 +22,7 @@ use crate::connect::identify::{SYSTEM_ID, TIMELINE, identify_at};
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::connect::settings::STATEMENT_TIMEOUT;
-use crate::error::{PRIVILEGE, STANDBY};
+use crate::error::{PRIVILEGE, STANDBY, hint_grant};
 use crate::options::TableName;
 use crate::outbox::writer::Snapshot;
 use crate::setup::polling::restrict_partition_sql;
@@ -128,7 +128,7 @@ pub struct PartitionChanges {
 pub struct Cleaner {
     control: Control,
     history: History,
-    /// The role, quoted.
+    /// The role.
     role: String,
     /// The counters of each table.
     deleted: HashMap<String, Deleted>,
@@ -198,7 +198,7 @@ impl Cleaner {
 
     async fn known(connect: &ConnectOptions, control: Control) -> Result<Self, Fault> {
         let history = Box::pin(identify_at(connect, &control)).await?;
-        let role = quote_ident(connect.user());
+        let role = connect.user().to_owned();
         Ok(Self { control, history, role, deleted: HashMap::new() })
     }
 
@@ -238,7 +238,7 @@ impl Cleaner {
                 leaves(clean_up.table)
             );
             let rows = self.without_limit("count the rows", &sql).await;
-            let rows = rows.map_err(|fault| self.explain_privilege(fault, &table, "SELECT"))?;
+            let rows = rows.map_err(|fault| hint_grant(fault, "SELECT", &table, &self.role))?;
             let number = |column| rows.first().and_then(|row| text(row, column).parse().ok()).unwrap_or(0);
             let partitions = match self.due_partitions(clean_up).await {
                 Ok(due) => due.into_iter().map(|partition| partition.name).collect(),
@@ -292,7 +292,7 @@ impl Cleaner {
                 );
                 let row = self.control.row(&context, &sql).await;
                 let row =
-                    row.map_err(|fault| self.explain_privilege(fault, &clean_up.table.quoted(), "SELECT, DELETE"))?;
+                    row.map_err(|fault| hint_grant(fault, "SELECT, DELETE", &clean_up.table.quoted(), &self.role))?;
                 let gone: u64 = text(&row, "gone").parse().unwrap_or(0);
                 if gone > 0 {
                     total += gone;
@@ -429,7 +429,7 @@ impl Cleaner {
         let condition = self.condition(&CleanUp { created_at: None, ..clean_up.clone() });
         let sql = format!("SELECT EXISTS (SELECT FROM {quoted} WHERE ({condition}) IS NOT TRUE) AS needed");
         let needed = self.without_limit(&format!("check the rows of {name}"), &sql).await;
-        let needed = needed.map_err(|fault| self.explain_privilege(fault, quoted, "SELECT"))?;
+        let needed = needed.map_err(|fault| hint_grant(fault, "SELECT", quoted, &self.role))?;
         Ok(needed.first().is_some_and(|row| !flag(row, "needed")))
     }
 
@@ -461,14 +461,6 @@ impl Cleaner {
         }
         self.control.commit(&context).await?;
         Ok(is_droppable)
-    }
-
-    /// Adds a hint with the missing privilege, if that is the fault.
-    fn explain_privilege(&self, fault: Fault, table: &str, privilege: &str) -> Fault {
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        fault.hint(format!("GRANT {privilege} ON {table} TO {};", self.role))
     }
 }
 

@@ -13,7 +13,7 @@ use waljet_pipeline::{EventIds, IdDigest, Visible};
 
 use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::options::ConnectOptions;
-use crate::error::{CATCH_UP, PRIVILEGE, timed_out};
+use crate::error::{CATCH_UP, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
 use crate::sql::{quote_ident, quote_literal};
@@ -284,11 +284,7 @@ impl RowOptions {
 
     /// Adds a hint with the missing privilege, if that is the fault.
     fn readable(&self, fault: Fault) -> Fault {
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        let role = quote_ident(self.connect.user());
-        fault.hint(format!("GRANT SELECT ON {} TO {role};", self.table.quoted()))
+        hint_grant(fault, "SELECT", &self.table.quoted(), self.connect.user())
     }
 }
 

@@ -16,7 +16,7 @@ use waljet_pgoutput::{Oid, Value, Xid};
 use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, Moves, SourceChange, Step, TableLayout};
 
 use crate::connect::control::{Control, text};
-use crate::error::{self, COLUMN_MISSING, PRIVILEGE, TABLE_MISSING};
+use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::setup::publication;
 use crate::sql::quote_ident;
@@ -149,7 +149,7 @@ impl TableScan {
                 assembler: assembler(making, table, columns)?,
                 control,
                 table: table.clone(),
-                role: quote_ident(source.connect.user()),
+                role: source.connect.user().to_owned(),
                 select,
                 time,
                 page: 0,
@@ -213,11 +213,7 @@ impl TableScan {
     }
 
     fn failed(&self, context: &str, error: tokio_postgres::Error) -> Fault {
-        let fault = self.control.failed(context, error);
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        fault.hint(format!("GRANT SELECT ON {} TO {};", self.table.quoted(), self.role))
+        error::hint_grant(self.control.failed(context, error), "SELECT", &self.table.quoted(), &self.role)
     }
 }
 

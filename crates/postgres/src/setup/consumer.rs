@@ -10,7 +10,7 @@ use crate::options::TableName;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{dispatcher_grants, signal_grant};
 use crate::setup::install::{Done, Outcome};
-use crate::setup::part::init_part;
+use crate::setup::part::{hint_refusal, init_part};
 
 /// The name of the dispatcher's check.
 const CHECK: &str = "dispatcher";
@@ -26,14 +26,9 @@ const FOR_WORKERS: &str = "the tables of consumers, functions waljet.add_consume
 ///
 /// Any fault of the connection, or the role may not create them or grant the privileges.
 pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<Done>, Fault> {
-    let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| {
-        // Only the server's refusal has a cause. The others have their own hints.
-        if fault.code != PRIVILEGE || std::error::Error::source(&fault).is_none() {
-            return fault;
-        }
-        let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
-        fault.hint(format!("let the owner of the database run what waljet init --consumer {flags} prints"))
-    })?;
+    let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
+    let hint = format!("let the owner of the database run what waljet init --consumer {flags} prints");
+    let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))?;
     let others = match Box::pin(init_part(connect, CONSUMERS, FOR_WORKERS, &[])).await {
         // The inbox alone is enough for consumers without workers.
         Err(fault) if fault.code == PRIVILEGE => {

@@ -1,14 +1,13 @@
 //! The tables of `waljet deliver`.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, shell_option};
 use waljet_schema::WEBHOOKS;
 
 use crate::connect::options::ConnectOptions;
-use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::install::Done;
-use crate::setup::part::init_part;
+use crate::setup::part::{hint_refusal, init_part};
 
 /// The statements, for reading or for another tool. They are one transaction.
 pub const DELIVER_SQL: &str = WEBHOOKS.sql;
@@ -26,15 +25,8 @@ pub fn init_deliver<'a>(
     grantees: &'a [Grantee<'a>],
 ) -> BoxFuture<'a, Result<Done, Fault>> {
     Box::pin(async move {
-        Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| {
-            // Only the server's refusal has a cause. The others have their own hints.
-            if fault.code != PRIVILEGE || std::error::Error::source(&fault).is_none() {
-                return fault;
-            }
-            fault.hint(format!(
-                "as the owner of the database: waljet init --deliver {}",
-                waljet_fault::shell_option("--grant-to", connect.user())
-            ))
-        })
+        let flag = shell_option("--grant-to", connect.user());
+        let hint = format!("as the owner of the database: waljet init --deliver {flag}");
+        Box::pin(init_part(connect, WEBHOOKS, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))
     })
 }

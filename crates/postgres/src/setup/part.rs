@@ -5,6 +5,7 @@ use waljet_schema::Part;
 
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{attributes, may_grant};
 use crate::setup::init_lock::wait_for_others;
@@ -25,4 +26,10 @@ pub(super) async fn init_part(
         may_grant(&control, connect, role, grants).await?;
     }
     install(&control, part, what).await
+}
+
+/// Adds a hint to a fault of [`init_part`], if the server has refused to install the part.
+pub(super) fn hint_refusal(fault: Fault, hint: String) -> Fault {
+    // Only the server's refusal has a cause. The others have their own hints.
+    if fault.code == PRIVILEGE && std::error::Error::source(&fault).is_some() { fault.hint(hint) } else { fault }
 }

@@ -9,7 +9,7 @@ use waljet_schema::{PARTS, RELAY};
 
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
-use crate::error::{MESSAGE_PREFIX, PRIVILEGE};
+use crate::error::{MESSAGE_PREFIX, PRIVILEGE, hint_for};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::install::{Done, Outcome};
@@ -284,12 +284,8 @@ async fn create(control: &Control, step: &Statement) -> Result<(), Fault> {
     } else {
         control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
     };
-    created.map_err(|fault| {
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        fault.hint("let a role with this privilege run the output of waljet init --print, then run waljet init again")
-    })
+    let hint = "let a role with this privilege run the output of waljet init --print, then run waljet init again";
+    created.map_err(|fault| hint_for(PRIVILEGE, fault, hint))
 }
 
 async fn has_schema(control: &Control, schema: &str) -> Result<bool, Fault> {

@@ -190,15 +190,9 @@ async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Ls
         quote_literal(slot),
         quote_literal(copy)
     );
-    let rows = wire.query(&context, &sql).await.map_err(|fault| {
-        if fault.code != SLOTS_EXHAUSTED {
-            return fault;
-        }
-        fault.hint(
-            "a replay needs two more slots and two more WAL senders than the relay: ALTER SYSTEM SET \
-                    max_replication_slots = 20; then restart the server",
-        )
-    })?;
+    let hint = "a replay needs two more slots and two more WAL senders than the relay: ALTER SYSTEM SET \
+                max_replication_slots = 20; then restart the server";
+    let rows = wire.query(&context, &sql).await.map_err(|fault| error::hint_for(SLOTS_EXHAUSTED, fault, hint))?;
     let lsn = rows.first().and_then(|row| row.get(1)).and_then(|lsn| lsn.as_deref()?.parse().ok());
     lsn.ok_or_else(|| error::protocol("its answer to the copy of a slot is not valid"))
 }

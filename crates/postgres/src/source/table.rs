@@ -37,7 +37,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
 use crate::error;
-use crate::error::{CATCH_UP, PRIVILEGE, REPLAY_TABLE, TABLE_MISSING};
+use crate::error::{CATCH_UP, REPLAY_TABLE, TABLE_MISSING};
 use crate::options::TableName;
 use crate::outbox::row::not_stored;
 use crate::setup::slot;
@@ -510,10 +510,7 @@ impl Part {
 
     /// Adds a hint with the missing privilege, if that is the fault.
     fn readable(&self, fault: Fault, role: &str) -> Fault {
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        fault.hint(format!("GRANT SELECT ON {} TO {};", self.name.quoted(), quote_ident(role)))
+        error::hint_grant(fault, "SELECT", &self.name.quoted(), role)
     }
 }
 
