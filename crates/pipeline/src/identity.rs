@@ -126,6 +126,20 @@ pub struct Identity {
 }
 
 impl Identity {
+    /// Creates the identity of a server of which neither earlier timelines, nor a slot, nor a publication are known.
+    #[must_use]
+    pub fn new(history: History, wal_end: Lsn) -> Self {
+        Self {
+            history,
+            wal_end,
+            switch_points: Vec::new(),
+            slot_confirmed: Lsn::ZERO,
+            handed_over: false,
+            publication: None,
+            skipped: false,
+        }
+    }
+
     /// Returns whether everything before `confirmed` is part of this server's history.
     #[must_use]
     pub fn includes(&self, confirmed: Confirmed) -> bool {

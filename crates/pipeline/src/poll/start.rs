@@ -68,13 +68,10 @@ impl Claim {
         let Confirmed { history, lsn } = self.checkpoint.confirmed;
         let is_ancestor = history.system_id == self.history.system_id && history.timeline != self.history.timeline;
         Identity {
-            history: self.history,
-            wal_end: self.wal_end,
             switch_points: is_ancestor.then_some((history.timeline, lsn)).into_iter().collect(),
             slot_confirmed: lsn,
-            handed_over: false,
             publication: Some(POLLED.to_owned()),
-            skipped: false,
+            ..Identity::new(self.history, self.wal_end)
         }
     }
 

@@ -3,30 +3,28 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
+use waljet_pipeline::Identity;
 
 use crate::connect::wire::Wire;
 use crate::error;
 use crate::sql::quote_ident;
 
-/// The answer to `IDENTIFY_SYSTEM`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct System {
-    /// The cluster and its timeline.
-    pub(crate) history: History,
-    /// The end of the flushed WAL.
-    pub(crate) wal_end: Lsn,
-}
-
-/// Reads the identity of the server.
-pub(crate) async fn identify_system<S: AsyncRead + AsyncWrite + Unpin>(wire: &mut Wire<S>) -> Result<System, Fault> {
+/// Reads the cluster, its timeline, and the end of the flushed WAL.
+pub(crate) async fn identify_system<S: AsyncRead + AsyncWrite + Unpin>(wire: &mut Wire<S>) -> Result<Identity, Fault> {
     let rows = wire.query("identify the system", "IDENTIFY_SYSTEM").await?;
     let parse = || {
         let mut values = rows.first()?.iter();
         let mut text = || values.next()?.as_deref();
         let history = History { system_id: text()?.parse().ok()?, timeline: text()?.parse().ok()? };
-        Some(System { history, wal_end: text()?.parse().ok()? })
+        Some(Identity::new(history, text()?.parse().ok()?))
     };
     parse().ok_or_else(|| error::protocol("its answer to IDENTIFY_SYSTEM is not valid"))
+}
+
+/// Like [`identify_system`], with the ends of earlier timelines.
+pub(crate) async fn identity<S: AsyncRead + AsyncWrite + Unpin>(wire: &mut Wire<S>) -> Result<Identity, Fault> {
+    let system = identify_system(wire).await?;
+    Ok(Identity { switch_points: switch_points(wire, system.history.timeline).await?, ..system })
 }
 
 /// Reads where earlier timelines ended.

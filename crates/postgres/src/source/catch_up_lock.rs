@@ -2,7 +2,6 @@
 
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
-use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::Identity;
 
@@ -53,17 +52,8 @@ impl CatchUpLock {
                 return Err(Fault { action: Action::Retry, ..fault });
             }
             let mut wire = Wire::connect(connect, &control.endpoint).await?;
-            let system = commands::identify_system(&mut wire).await?;
-            let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
-            let server = Identity {
-                history: system.history,
-                wal_end: system.wal_end,
-                switch_points,
-                slot_confirmed: Lsn::ZERO,
-                handed_over: false,
-                publication: Some(published.fingerprint()),
-                skipped: false,
-            };
+            let system = commands::identity(&mut wire).await?;
+            let server = Identity { publication: Some(published.fingerprint()), ..system };
             let filters = published.of(options).map(|(membership, _)| membership.filters.clone()).collect();
             Ok(Self { control, server, filters })
         })

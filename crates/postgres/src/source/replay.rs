@@ -80,8 +80,7 @@ impl ReplaySource {
         let limits = Limits::read(&control, &options).await?;
         let relations = Relations::read(&control, &options).await?;
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-        let system = commands::identify_system(&mut wire).await?;
-        let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+        let system = commands::identity(&mut wire).await?;
         let name = slot::temporary_name("replay");
         let start = copy_slot(&mut wire, &options.slot, &name).await?;
         if let Some(from) = self.from.filter(|from| *from < start) {
@@ -96,15 +95,7 @@ impl ReplaySource {
         let watcher = release_at_shutdown(Arc::clone(&self.options), control, proof);
         self.session = Some(Session::start(wire, start_options, relations, proven).with(watcher));
         self.copy = Some(name);
-        Ok(Identity {
-            history: system.history,
-            wal_end: system.wal_end,
-            switch_points,
-            slot_confirmed: from,
-            handed_over: false,
-            publication: None,
-            skipped: false,
-        })
+        Ok(Identity { slot_confirmed: from, ..system })
     }
 }
 

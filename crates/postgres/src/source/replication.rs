@@ -124,17 +124,14 @@ impl ReplicationSource {
             warn_of_change(&options, from, to);
         }
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-        let system = commands::identify_system(&mut wire).await?;
-        let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+        let system = commands::identity(&mut wire).await?;
         let slot_confirmed = slot.confirmed_flush.unwrap_or(Lsn::ZERO);
         let identity = Identity {
-            history: system.history,
-            wal_end: system.wal_end,
-            switch_points,
             slot_confirmed,
             handed_over: self.other_reader && resume.is_some_and(|resume| !resume.from_slot),
             publication: (!reading.is_uncertain).then_some(reading.fingerprint),
             skipped: self.evidence.borrow().skipped,
+            ..system
         };
         self.has_reported_skips = identity.skipped;
         // Check this before the first status is sent, because a status moves the slot, even on a wrong server.
@@ -145,7 +142,7 @@ impl ReplicationSource {
         commands::start(&mut wire, &options.slot, &options.publication, values, from).await?;
         tracing::debug!(server = %control.endpoint, from = %from.max(slot_confirmed), "streaming");
         // Earlier readings came from another history and prove nothing here.
-        if self.history.replace(system.history).is_some_and(|history| history != system.history) {
+        if self.history.replace(identity.history).is_some_and(|history| history != identity.history) {
             self.evidence.send_replace(Evidence::default());
         }
         self.other_reader = false;

@@ -251,18 +251,9 @@ impl TableSource {
             let control = Control::connect(&options.connect).await?;
             let parts = parts(&control, &options.tables).await?;
             let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-            let system = commands::identify_system(&mut wire).await?;
-            let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+            let system = commands::identity(&mut wire).await?;
             let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
-            let identity = Identity {
-                history: system.history,
-                wal_end: at,
-                switch_points,
-                slot_confirmed: stored_before(&options.tables, at),
-                handed_over: false,
-                publication: None,
-                skipped: false,
-            };
+            let identity = Identity { wal_end: at, slot_confirmed: stored_before(&options.tables, at), ..system };
             let role = options.connect.user().to_owned();
             let started = start_reading(&control, &parts, &role, &snapshot).await;
             let (visible, rows) = match started {
@@ -277,7 +268,7 @@ impl TableSource {
                 }
             };
             let about = CatchUp {
-                at: Confirmed { history: system.history, lsn: at },
+                at: Confirmed { history: identity.history, lsn: at },
                 visible: Visible { snapshot: visible, after: at },
                 rows,
             };
@@ -312,15 +303,7 @@ impl TableSource {
                 parts.push_back(Part::read(&control, &table.table, table.needed(), &from, &table.order).await?);
             }
             let (history, at) = identify_with_end(&options.connect, &control).await?;
-            let identity = Identity {
-                history,
-                wal_end: at,
-                switch_points: Vec::new(),
-                slot_confirmed: at,
-                handed_over: false,
-                publication: None,
-                skipped: false,
-            };
+            let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
             control.set(&[("statement_timeout", "0")]).await?;
             control.begin("start to read", REPEATABLE_READ).await?;
             let role = options.connect.user().to_owned();
