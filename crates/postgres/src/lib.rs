@@ -57,7 +57,7 @@ pub use source::polling::PolledDatabase;
 pub use source::replay::{ReplaySource, end_of_wal, server_time};
 pub use source::replication::ReplicationSource;
 pub use source::replication::watch::{PublicationState, SourceState};
-pub use source::table::{CatchUp, ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
+pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
 pub use store::checkpoint::{CHECKPOINT_TABLE, CheckpointTable};
 pub use store::dead_letter::{DEAD_LETTER_TABLE, DeadLetterTable};
 pub use waljet_tls::read_text;

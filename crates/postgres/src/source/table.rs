@@ -24,6 +24,7 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
+use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{
     ColumnLayout, Confirmed, EventIds, Frame, Identity, Moves, Resume, Source, SourceChange, TableLayout, Visible,
     constant,
@@ -166,17 +167,6 @@ fn value_sql(column: &str) -> String {
     constant(column).map_or_else(|| quote_ident(column), quote_literal)
 }
 
-/// What a catch-up will read.
-#[derive(Clone, Debug)]
-pub struct CatchUp {
-    /// The position of the new slot. Everything before it comes from the table.
-    pub at: Confirmed,
-    /// The snapshot that the table is read with.
-    pub visible: Visible,
-    /// The number of rows to check.
-    pub rows: u64,
-}
-
 /// A [`Source`] that reads rows from tables.
 pub struct TableSource {
     /// Why the tables are read.
@@ -237,13 +227,30 @@ enum State {
 }
 
 impl TableSource {
+    /// Makes an unconnected source that ends with the WAL of `identity`. `control` has begun the transaction.
+    fn new(purpose: Purpose, identity: Identity, control: Control, role: String, remaining: VecDeque<Part>) -> Self {
+        let (at, done) = (identity.wal_end, watch::Sender::new(false));
+        Self {
+            purpose,
+            identity,
+            at,
+            _snapshot: None,
+            control,
+            role,
+            remaining,
+            current: None,
+            state: State::Unconnected,
+            done,
+        }
+    }
+
     /// Creates the slot and starts to read the tables with its snapshot.
     ///
     /// # Errors
     ///
     /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end
     /// in time.
-    pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, CatchUp), Fault>> {
+    pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, Snapshot), Fault>> {
         Box::pin(async move {
             if let SlotLifetime::Kept(name, _) = &options.slot {
                 slot::validate_name(name)?;
@@ -267,24 +274,13 @@ impl TableSource {
                     return Err(fault);
                 }
             };
-            let about = CatchUp {
+            let about = Snapshot {
                 at: Confirmed { history: identity.history, lsn: at },
                 visible: Visible { snapshot: visible, after: at },
                 rows,
             };
-            let source = Self {
-                purpose: Purpose::CatchUp,
-                identity,
-                at,
-                _snapshot: Some(wire),
-                control,
-                role,
-                remaining: parts,
-                current: None,
-                state: State::Unconnected,
-                done: watch::Sender::new(false),
-            };
-            Ok((source, about))
+            let source = Self::new(Purpose::CatchUp, identity, control, role, parts);
+            Ok((Self { _snapshot: Some(wire), ..source }, about))
         })
     }
 
@@ -308,19 +304,7 @@ impl TableSource {
             control.begin("start to read", REPEATABLE_READ).await?;
             let role = options.connect.user().to_owned();
             let rows = count(&control, &parts, &role, REPLAY_TABLE).await?;
-            let source = Self {
-                purpose: Purpose::Replay,
-                identity,
-                at,
-                _snapshot: None,
-                control,
-                role,
-                remaining: parts,
-                current: None,
-                state: State::Unconnected,
-                done: watch::Sender::new(false),
-            };
-            Ok((source, rows))
+            Ok((Self::new(Purpose::Replay, identity, control, role, parts), rows))
         })
     }
 

@@ -12,7 +12,7 @@ use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{
-    CatchUp, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
+    Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
 };
 
 use super::owner::Owner;
@@ -117,7 +117,7 @@ impl Site for Servers {
             (SlotLifetime::Kept(self.config.source.slot.clone(), self.failover), DEFAULT_CREATE_WAIT)
         };
         let options = TableOptions { connect: self.config.source.connect.clone(), slot, tables, wait };
-        let (source, CatchUp { at, visible, rows }) = match &*self.owner {
+        let (source, snapshot) = match &*self.owner {
             Owner::Slot(..) => TableSource::create(options).await?,
             Owner::Poll(leased) => {
                 TableSource::without_slot(&options.connect, &options.tables, &leased.database, self.owner.server())
@@ -125,6 +125,6 @@ impl Site for Servers {
             }
         };
         self.source = Some(source);
-        Ok(Snapshot { at, visible, rows })
+        Ok(snapshot)
     }
 }

@@ -1,12 +1,12 @@
 //! The snapshot for the catch-up of a polling relay.
 
-use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_pipeline::poll::Lease;
+use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
-use super::{CatchUp, Purpose, State, TableRows, TableSource, count, parts, stored_before};
+use super::{Purpose, TableRows, TableSource, count, parts, stored_before};
 use crate::connect::control::{Control, REPEATABLE_READ, parsed};
 use crate::connect::options::ConnectOptions;
 use crate::error::CATCH_UP;
@@ -22,7 +22,7 @@ impl TableSource {
         tables: &[TableRows],
         lease: &impl Lease,
         server: &Identity,
-    ) -> Result<(Self, CatchUp), Fault> {
+    ) -> Result<(Self, Snapshot), Fault> {
         let control = Control::connect(connect).await?;
         let remaining = parts(&control, tables).await?;
         control.set(&[("statement_timeout", "0")]).await?;
@@ -36,28 +36,13 @@ impl TableSource {
         // This commit makes the snapshot durable. If the server has crashed in between, the next statement fails.
         lease.renew().await?;
         let role = connect.user().to_owned();
-        let about = CatchUp {
+        let about = Snapshot {
             at: Confirmed { history: server.history, lsn: at },
             visible: Visible { snapshot: parsed(&row, "snapshot")?, after: at },
             rows: count(&control, &remaining, &role, CATCH_UP).await?,
         };
-        let source = Self {
-            purpose: Purpose::CatchUp,
-            identity: Identity {
-                wal_end: at,
-                slot_confirmed: stored_before(tables, at),
-                publication: None,
-                ..server.clone()
-            },
-            at,
-            _snapshot: None,
-            control,
-            role,
-            remaining,
-            current: None,
-            state: State::Unconnected,
-            done: watch::Sender::new(false),
-        };
-        Ok((source, about))
+        let slot_confirmed = stored_before(tables, at);
+        let identity = Identity { wal_end: at, slot_confirmed, publication: None, ..server.clone() };
+        Ok((Self::new(Purpose::CatchUp, identity, control, role, remaining), about))
     }
 }
