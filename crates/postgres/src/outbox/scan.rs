@@ -13,11 +13,12 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Value, Xid};
-use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, Moves, SourceChange, Step, TableLayout};
+use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceChange, Step};
 
 use crate::connect::control::{Control, text};
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
+use crate::outbox::layout;
 use crate::setup::publication;
 use crate::sql::quote_ident;
 
@@ -224,13 +225,8 @@ async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> 
          WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
         table.oid()
     );
-    let column = |row| ColumnLayout {
-        name: text(row, "attname").to_owned(),
-        now: None,
-        type_oid: Oid(text(row, "atttypid").parse().unwrap_or(0)),
-    };
     let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
-    let columns: Vec<ColumnLayout> = rows.iter().map(column).collect();
+    let columns: Vec<ColumnLayout> = rows.iter().map(layout::column).collect();
     if columns.is_empty() {
         return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")).hint("waljet check"));
     }
@@ -245,13 +241,7 @@ async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> 
 /// Returns the relay's own code that turns rows into messages, ready for the rows of one table.
 fn assembler(making: MessageOptions, table: &TableName, columns: Vec<ColumnLayout>) -> Result<Assembler, Fault> {
     let mut assembler = Assembler::new(&making.outbox, making.route, making.headers);
-    let layout = TableLayout {
-        table: Oid(0),
-        outbox: Some(table.to_string()),
-        moves: Moves::Never,
-        columns,
-        unclear: Vec::new(),
-    };
+    let layout = layout::table(Oid(0), table, columns);
     assembler.step(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
     assembler.step(SourceChange::Layout(Box::new(layout)), 0)?;
     Ok(assembler)

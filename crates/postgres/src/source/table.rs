@@ -26,8 +26,7 @@ use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{
-    ColumnLayout, Confirmed, EventIds, Frame, Identity, Moves, Resume, Source, SourceChange, TableLayout, Visible,
-    constant,
+    ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, Source, SourceChange, TableLayout, Visible, constant,
 };
 
 use crate::connect::commands;
@@ -40,6 +39,7 @@ use crate::connect::wire::Wire;
 use crate::error;
 use crate::error::{CATCH_UP, REPLAY_TABLE, TABLE_MISSING};
 use crate::options::TableName;
+use crate::outbox::layout;
 use crate::outbox::row::not_stored;
 use crate::setup::slot;
 use crate::setup::slot::SlotLifetime;
@@ -443,12 +443,7 @@ impl Part {
         let Some(first) = rows.first() else {
             return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")));
         };
-        let column = |row| ColumnLayout {
-            name: text(row, "attname").to_owned(),
-            now: None,
-            type_oid: Oid(text(row, "atttypid").parse().unwrap_or(0)),
-        };
-        let columns: Vec<ColumnLayout> = rows.iter().map(column).collect();
+        let columns: Vec<ColumnLayout> = rows.iter().map(layout::column).collect();
         for column in needed {
             if !columns.iter().any(|found| found.name == *column) {
                 let what = format!("table {table} has no column {column:?}, which this command needs");
@@ -459,13 +454,7 @@ impl Part {
                 ));
             }
         }
-        let layout = TableLayout {
-            table: Oid(text(first, "attrelid").parse().unwrap_or(0)),
-            outbox: Some(table.to_string()),
-            moves: Moves::Never,
-            columns,
-            unclear: Vec::new(),
-        };
+        let layout = layout::table(Oid(text(first, "attrelid").parse().unwrap_or(0)), table, columns);
         Ok(Self { name: table.clone(), layout, from: from.to_owned(), order: order.to_owned() })
     }
 

@@ -4,14 +4,15 @@ use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Value};
+use waljet_pipeline::ColumnLayout;
 use waljet_pipeline::poll::{Range, Section, Wanted};
-use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
 
 use super::database::OpenTable;
 use super::tree::Tree;
 use crate::connect::control::{Control, parsed, text};
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::PolledTable;
+use crate::outbox::layout;
 use crate::sql::{quote_ident, quote_literal};
 
 /// Returns a snapshot as SQL.
@@ -77,13 +78,7 @@ impl OpenTable {
                 type_oid: Oid(parsed(row, "atttypid")?),
             });
         }
-        let layout = TableLayout {
-            table: oid,
-            outbox: Some(name.to_string()),
-            moves: Moves::Never,
-            columns,
-            unclear: Vec::new(),
-        };
+        let layout = layout::table(oid, name, columns);
         let (fingerprint, tree) = (parsed(first, "fingerprint")?, Tree::read(control, name, oid).await?);
         Ok(Self { table: table.clone(), layout, numbers, fingerprint, tree })
     }
