@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{TryStreamExt, pin_mut};
 use tokio::time::{sleep, timeout};
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
@@ -414,8 +415,9 @@ async fn put(
     let insert = step(transaction.prepare(&insert)).await?;
     let part = step(transaction.prepare(row::PART)).await?;
     // The statements are sent without waiting, and run in this order. So the numbers are in this order, too.
-    let values: Vec<row::Values<'_>> = letters.iter().map(|letter| row::Values::new(slot, letter)).collect();
-    let parameters: Vec<_> = values.iter().map(row::Values::parameters).collect();
+    let values: Vec<_> = letters.iter().map(|letter| row::values(slot, letter)).collect();
+    let parameters: Vec<Vec<&(dyn ToSql + Sync)>> =
+        values.iter().map(|row| row.iter().map(|value| &**value as _).collect()).collect();
     let rows = step(try_join_all(parameters.iter().map(|values| transaction.query_one(&insert, values)))).await?;
     // All small payloads need one round trip. Of a large payload, only one part is sent at a time.
     let payloads = letters.iter().zip(&rows).filter(|(_, row)| row.get("fresh")).filter_map(|(letter, row)| {

@@ -81,63 +81,26 @@ fn micros(parameter: u32) -> String {
     format!("'epoch'::timestamptz + ${parameter}::bigint * interval '1 microsecond'")
 }
 
-/// The parameters of [`insert`].
-pub(super) struct Values<'a> {
-    slot: &'a str,
-    letter: &'a DeadLetter,
-    state: &'static str,
-    attempts: i64,
-    at: i64,
-    system_id: String,
-    timeline: i64,
-    commit_lsn: String,
-    ordinal: String,
-    commit_time: i64,
-    payload_bytes: Option<i64>,
-    sent_after: Option<String>,
-    texts: [Option<&'a [u8]>; TEXTS.len()],
-}
-
-impl<'a> Values<'a> {
-    pub(super) fn new(slot: &'a str, letter: &'a DeadLetter) -> Self {
-        let Position { history: History { system_id, timeline }, commit_lsn, ordinal } = letter.position;
-        let event = &letter.event;
-        Self {
-            slot,
-            letter,
-            state: letter.state.name(),
-            attempts: letter.attempts.into(),
-            at: letter.at.unix_micros(),
-            system_id: system_id.to_string(),
-            timeline: timeline.into(),
-            commit_lsn: commit_lsn.to_string(),
-            ordinal: ordinal.to_string(),
-            commit_time: letter.commit_time.unix_micros(),
-            payload_bytes: event.payload.as_ref().map(|payload| signed(payload.len() as u64)),
-            sent_after: letter.sent_after.map(|sequence| sequence.to_string()),
-            texts: texts(event),
-        }
-    }
-
-    pub(super) fn parameters(&self) -> Vec<&(dyn ToSql + Sync)> {
-        let mut all: Vec<&(dyn ToSql + Sync)> = vec![
-            &self.slot,
-            &self.state,
-            &self.letter.reason,
-            &self.letter.error,
-            &self.attempts,
-            &self.at,
-            &self.system_id,
-            &self.timeline,
-            &self.commit_lsn,
-            &self.ordinal,
-            &self.commit_time,
-            &self.payload_bytes,
-            &self.sent_after,
-        ];
-        all.extend(self.texts.iter().map(|text| text as &(dyn ToSql + Sync)));
-        all
-    }
+/// Returns the parameters of [`insert`].
+pub(super) fn values<'a>(slot: &'a str, letter: &'a DeadLetter) -> Vec<Box<dyn ToSql + Send + Sync + 'a>> {
+    let Position { history: History { system_id, timeline }, commit_lsn, ordinal } = letter.position;
+    let mut all: Vec<Box<dyn ToSql + Send + Sync>> = vec![
+        Box::new(slot),
+        Box::new(letter.state.name()),
+        Box::new(&letter.reason),
+        Box::new(&letter.error),
+        Box::new(i64::from(letter.attempts)),
+        Box::new(letter.at.unix_micros()),
+        Box::new(system_id.to_string()),
+        Box::new(i64::from(timeline)),
+        Box::new(commit_lsn.to_string()),
+        Box::new(ordinal.to_string()),
+        Box::new(letter.commit_time.unix_micros()),
+        Box::new(letter.event.payload.as_ref().map(|payload| signed(payload.len() as u64))),
+        Box::new(letter.sent_after.map(|sequence| sequence.to_string())),
+    ];
+    all.extend(texts(&letter.event).map(|text| Box::new(text) as _));
+    all
 }
 
 /// Returns the text fields of an event in the order of [`TEXTS`].
