@@ -171,14 +171,19 @@ impl DeadLetterTable {
         Ok(control)
     }
 
-    /// Begins a request, which [`finish`](Self::finish) ends.
+    /// Waits for the connection, and opens it if necessary.
     async fn session(&self) -> Result<Turn<'_>, Fault> {
         self.connection.turn(self.connect()).await.map_err(|fault| self.explain(fault))
     }
 
-    /// Keeps the connection, unless something failed.
-    async fn finish<T>(&self, session: Turn<'_>, what: &str, result: Result<T, Failed>) -> Result<T, Fault> {
-        let result = result.map_err(|failed| match failed {
+    /// Runs a request. Keeps the connection, unless something failed.
+    async fn request<T>(
+        &self,
+        what: &str,
+        work: impl AsyncFnOnce(&mut Control) -> Result<T, Failed>,
+    ) -> Result<T, Fault> {
+        let mut session = self.session().await?;
+        let result = work(&mut session).await.map_err(|failed| match failed {
             Failed::Client(cause) => self.explain(session.failed(what, cause)),
             Failed::TakenOver => {
                 Fault::new(DEAD_LETTERS_TAKEN, format!("{what}: another relay has taken over slot {:?}", self.slot))
@@ -199,8 +204,7 @@ impl DeadLetterTable {
     /// second row beside the relay's token, so it needs no privilege of its own. No slot has a slash in its name.
     async fn query_mark(&self, sql: &str, value: Option<&str>) -> Result<Option<String>, Fault> {
         let name = format!("{}/published", self.slot);
-        let mut session = self.session().await?;
-        let result = step(async {
+        let query = async |session: &mut Control| {
             let transaction = session.transaction().await?;
             let row = match value {
                 Some(value) => transaction.query_opt(sql, &[&name, &value]).await?,
@@ -208,9 +212,9 @@ impl DeadLetterTable {
             };
             let text = row.map(|row| row.get(0));
             transaction.commit().await.map(|()| text)
-        })
-        .await;
-        self.finish(session, "read or store where dead letters were published", result).await
+        };
+        self.request("read or store where dead letters were published", async |session| step(query(session)).await)
+            .await
     }
 
     /// Closes the connection until it is needed again, because most relays have no dead letters.
@@ -288,12 +292,8 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        let mut session = match self.session().await {
-            Ok(session) => session,
-            Err(fault) => return Err(self.explain_unused(fault).await),
-        };
-        let result = load(&mut session, &self.slot, &self.token, since, ids).await;
-        let known = match self.finish(session, "read the dead letters", result).await {
+        let read = async |session: &mut Control| load(session, &self.slot, &self.token, since, ids).await;
+        let known = match self.request("read the dead letters", read).await {
             Ok(known) => known,
             Err(fault) => return Err(self.explain_unused(fault).await),
         };
@@ -304,39 +304,22 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn put(&self, letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let mut session = self.session().await?;
-        let result = put(&mut session, &self.slot, &self.token, letters).await;
-        let open = self.finish(session, "store dead letters", result).await?;
+        let store = async |session: &mut Control| put(session, &self.slot, &self.token, letters).await;
+        let open = self.request("store dead letters", store).await?;
         self.wait_for_standbys().await?;
         Ok(open)
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let mut session = self.session().await?;
-        let sql = format!(
-            "SELECT {} FROM waljet.dead_letter \
-             WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
-            row::open(session.encoding)
-        );
-        let result = step(async {
-            let transaction = session.transaction().await?;
-            let open = transaction.query(&sql, &[&self.slot]).await?.iter().map(row::open_letter).collect();
-            transaction.commit().await.map(|()| open)
-        })
-        .await;
-        self.finish(session, "read the dead letters", result).await
+        self.request("read the dead letters", async |session| step(decisions(session, &self.slot)).await).await
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        let mut session = self.session().await?;
-        let result = take(&mut session, numbers, sequence).await;
-        self.finish(session, "read dead letters", result).await
+        self.request("read dead letters", async |session| take(session, numbers, sequence).await).await
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
-        let mut session = self.session().await?;
-        let result = settle(&mut session, outcomes).await;
-        self.finish(session, "store the results of dead letters", result).await
+        self.request("store the results of dead letters", async |session| settle(session, outcomes).await).await
     }
 
     async fn published(&self) -> Result<Option<StreamMark>, Fault> {
@@ -354,9 +337,8 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
-        let mut session = self.session().await?;
-        let result = forget(&mut session, &self.slot, keep, keep_payload).await;
-        self.finish(session, "remove old dead letters", result).await?;
+        self.request("remove old dead letters", async |session| forget(session, &self.slot, keep, keep_payload).await)
+            .await?;
         self.disconnect().await;
         Ok(())
     }
@@ -430,6 +412,17 @@ async fn put(
     let open = rows.iter().map(row::open_letter).collect();
     drop((rows, insert, part));
     step(transaction.commit()).await.map(|()| open)
+}
+
+async fn decisions(session: &mut Control, slot: &str) -> Result<Vec<OpenDeadLetter>, tokio_postgres::Error> {
+    let sql = format!(
+        "SELECT {} FROM waljet.dead_letter \
+         WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
+        row::open(session.encoding)
+    );
+    let transaction = session.transaction().await?;
+    let open = transaction.query(&sql, &[&slot]).await?.iter().map(row::open_letter).collect();
+    transaction.commit().await.map(|()| open)
 }
 
 async fn take(session: &mut Control, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Failed> {

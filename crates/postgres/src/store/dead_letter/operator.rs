@@ -17,8 +17,7 @@ impl DeadLetterTable {
     ///
     /// Any fault of the database.
     pub async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
-        let mut session = self.session().await?;
-        let read = async {
+        let read = async |session: &mut Control| {
             let filter = match scope {
                 Scope::Open => " AND open".to_owned(),
                 Scope::All => String::new(),
@@ -39,8 +38,7 @@ impl DeadLetterTable {
             drop(rows);
             Ok(transaction.commit().await?)
         };
-        let result = read.await;
-        self.finish(session, "list the dead letters", result).await
+        self.request("list the dead letters", read).await
     }
 
     /// Reads the current payload of a dead letter. `None` if it is NULL or was deleted.
@@ -49,16 +47,14 @@ impl DeadLetterTable {
     ///
     /// Any fault of the database.
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
-        let mut session = self.session().await?;
-        let read = async {
+        let read = async |session: &mut Control| {
             let transaction = session.transaction().await?;
             let number = row::signed(number);
             let payload = payloads(&transaction, &[number]).await?.remove(&number);
             transaction.commit().await?;
             Ok(payload)
         };
-        let result = read.await;
-        self.finish(session, "read the payload", result).await
+        self.request("read the payload", read).await
     }
 
     /// Stores an operator's decision about a dead letter, which the relay then carries out. Returns `false` if its
@@ -68,7 +64,6 @@ impl DeadLetterTable {
     ///
     /// Any fault of the database.
     pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
-        let mut session = self.session().await?;
         let from: Vec<&str> = DeadLetterState::ALL
             .into_iter()
             .filter(|state| decision.from(*state).is_some())
@@ -77,15 +72,14 @@ impl DeadLetterTable {
         let to = if decision == Decision::Retry { DeadLetterState::Retry } else { DeadLetterState::Discarded };
         let sql = "UPDATE waljet.dead_letter SET state = $2, last_at = now(), history = history || $3::text::jsonb \
                    WHERE number = $1 AND state = ANY ($4)";
-        let parameters = (row::signed(number), to.name(), entry.to_json());
-        let update = async {
+        let update = async |session: &mut Control| {
             let transaction = session.transaction().await?;
-            let changed = transaction.execute(sql, &[&parameters.0, &parameters.1, &parameters.2, &from]).await?;
+            let changed =
+                transaction.execute(sql, &[&row::signed(number), &to.name(), &entry.to_json(), &from]).await?;
             transaction.commit().await?;
             Ok(changed > 0)
         };
-        let result = update.await;
-        self.finish(session, "change the dead letter", result).await
+        self.request("change the dead letter", update).await
     }
 
     /// Edits a dead letter, and stores the old values in its history. Returns `false` if its state has changed.
@@ -94,9 +88,7 @@ impl DeadLetterTable {
     ///
     /// Any fault of the database.
     pub async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
-        let mut session = self.session().await?;
-        let result = change(&mut session, number, edit, entry).await;
-        self.finish(session, "edit the dead letter", result).await
+        self.request("edit the dead letter", async |session| change(session, number, edit, entry).await).await
     }
 }
 
