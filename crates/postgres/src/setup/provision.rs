@@ -1,5 +1,6 @@
 //! Creates missing objects in this order: table, publication, slot. With another order, the server could skip rows.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -161,58 +162,52 @@ enum Kind {
 /// Returns all steps as SQL, for people and for other tools. [`init`] runs only those that are needed.
 #[must_use]
 pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
-    let statement = |kind, what: String, sql: String| Statement { kind, what, sql };
-    let mut plan: Vec<Statement> = Vec::new();
+    let mut plan = Vec::new();
+    let mut add = |kind, what: String, sql: String| plan.push(Statement { kind, what, sql });
+    let mut schemas = HashSet::new();
     for (index, ProvisionTable { name, form }) in options.tables.iter().enumerate() {
         let Some(form) = form else { continue };
-        let what = format!("schema {}", name.schema);
-        if !plan.iter().any(|step| step.what == what) {
+        if schemas.insert(&name.schema) {
             let sql = format!("CREATE SCHEMA IF NOT EXISTS {};", quote_ident(&name.schema));
-            plan.push(statement(Kind::Schema(index), what, sql));
+            add(Kind::Schema(index), format!("schema {}", name.schema), sql);
         }
-        plan.push(statement(Kind::Table(index), format!("table {name}"), table_sql(name, *form)));
+        add(Kind::Table(index), format!("table {name}"), table_sql(name, *form));
     }
     if options.checkpoint {
         let sql = format!("{CHECKPOINT}\n{CHECKPOINT_EVENT}");
-        plan.push(statement(Kind::Checkpoint, format!("table {CHECKPOINT_TABLE}"), sql));
+        add(Kind::Checkpoint, format!("table {CHECKPOINT_TABLE}"), sql);
     }
     if options.dead_letters {
-        plan.push(statement(Kind::DeadLetters, format!("table {DEAD_LETTER_TABLE}"), DEAD_LETTER.to_owned()));
+        add(Kind::DeadLetters, format!("table {DEAD_LETTER_TABLE}"), DEAD_LETTER.to_owned());
     }
     if let Some(prefix) = &options.message_prefix {
-        plan.push(statement(Kind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix)));
+        add(Kind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix));
     }
     if options.polled.is_some() {
-        plan.push(statement(Kind::Rounds, format!("table {ROUND_TABLE}"), objects::MIGRATION.to_owned()));
+        add(Kind::Rounds, format!("table {ROUND_TABLE}"), objects::MIGRATION.to_owned());
     }
     if options.checkpoint || options.dead_letters || options.message_prefix.is_some() {
-        plan.push(statement(Kind::Upgrades, "version of the relay's tables".to_owned(), RELAY.sql.to_owned()));
+        add(Kind::Upgrades, "version of the relay's tables".to_owned(), RELAY.sql.to_owned());
     }
     if let Some(tables) = &options.polled {
         let made = if options.index { "index, trigger" } else { "trigger" };
         for (index, table) in tables.iter().enumerate() {
             let what = format!("{made} and sequence without cache of table {}", table.name);
-            plan.push(statement(Kind::Polled(index), what, objects::table_sql(table)));
+            add(Kind::Polled(index), what, objects::table_sql(table));
         }
         if options.create_slot {
             let name = &options.slot;
             let sql = objects::start_sql(name, tables, options.last_stored.is_some());
-            plan.push(statement(Kind::FirstCheckpoint, format!("checkpoint {name}"), sql));
+            add(Kind::FirstCheckpoint, format!("checkpoint {name}"), sql);
         }
         return plan;
     }
     let names: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
-    plan.push(statement(
-        Kind::Publication,
-        format!("publication {}", options.publication),
-        format!("{};", publication::create_statement(&options.publication, &names)),
-    ));
+    let sql = publication::create_statement(&options.publication, &names) + ";";
+    add(Kind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
-        plan.push(statement(
-            Kind::Slot,
-            format!("slot {}", options.slot),
-            format!("{};", slot::create_statement(&options.slot, options.failover)),
-        ));
+        let sql = slot::create_statement(&options.slot, options.failover) + ";";
+        add(Kind::Slot, format!("slot {}", options.slot), sql);
     }
     plan
 }
@@ -258,7 +253,7 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> R
             Kind::Publication => create_publication(&control, options, &step).await?,
             Kind::Slot => create_slot(&control, options).await?,
             Kind::Rounds if objects::is_migrated(&control).await? => Outcome::Existed,
-            Kind::Rounds => create(&control, &step).await.map(|()| Outcome::Created)?,
+            Kind::Rounds => create(&control, &step).await?,
             Kind::Polled(index) => {
                 let source = options.source();
                 created_if(objects::prepare_table(&control, &source.polled_tables()[index], options.index).await?)
@@ -278,28 +273,34 @@ pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table
     tables with the columns of preset \"waljet\"";
 
 /// Runs the statements of a step in one transaction.
-async fn create(control: &Control, step: &Statement) -> Result<(), Fault> {
+async fn create(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
     let created = if matches!(step.kind, Kind::Emit | Kind::Checkpoint | Kind::DeadLetters | Kind::Rounds) {
         install::create_for_relay(control, &step.what, &step.sql).await
     } else {
         control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
     };
     let hint = "let a role with this privilege run the output of waljet init --print, then run waljet init again";
-    created.map_err(|fault| hint_for(PRIVILEGE, fault, hint))
+    created.map(|()| Outcome::Created).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
 }
 
-async fn has_schema(control: &Control, schema: &str) -> Result<bool, Fault> {
-    let sql = format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {}) AS present", quote_literal(schema));
-    Ok(flag(&control.row(&format!("look for schema {schema}"), &sql).await?, "present"))
+/// Returns the outcome of replacing an older form. It stays if the role lacks the privilege, and the step says so.
+fn replaced(result: Result<(), Fault>, step: &mut Statement, whose: &str) -> Result<Outcome, Fault> {
+    match result {
+        Err(fault) if fault.code == PRIVILEGE => {
+            step.what.push_str(&format!(", in an older form: let {whose} owner run waljet init"));
+            Ok(Outcome::Existed)
+        }
+        result => result.map(|()| Outcome::Replaced),
+    }
 }
 
 async fn create_schema(control: &Control, schema: &str, step: &Statement) -> Result<Outcome, Fault> {
     // Check first, because IF NOT EXISTS needs the privilege even if the schema exists.
-    if has_schema(control, schema).await? {
+    let sql = format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {}) AS present", quote_literal(schema));
+    if flag(&control.row(&format!("look for schema {schema}"), &sql).await?, "present") {
         return Ok(Outcome::Existed);
     }
-    create(control, step).await?;
-    Ok(Outcome::Created)
+    create(control, step).await
 }
 
 async fn create_table(
@@ -312,8 +313,7 @@ async fn create_table(
     if state.kind.is_some() {
         return state.table_fault(table).map_or(Ok(Outcome::Existed), Err);
     }
-    create(control, step).await?;
-    Ok(Outcome::Created)
+    create(control, step).await
 }
 
 /// Creates a table that only the relay uses. `key` is the setting that selects another store.
@@ -324,13 +324,8 @@ async fn create_own(control: &Control, table: &str, key: &str, step: &Statement)
     if flag(&control.row(&format!("look for {}", step.what), &sql).await?, "present") {
         return disable_row_security(control).await.map(|()| Outcome::Existed);
     }
-    let created = create(control, step).await;
-    created.map_err(|fault| {
-        fault.hint(format!(
-            "let the owner of the database run the output of waljet init --print, or set {key} = \"nats\""
-        ))
-    })?;
-    Ok(Outcome::Created)
+    let hint = format!("let the owner of the database run the output of waljet init --print, or set {key} = \"nats\"");
+    create(control, step).await.map_err(|fault| fault.hint(hint))
 }
 
 /// Creates the table for the checkpoint, or adds the column that a table of an older format lacks.
@@ -342,15 +337,9 @@ async fn create_checkpoint(control: &Control, step: &mut Statement) -> Result<Ou
     {
         return Ok(outcome);
     }
-    match control.rows("add a column to the checkpoint table", CHECKPOINT_EVENT).await {
-        Ok(_) => Ok(Outcome::Replaced),
-        // The relay works without the column.
-        Err(fault) if fault.code == PRIVILEGE => {
-            step.what.push_str(", in an older form: let its owner run waljet init");
-            Ok(Outcome::Existed)
-        }
-        Err(fault) => Err(fault),
-    }
+    let added = control.rows("add a column to the checkpoint table", CHECKPOINT_EVENT).await;
+    // The relay works without the column.
+    replaced(added.map(drop), step, "its")
 }
 
 /// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it.
@@ -375,7 +364,7 @@ async fn create_emit(control: &Control, options: &ProvisionOptions, step: &mut S
                   WHERE n.nspname = 'waljet' AND p.proname IN ('message_prefix', 'check_event', 'emit', 'emit_bytes')";
     let existing = control.rows("look for waljet.emit", bodies).await?;
     let Some(prefix) = existing.iter().find(|function| text(function, "name") == "message_prefix") else {
-        return create(control, step).await.map(|()| Outcome::Created);
+        return create(control, step).await;
     };
     // The function is not called: its owner would decide what this role runs.
     let definition = [text(prefix, "expression"), text(prefix, "body")].concat();
@@ -390,15 +379,8 @@ async fn create_emit(control: &Control, options: &ProvisionOptions, step: &mut S
     if existing.iter().all(|function| EMIT.contains(text(function, "body"))) {
         return Ok(Outcome::Existed);
     }
-    match create(control, step).await {
-        Ok(()) => Ok(Outcome::Replaced),
-        // The older functions still work.
-        Err(fault) if fault.code == PRIVILEGE => {
-            step.what.push_str(", in an older form: let their owner run waljet init");
-            Ok(Outcome::Existed)
-        }
-        Err(fault) => Err(fault),
-    }
+    // The older functions still work.
+    replaced(create(control, step).await.map(drop), step, "their")
 }
 
 async fn create_publication(control: &Control, options: &ProvisionOptions, step: &Statement) -> Result<Outcome, Fault> {
@@ -407,8 +389,7 @@ async fn create_publication(control: &Control, options: &ProvisionOptions, step:
     if published.exists() {
         return published.fault(&source).map_or(Ok(Outcome::Existed), Err);
     }
-    create(control, step).await?;
-    Ok(Outcome::Created)
+    create(control, step).await
 }
 
 async fn create_slot(control: &Control, options: &ProvisionOptions) -> Result<Outcome, Fault> {
