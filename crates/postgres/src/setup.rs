@@ -3,6 +3,7 @@
 pub(crate) mod check;
 pub(crate) mod consumer;
 pub(crate) mod deliver;
+pub(crate) mod findings;
 pub(crate) mod grant;
 pub(crate) mod held_back;
 mod init_lock;

@@ -2,8 +2,6 @@
 //!
 //! A problem does not stop the other checks. The role only needs `LOGIN` and `REPLICATION`.
 
-use std::fmt;
-
 use futures_util::future::BoxFuture;
 use waljet_fault::{Action, Check, Fault, Finding};
 
@@ -12,6 +10,7 @@ use crate::connect::control::{Control, SharedControl};
 use crate::connect::wire::Wire;
 use crate::error::{POOLER, PRIVILEGE, SLOTS_EXHAUSTED, WAL_LEVEL};
 use crate::options::SourceOptions;
+use crate::setup::findings::result;
 use crate::setup::{install, polling};
 
 pub(crate) mod before_init;
@@ -61,15 +60,11 @@ async fn check_polling(control: &Control, options: &SourceOptions, checks: &mut 
 }
 
 async fn check_source(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
-    let mut checks = Vec::new();
     let control = match Control::connect(&options.connect).await {
         Ok(control) => control,
-        Err(fault) => {
-            checks.push(Check::fault("connection", fault));
-            return checks;
-        }
+        Err(fault) => return vec![Check::fault("connection", fault)],
     };
-    checks.push(Check::good("connection", options.connect.describe()));
+    let mut checks = vec![Check::good("connection", options.connect.describe())];
     run("schema", install::check(&control).await, &mut checks);
     if options.polled.is_some() {
         check_polling(&control, options, &mut checks).await;
@@ -121,13 +116,5 @@ async fn replication_connection(control: &Control, options: &SourceOptions) -> C
             format!("system {}, timeline {}", system.history.system_id, system.history.timeline),
         ),
         Err(fault) => Check::fault(REPLICATION, fault),
-    }
-}
-
-/// Returns a failed check if there is a fault, otherwise a good one.
-fn result(name: impl Into<String>, fault: Option<Fault>, good: impl fmt::Display) -> Check {
-    match fault {
-        Some(fault) => Check::fault(name, fault),
-        None => Check::good(name, good.to_string()),
     }
 }

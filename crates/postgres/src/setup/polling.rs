@@ -5,7 +5,7 @@ pub(crate) mod objects;
 mod sequence;
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
@@ -14,6 +14,7 @@ use crate::connect::identify::identify;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
+use crate::setup::findings::fault_of;
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 use crate::sql::{quote_ident, quote_literal};
@@ -81,8 +82,7 @@ pub fn polling_faults<'a>(
     Box::pin(async move {
         let control = Control::connect(&options.connect).await?;
         let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
-        let fault = |check: Check| if let Finding::Fault(fault) = check.finding { Some(fault) } else { None };
-        Ok(checks.into_iter().filter_map(fault).collect())
+        Ok(checks.into_iter().filter_map(fault_of).collect())
     })
 }
 

@@ -1,13 +1,14 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Check, Fault, Finding, shell_word};
+use waljet_fault::{Fault, shell_word};
 
 use super::{server, slot as room};
 use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{PRIVILEGE, STANDBY, protocol};
 use crate::options::{SourceOptions, TableName};
+use crate::setup::findings::fault_of;
 use crate::setup::grant::{Grant, RoleKind};
 use crate::setup::polling::conditions::Conditions;
 use crate::setup::polling::objects::ROUND_TABLE;
@@ -131,13 +132,6 @@ async fn check_slot(control: &Control, source: &SourceOptions, faults: &mut Vec<
     faults.extend(checks.into_iter().filter_map(fault_of));
     faults.extend(found.as_ref().and_then(|slot| slot.unusable(source.connect.dbname())));
     Ok(found.is_some())
-}
-
-fn fault_of(check: Check) -> Option<Fault> {
-    match check.finding {
-        Finding::Fault(fault) => Some(fault),
-        Finding::Good(_) | Finding::Warning { .. } => None,
-    }
 }
 
 /// Returns why a table cannot be an outbox, as far as `init` does not create it.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use waljet_fault::{Check, Fault};
 
-use super::result;
 use crate::connect::control::{Control, flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
 use crate::options::SourceOptions;
+use crate::setup::findings::result;
 use crate::sql::quote_ident;
 
 /// The oldest supported version. Since PostgreSQL 14, the server sends keepalives while it skips a large transaction.
@@ -134,21 +134,15 @@ fn sender_timeout(settings: &Settings) -> Check {
     const NAME: &str = "wal_sender_timeout";
     let timeout =
         Duration::from_millis(settings.number(NAME).and_then(|millis| u64::try_from(millis).ok()).unwrap_or_default());
-    if timeout.is_zero() {
-        return Check::warning(
-            NAME,
-            "off: the server never detects a dead relay, and its slot stays active",
-            "ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf();",
-        );
-    }
-    if timeout < SHORT_TIMEOUT {
-        return Check::warning(
-            NAME,
-            format!("{} s: a short delay ends the connection", timeout.as_secs_f32()),
-            "ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf();",
-        );
-    }
-    Check::good(NAME, format!("{} s", timeout.as_secs_f32()))
+    let seconds = timeout.as_secs_f32();
+    let what = if timeout.is_zero() {
+        "off: the server never detects a dead relay, and its slot stays active".to_owned()
+    } else if timeout < SHORT_TIMEOUT {
+        format!("{seconds} s: a short delay ends the connection")
+    } else {
+        return Check::good(NAME, format!("{seconds} s"));
+    };
+    Check::warning(NAME, what, "ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf();")
 }
 
 /// Warns if the relay counts as a synchronous standby. Then each commit waits for the relay, even while the broker is

@@ -151,30 +151,17 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
 }
 
 pub(super) fn room_for_slot(settings: &Settings) -> Option<Check> {
-    let limit = settings.number("max_replication_slots")?;
-    (settings.slots >= limit).then(|| {
-        let message = format!("all {limit} replication slots are in use");
-        let fault = Fault::new(SLOTS_EXHAUSTED, message);
-        Check::fault(
-            "max_replication_slots",
-            fault.hint(format!(
-                "drop an unused slot, or ALTER SYSTEM SET max_replication_slots = {}; and restart",
-                limit + 5
-            )),
-        )
-    })
+    let limit = settings.number("max_replication_slots").filter(|limit| settings.slots >= *limit)?;
+    let fault = Fault::new(SLOTS_EXHAUSTED, format!("all {limit} replication slots are in use"));
+    let hint = format!("drop an unused slot, or ALTER SYSTEM SET max_replication_slots = {}; and restart", limit + 5);
+    Some(Check::fault("max_replication_slots", fault.hint(hint)))
 }
 
 fn room_for_sender(settings: &Settings) -> Option<Check> {
-    let limit = settings.number("max_wal_senders")?;
-    (settings.senders >= limit).then(|| {
-        let message = format!("all {limit} WAL senders are in use");
-        let fault = Fault::new(TOO_MANY_CONNECTIONS, message);
-        Check::fault(
-            "max_wal_senders",
-            fault.hint(format!("ALTER SYSTEM SET max_wal_senders = {}; and restart", limit + 5)),
-        )
-    })
+    let limit = settings.number("max_wal_senders").filter(|limit| settings.senders >= *limit)?;
+    let fault = Fault::new(TOO_MANY_CONNECTIONS, format!("all {limit} WAL senders are in use"));
+    let hint = format!("ALTER SYSTEM SET max_wal_senders = {}; and restart", limit + 5);
+    Some(Check::fault("max_wal_senders", fault.hint(hint)))
 }
 
 /// Checks the limits after which the server removes the WAL of a slot.

@@ -9,6 +9,7 @@ use crate::connect::control::{Control, flag, optional, text};
 use crate::connect::settings::see_all_rows;
 use crate::error::{POLL_DELETE, POLL_SEQUENCE, POLL_XID, PRIVILEGE, ROW_SECURITY, TABLE_KIND};
 use crate::options::{PolledTable, TableName};
+use crate::setup::findings::result;
 use crate::sql::{quote_ident, quote_literal};
 
 /// The trigger that corrects transaction ids.
@@ -90,10 +91,6 @@ impl<'a> Conditions<'a> {
 
     fn checks(&self) -> Vec<Check> {
         let PolledTable { name, xid, sequence, .. } = self.table;
-        let result = |what: &str, fault: Option<Fault>, good: String| match fault {
-            Some(fault) => Check::fault(what, fault),
-            None => Check::good(what, good),
-        };
         let index = if self.has_index() {
             Check::good("index", format!("{name} has an index on {xid}"))
         } else {

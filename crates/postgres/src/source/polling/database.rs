@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
 use tokio_postgres::SimpleQueryRow;
 use tracing::{info, warn};
-use waljet_fault::{Fault, Finding};
+use waljet_fault::Fault;
 use waljet_pipeline::TableLayout;
 
 use super::tree::Tree;
@@ -14,6 +14,7 @@ use crate::connect::control::Control;
 use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
+use crate::setup::findings::fault_of;
 use crate::setup::polling::{conditions, on_standby};
 use crate::source::replication::watch::{PublicationState, SourceState};
 use crate::sql::quote_literal;
@@ -189,16 +190,9 @@ impl PolledDatabase {
         }
         let request = self.request().await?;
         let checks = conditions::check_all(&request.control, self.options.polled_tables(), None).await;
-        let fault = self.finish(request, checks)?.into_iter().find_map(|check| match check.finding {
-            Finding::Fault(fault) => Some(fault),
-            Finding::Good(_) | Finding::Warning { .. } => None,
-        });
-        let now = match fault {
+        let now = match self.finish(request, checks)?.into_iter().find_map(fault_of) {
             Some(fault) if checked_at.is_none() => return Err(fault),
-            Some(Fault { code, message, hint, .. }) => {
-                PublicationState::Fault { code: code.to_string(), message, hint }
-            }
-            None => PublicationState::Good,
+            fault => PublicationState::of(fault),
         };
         self.state().checked_at = Some(Instant::now());
         if checked_at.is_some() && self.shown.borrow().publication != now {

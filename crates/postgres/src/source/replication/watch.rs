@@ -91,6 +91,14 @@ pub enum PublicationState {
     },
 }
 
+impl PublicationState {
+    /// Returns the state after a check.
+    pub(crate) fn of(fault: Option<Fault>) -> Self {
+        let Some(Fault { code, message, hint, .. }) = fault else { return Self::Good };
+        Self::Fault { code: code.to_string(), message, hint }
+    }
+}
+
 /// What the reader of the stream must know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Proof {
@@ -420,13 +428,7 @@ impl Reading {
         let published = Published::read(control, options).await?;
         let fault = published.fault(options);
         let good = fault.is_none();
-        state.send_modify(|state| {
-            state.publication = fault.map_or(PublicationState::Good, |fault| PublicationState::Fault {
-                code: fault.code.to_string(),
-                message: fault.message,
-                hint: fault.hint,
-            });
-        });
+        state.send_modify(|state| state.publication = PublicationState::of(fault));
         let (fingerprint, is_uncertain, exists) =
             (published.fingerprint(), published.is_uncertain(), published.exists());
         Ok((Self { wal_end, fingerprint, is_uncertain, exists, good }, published))
