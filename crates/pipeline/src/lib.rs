@@ -56,6 +56,7 @@ pub mod retry;
 pub mod sink;
 pub mod source;
 pub mod status;
+mod store_check;
 mod stream_mark;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -98,4 +99,5 @@ pub use retry::{Backoff, DEFAULT_RETRY_MAX, DEFAULT_RETRY_MIN, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
 pub use source::{ColumnLayout, Frame, Horizon, Moves, Source, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, Monitor, MonitorOptions, Status};
+pub use store_check::store_check;
 pub use stream_mark::{StoredEvent, StreamMark, StreamReading};

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
-use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible};
+use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, store_check};
 
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
@@ -65,14 +65,11 @@ impl CheckpointBucket {
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
             let place = format!("key {:?} of bucket {CHECKPOINT_BUCKET:?}", self.key);
-            match self.load().await {
-                Ok(Some(found)) => Check::good("checkpoint", format!("{place} is at {}", found.confirmed.lsn)),
-                Ok(None) => Check::good("checkpoint", format!("{place} does not exist yet")),
-                Err(fault) if fault.code == CHECKPOINT_MISSING => {
-                    Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
-                }
-                Err(fault) => Check::fault("checkpoint", fault),
-            }
+            let found = self.load().await.map(|found| match found {
+                Some(found) => format!("{place} is at {}", found.confirmed.lsn),
+                None => format!("{place} does not exist yet"),
+            });
+            store_check("checkpoint", found)
         })
     }
 

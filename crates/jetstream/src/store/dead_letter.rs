@@ -32,6 +32,7 @@ use waljet_pipeline::dead_letter::{Counted, Place};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
 use waljet_pipeline::{
     DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome, StreamMark,
+    store_check,
 };
 
 use crate::error;
@@ -95,17 +96,9 @@ impl DeadLetterBucket {
 
     /// Checks whether the bucket can be read.
     pub async fn check(&self) -> Check {
-        const NAME: &str = "dead letters";
-        match self.records(|_, record| record.open.then_some(())).await {
-            Ok((open, _)) => {
-                let waiting = open.len();
-                Check::good(NAME, format!("{waiting} open dead letters in bucket {DEAD_LETTER_BUCKET:?}"))
-            }
-            Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
-                Check::warning(NAME, fault.summary(), fault.hint.unwrap_or_default())
-            }
-            Err(fault) => Check::fault(NAME, fault),
-        }
+        let open = self.records(|_, record| record.open.then_some(())).await;
+        let found = open.map(|(open, _)| format!("{} open dead letters in bucket {DEAD_LETTER_BUCKET:?}", open.len()));
+        store_check("dead letters", found)
     }
 
     fn key(&self, number: u64, what: &str) -> String {

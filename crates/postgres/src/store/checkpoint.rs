@@ -9,7 +9,9 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
-use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back};
+use waljet_pipeline::{
+    Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
+};
 
 use crate::connect::control::{Control, SharedControl, flag, optional, text};
 use crate::connect::options::ConnectOptions;
@@ -117,18 +119,11 @@ impl CheckpointTable {
     /// Checks that the checkpoint can be read and written.
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
-            match self.read_and_check().await {
-                Ok(Some(found)) => {
-                    Check::good("checkpoint", format!("{CHECKPOINT_TABLE} is at {}", found.confirmed.lsn))
-                }
-                Ok(None) => {
-                    Check::good("checkpoint", format!("{CHECKPOINT_TABLE} has none for slot {:?} yet", self.slot))
-                }
-                Err(fault) if fault.code == CHECKPOINT_MISSING => {
-                    Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
-                }
-                Err(fault) => Check::fault("checkpoint", fault),
-            }
+            let found = self.read_and_check().await.map(|found| match found {
+                Some(found) => format!("{CHECKPOINT_TABLE} is at {}", found.confirmed.lsn),
+                None => format!("{CHECKPOINT_TABLE} has none for slot {:?} yet", self.slot),
+            });
+            store_check("checkpoint", found)
         })
     }
 

@@ -17,7 +17,7 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
-use waljet_pipeline::{IdDigest, StreamMark};
+use waljet_pipeline::{IdDigest, StreamMark, store_check};
 
 use crate::connect::control::{Control, flag};
 use crate::connect::options::ConnectOptions;
@@ -90,22 +90,12 @@ impl DeadLetterTable {
     /// Checks that the tables can be used.
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
-            const NAME: &str = "dead letters";
-            let open = match self.count_open().await {
-                Ok(waiting) => Ok(waiting),
+            let found = match self.count_open().await {
+                Ok(0) => Ok(format!("no open dead letters in {DEAD_LETTER_TABLE}")),
+                Ok(open) => Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list")),
                 Err(fault) => Err(self.explain_unused(fault).await),
             };
-            match open {
-                Ok(0) => Check::good(NAME, format!("no open dead letters in {DEAD_LETTER_TABLE}")),
-                Ok(waiting) => Check::good(
-                    NAME,
-                    format!("{waiting} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list"),
-                ),
-                Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
-                    Check::warning(NAME, fault.summary(), fault.hint.unwrap_or_default())
-                }
-                Err(fault) => Check::fault(NAME, fault),
-            }
+            store_check("dead letters", found)
         })
     }
 
