@@ -335,18 +335,9 @@ pub(crate) async fn create_with(
     let creating = control.rows_within(&context, &sql, wait + Duration::from_secs(5));
     tokio::pin!(creating);
     // The server shows the blocking transaction only during the wait.
-    let mut blocker = None;
-    let look = tokio::select! {
-        created = &mut creating => Some(created),
-        () = sleep(wait / 2) => None,
-    };
-    let created = match look {
-        Some(created) => created,
-        None => {
-            let (found, created) = tokio::join!(find_blocker(options, &pid), &mut creating);
-            blocker = found;
-            created
-        }
+    let (blocker, created) = tokio::select! {
+        created = &mut creating => (None, created),
+        () = sleep(wait / 2) => tokio::join!(find_blocker(options, &pid), &mut creating),
     };
     let usual = STATEMENT_TIMEOUT.as_millis().to_string();
     control.set(&[("statement_timeout", &usual), ("lock_timeout", &usual)]).await?;
@@ -472,10 +463,7 @@ pub fn drop<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Res
 ///
 /// The slot does not exist, a session reads it, or its position is already after `to`.
 pub fn advance<'a>(options: &'a ConnectOptions, name: &'a str, to: Lsn) -> BoxFuture<'a, Result<Advanced, Fault>> {
-    Box::pin(async move {
-        let control = Control::connect(options).await?;
-        advance_with(&control, name, to).await
-    })
+    Box::pin(async move { advance_with(&Control::connect(options).await?, name, to).await })
 }
 
 pub(crate) async fn advance_with(control: &Control, name: &str, to: Lsn) -> Result<Advanced, Fault> {
