@@ -9,7 +9,7 @@ use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
 use self::bucket::NatsStore;
-use crate::{Call, CheckpointStore, RelayOptions};
+use crate::{Call, CheckpointStore, RelayOptions, boxed};
 
 /// One of the stores.
 #[derive(Debug)]
@@ -27,27 +27,21 @@ pub enum Store {
 impl Store {
     /// Takes the configured store; `control` is the source's connection, if there is one.
     pub fn new(config: &RelayOptions, control: SharedControl) -> Self {
-        let source = &config.source;
-        match config.checkpoint.store {
-            CheckpointStore::Postgres => {
-                Self::Postgres(Box::new(CheckpointTable::new(source.connect.clone(), &source.slot, control)))
-            }
-            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::of_slot(config))),
-            CheckpointStore::None => Self::None(NoCheckpoints),
-        }
+        Self::named(config, &config.source.slot, control)
     }
 
     /// Takes the place in the configured store that keeps the count of the dead letters in JetStream.
     pub fn witness(config: &RelayOptions) -> Self {
         // No slot has a slash in its name.
-        let name = format!("{}/dead-letters", config.source.slot);
+        Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControl::default())
+    }
+
+    fn named(config: &RelayOptions, name: &str, control: SharedControl) -> Self {
         match config.checkpoint.store {
-            CheckpointStore::Postgres => Self::Postgres(Box::new(CheckpointTable::new(
-                config.source.connect.clone(),
-                name,
-                SharedControl::default(),
-            ))),
-            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::named(config, &name))),
+            CheckpointStore::Postgres => {
+                Self::Postgres(Box::new(CheckpointTable::new(config.source.connect.clone(), name, control)))
+            }
+            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::new(config, name))),
             CheckpointStore::None => Self::None(NoCheckpoints),
         }
     }
@@ -102,10 +96,10 @@ impl Checkpoints for Store {
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.load().await)
+        forward!(self, [Postgres, Nats, Poll, None], store => boxed(store.load()).await)
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.save(checkpoint, replace).await)
+        forward!(self, [Postgres, Nats, Poll, None], store => boxed(store.save(checkpoint, replace)).await)
     }
 }

@@ -12,7 +12,7 @@ use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, 
 use waljet_postgres::DeadLetterTable;
 
 use crate::checkpoint::Store;
-use crate::{Call, DeadLetterStore, RelayOptions};
+use crate::{Call, DeadLetterStore, RelayOptions, boxed};
 
 /// One of the stores.
 #[derive(Debug)]
@@ -103,42 +103,42 @@ impl DeadLetters for RelayDeadLetters {
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.load(since, ids).await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.load(since, ids)).await)
     }
 
     async fn put(&self, letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.put(letters).await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.put(letters)).await)
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.decisions().await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.decisions()).await)
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.take(numbers, sequence).await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.take(numbers, sequence)).await)
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.settle(outcomes).await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.settle(outcomes)).await)
     }
 
     async fn published(&self) -> Result<Option<StreamMark>, Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.published().await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.published()).await)
     }
 
     async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.set_published(mark).await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.set_published(mark)).await)
     }
 
     async fn went_back(&self) -> Result<bool, Fault> {
-        if let Self::Nats(store) = self { Box::pin(store.went_back()).await } else { Ok(false) }
+        if let Self::Nats(store) = self { boxed(store.went_back()).await } else { Ok(false) }
     }
 
     async fn accept_loss(&self) -> Result<(), Fault> {
-        if let Self::Nats(store) = self { Box::pin(store.accept_loss()).await } else { Ok(()) }
+        if let Self::Nats(store) = self { boxed(store.accept_loss()).await } else { Ok(()) }
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
-        forward!(self, [Postgres, Nats, None], store => store.forget(keep, keep_payload).await)
+        forward!(self, [Postgres, Nats, None], store => boxed(store.forget(keep, keep_payload)).await)
     }
 }

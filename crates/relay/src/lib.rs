@@ -39,3 +39,10 @@ pub use options::{
 
 /// Like a [`Job`](waljet_job::Job), it is compiled once, in this crate. Any thread may run it.
 pub type Call<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Boxes a call that does not run for each event. Its code is then generated once, beside this function, and not again
+/// with each future that awaits it.
+#[inline(never)]
+fn boxed<'a, F: Future + Send + 'a>(call: F) -> Call<'a, F::Output> {
+    Box::pin(call)
+}

@@ -2,11 +2,11 @@
 //! start.
 
 use waljet_fault::{Action, Check, Fault};
-use waljet_jetstream::{CheckpointBucket, Done, NatsOptions, StreamOptions};
+use waljet_jetstream::{CheckpointBucket, Done, StreamOptions};
 use waljet_job::now;
 use waljet_pipeline::recovery::after_lost_checkpoint;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
-use waljet_postgres::{ConnectOptions, identify, slot};
+use waljet_postgres::{identify, slot};
 
 use crate::RelayOptions;
 
@@ -15,29 +15,14 @@ use crate::RelayOptions;
 pub struct NatsStore {
     bucket: CheckpointBucket,
     /// What shows whether a missing checkpoint was lost, if the key is that of a slot.
-    ends: Option<Ends>,
-}
-
-/// The slot and the stream of a relay.
-#[derive(Debug)]
-struct Ends {
-    database: ConnectOptions,
-    slot: String,
-    nats: NatsOptions,
-    stream: StreamOptions,
+    relay: Option<RelayOptions>,
 }
 
 impl NatsStore {
-    /// Takes the checkpoint of the relay's slot.
-    pub(super) fn of_slot(config: &RelayOptions) -> Self {
-        let (database, slot) = (config.source.connect.clone(), config.source.slot.clone());
-        let ends = Ends { database, slot, nats: config.nats.clone(), stream: config.stream.clone() };
-        Self { ends: Some(ends), ..Self::named(config, &config.source.slot) }
-    }
-
-    /// Takes a key that belongs to no slot.
-    pub(super) fn named(config: &RelayOptions, name: &str) -> Self {
-        Self { bucket: CheckpointBucket::new(config.nats.clone(), &config.stream.stream, name), ends: None }
+    /// Takes the key of the relay's slot, or one that belongs to no slot.
+    pub(super) fn new(config: &RelayOptions, name: &str) -> Self {
+        let bucket = CheckpointBucket::new(config.nats.clone(), &config.stream.stream, name);
+        Self { bucket, relay: (name == config.source.slot).then(|| config.clone()) }
     }
 
     /// Creates the bucket if it does not exist.
@@ -51,22 +36,20 @@ impl NatsStore {
     }
 }
 
-impl Ends {
-    /// Returns the position of the slot, if it was read and the stream has never had one of its events.
-    async fn read_in_vain(&self) -> Result<Option<Confirmed>, Fault> {
-        if !slot::was_read(&self.database, &self.slot).await? {
-            return Ok(None);
-        }
-        let client = waljet_jetstream::connect(&self.nats).await?;
-        let StreamOptions { stream, subject_space, .. } = &self.stream;
-        let tail = waljet_jetstream::read_tail(&client, &self.nats, stream, subject_space).await?;
-        if tail.position.is_some() || !waljet_jetstream::is_whole(&client, &self.nats, stream).await? {
-            return Ok(None);
-        }
-        let lsn = slot::show(&self.database, &self.slot).await?.and_then(|slot| slot.confirmed_flush);
-        let history = identify(&self.database).await?;
-        Ok(lsn.map(|lsn| Confirmed { history, lsn }))
+/// Returns the position of the slot, if it was read and the stream has never had one of its events.
+async fn read_in_vain(RelayOptions { source, nats, stream, .. }: &RelayOptions) -> Result<Option<Confirmed>, Fault> {
+    if !slot::was_read(&source.connect, &source.slot).await? {
+        return Ok(None);
     }
+    let client = waljet_jetstream::connect(nats).await?;
+    let StreamOptions { stream, subject_space, .. } = stream;
+    let tail = waljet_jetstream::read_tail(&client, nats, stream, subject_space).await?;
+    if tail.position.is_some() || !waljet_jetstream::is_whole(&client, nats, stream).await? {
+        return Ok(None);
+    }
+    let lsn = slot::show(&source.connect, &source.slot).await?.and_then(|slot| slot.confirmed_flush);
+    let history = identify(&source.connect).await?;
+    Ok(lsn.map(|lsn| Confirmed { history, lsn }))
 }
 
 impl Checkpoints for NatsStore {
@@ -76,9 +59,9 @@ impl Checkpoints for NatsStore {
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         let stored = self.bucket.load().await?;
-        let (None, Some(ends)) = (&stored, &self.ends) else { return Ok(stored) };
+        let (None, Some(relay)) = (&stored, &self.relay) else { return Ok(stored) };
         // With any other action, the relay would take the store for unusable, and start.
-        let slot = Box::pin(ends.read_in_vain()).await.map_err(|fault| Fault { action: Action::Retry, ..fault })?;
+        let slot = Box::pin(read_in_vain(relay)).await.map_err(|fault| Fault { action: Action::Retry, ..fault })?;
         let Some(slot) = slot else { return Ok(None) };
         // Another relay may just have begun.
         Ok(self.bucket.load().await?.or_else(|| Some(after_lost_checkpoint(slot, now()))))
