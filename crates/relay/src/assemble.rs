@@ -12,8 +12,8 @@ use waljet_fault::Fault;
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::{
-    Checkpoints, ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters,
-    Part, Paused, Pipeline, PipelineOptions, Republish, Source, Status,
+    ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
+    Pipeline, PipelineOptions, ReplayWindow, Republish, Source, Status,
 };
 use waljet_postgres::error::{CATCH_UP, SILENT, SLOT_ACTIVE};
 use waljet_postgres::{PublicationState, SlotState, SourceState};
@@ -23,14 +23,14 @@ use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
 use crate::metrics::RelayMetrics;
 use crate::process_state::{ProcessState, Sample};
-use crate::source::RelaySource;
+use crate::source::{FiniteSource, RelaySource};
 use waljet_job::error::START;
 use waljet_job::units::human_bytes;
 
 /// A relay that is ready to run.
-pub struct Relay<S, C> {
+pub struct Relay<S = RelaySource> {
     /// Moves the events.
-    pub pipeline: Pipeline<S, JetStreamSink, C, RelayDeadLetters>,
+    pub pipeline: Pipeline<S, JetStreamSink, Store, RelayDeadLetters>,
     /// Reports its state.
     pub views: Arc<Views>,
 }
@@ -49,15 +49,26 @@ pub enum Gap {
 /// # Errors
 ///
 /// The metrics could not be registered.
-pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<Relay<RelaySource, Store>, Fault> {
+pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<Relay, Fault> {
     let (source, watch, store) = RelaySource::new(config);
     let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
-    let process = process.clone();
-    assemble_with(config, RelayParts { source, watch, store, run: Run::Endless, process }, gap)
+    assemble_with(config, RelayParts { source, watch, store, run: Run::Endless }, gap, process)
+}
+
+/// Like [`assemble`], for a catch-up or a replay.
+pub(crate) fn assemble_finite(
+    config: &RelayOptions,
+    source: FiniteSource,
+    store: Store,
+    run: Run,
+    process: &ProcessState,
+) -> Result<Relay<FiniteSource>, Fault> {
+    let watch = watch::channel(SourceState::default()).1;
+    assemble_with(config, RelayParts { source, watch, store, run }, Gap::Refuse, process)
 }
 
 /// What a relay is started for.
-pub enum Run {
+pub(crate) enum Run {
     /// It follows the slot until it is stopped.
     Endless,
     /// It publishes what the stream lacks, and ends with its source. Events from a table have no position, so only ids
@@ -85,17 +96,15 @@ impl Run {
 }
 
 /// The parts that differ between a normal run, a catch-up and a replay.
-pub struct RelayParts<S, C> {
+struct RelayParts<S> {
     /// Where events come from.
-    pub source: S,
+    source: S,
     /// The source's own snapshots.
-    pub watch: watch::Receiver<SourceState>,
+    watch: watch::Receiver<SourceState>,
     /// Where checkpoints are kept.
-    pub store: C,
+    store: Store,
     /// The kind of run.
-    pub run: Run,
-    /// What it shares with the relays before and after it.
-    pub process: ProcessState,
+    run: Run,
 }
 
 /// Builds a relay from its parts; connects to nothing.
@@ -103,11 +112,12 @@ pub struct RelayParts<S, C> {
 /// # Errors
 ///
 /// The metrics could not be registered.
-pub fn assemble_with<S: Source, C: Checkpoints>(
+fn assemble_with<S: Source>(
     config: &RelayOptions,
-    parts: RelayParts<S, C>,
+    parts: RelayParts<S>,
     gap: Gap,
-) -> Result<Relay<S, C>, Fault> {
+    process: &ProcessState,
+) -> Result<Relay<S>, Fault> {
     let registry = Registry::new();
     let fault = |error| halt(START, "register the metrics").cause(error);
     let metrics = Metrics::register(&registry).and_then(|metrics| metrics.with_labels(&registry, config.labels));
@@ -117,7 +127,7 @@ pub fn assemble_with<S: Source, C: Checkpoints>(
         window: config.window,
         source: database.clone(),
         sink: config.nats.describe(),
-        changes: parts.process.changes.clone(),
+        changes: process.changes.clone(),
         clock: now,
     };
     let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
@@ -132,7 +142,7 @@ pub fn assemble_with<S: Source, C: Checkpoints>(
         catch_up: OnceLock::new(),
         metrics: relay_metrics,
         registry,
-        process: parts.process.clone(),
+        process: process.clone(),
         stalled: AtomicBool::new(false),
     };
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
@@ -146,14 +156,15 @@ pub fn assemble_with<S: Source, C: Checkpoints>(
         headers: config.headers.clone(),
         window: config.window,
         checkpoint_interval: config.checkpoint.interval,
-        replay_window: config.replay_window,
+        // Without a window, a source ends as soon as all events are stored.
+        replay_window: if endless { config.replay_window } else { ReplayWindow::default() },
         retry: config.retry,
         dead_letters: DeadLetterOptions { by_id, ..config.dead_letters },
         drain_timeout: config.drain_timeout,
         accept_gap: gap == Gap::Accept,
         endless,
         republish,
-        pause: parts.process.pause,
+        pause: process.pause.clone(),
         clock: now,
     };
     let parts = waljet_pipeline::PipelineParts { source: parts.source, sink, checkpoints: parts.store, dead_letters };

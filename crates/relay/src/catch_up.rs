@@ -10,30 +10,31 @@ mod site;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tracing::info;
 use waljet_fault::Fault;
 use waljet_job::{Job, Progress, Shutdown, halt};
-use waljet_pipeline::ReplayWindow;
 use waljet_pipeline::poll::Compare;
 pub use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::recovery::{Recovered, Recovery};
+use waljet_postgres::Failover;
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{Failover, SourceState};
 
 use self::owner::Owner;
-use self::passes::{Publisher, TableRelay};
+use self::passes::Publisher;
 use self::site::Servers;
-use crate::assemble::{CatchingUp, Gap, RelayParts, Run, Views, assemble_with};
+use crate::assemble::{CatchingUp, Relay, Run, Views, assemble_finite};
+use crate::checkpoint::Store;
 use crate::drive::Ended;
 use crate::process_state::ProcessState;
+use crate::source::FiniteSource;
 use crate::{CheckpointStore, RelayOptions};
 
 /// A catch-up whose snapshot of the tables is taken, and which is ready to run.
 pub struct Prepared {
     recovery: Recovery,
     servers: Servers,
-    tables: TableRelay,
+    /// The relay that reads the tables.
+    tables: Relay<FiniteSource>,
 }
 
 /// Finds out what is missing, stores the plan, and begins to read the tables. `None` if the relay can continue without
@@ -80,24 +81,21 @@ pub fn prepare<'a>(
 
 impl Servers {
     /// Makes a relay of the snapshot that was taken.
-    fn tables(&mut self, recovery: &Recovery, process: &ProcessState) -> Result<TableRelay, Fault> {
-        let source = self.take_source()?;
-        let (done, store) = (source.done(), recovery.pass_store());
-        let watch = watch::channel(SourceState::default()).1;
-        let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process: process.clone() };
-        let mut relay = assemble_with(&without_window(&self.config), parts, Gap::Refuse)?;
+    fn tables(&mut self, recovery: &Recovery, process: &ProcessState) -> Result<Relay<FiniteSource>, Fault> {
+        let (source, store) = (FiniteSource::Table(Box::new(self.take_source()?)), Store::Pass(recovery.pass_store()));
+        let mut relay = assemble_finite(&self.config, source, store, Run::UpToEnd, process)?;
         relay.pipeline = relay.pipeline.with_dead_letters_ahead(recovery.dead_letters_ahead());
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
         relay.views.catches_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });
-        Ok(TableRelay { relay, done, rows: recovery.snapshot().rows })
+        Ok(relay)
     }
 }
 
 impl Prepared {
     /// Returns its state, for the admin endpoint.
     pub fn views(&self) -> &Arc<Views> {
-        &self.tables.relay.views
+        &self.tables.views
     }
 
     /// Publishes what is missing.
@@ -110,9 +108,9 @@ impl Prepared {
             let Self { recovery, servers, tables } = self;
             let snapshot = recovery.snapshot().clone();
             info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
-            let views = Arc::clone(&tables.relay.views);
-            let store = recovery.pass_store();
-            let mut publisher = Publisher { servers: &servers, tables: Some(tables), store, shutdown, progress, views };
+            let views = Arc::clone(&tables.views);
+            let (store, tables) = (recovery.pass_store(), Some((tables, snapshot.rows)));
+            let mut publisher = Publisher { servers: &servers, tables, store, shutdown, progress, views };
             let recovered = tokio::select! {
                 biased;
                 // What another relay publishes in the meantime is found by its ids when this starts again.
@@ -127,9 +125,4 @@ impl Prepared {
             Ok(Ended::Done)
         })
     }
-}
-
-/// Returns the configuration without a replay window, so that the source ends as soon as all events are stored.
-fn without_window(config: &RelayOptions) -> RelayOptions {
-    RelayOptions { replay_window: ReplayWindow::default(), ..config.clone() }
 }

@@ -4,7 +4,7 @@ mod bucket;
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::poll::PollCheckpoints;
-use waljet_pipeline::recovery::after_advance;
+use waljet_pipeline::recovery::{PassStore, after_advance};
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
@@ -20,6 +20,8 @@ pub enum Store {
     Nats(Box<NatsStore>),
     /// The same table, for a polling relay while it has the lease.
     Poll(PollCheckpoints<PolledDatabase>),
+    /// Memory, for a pass of a catch-up.
+    Pass(PassStore),
     /// None.
     None(NoCheckpoints),
 }
@@ -51,7 +53,7 @@ impl Store {
         match self {
             Self::Postgres(table) => table.check().await,
             Self::Nats(bucket) => bucket.check().await,
-            Self::Poll(store) => match store.load().await {
+            Self::Poll(_) | Self::Pass(_) => match self.load().await {
                 Ok(_) => Check::good("checkpoint", "it can be read"),
                 Err(fault) => Check::fault("checkpoint", fault),
             },
@@ -84,22 +86,22 @@ pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(
 
 impl Checkpoints for Store {
     fn name(&self) -> &'static str {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.name())
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.name())
     }
 
     fn own_wal(&self) -> u64 {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.own_wal())
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.own_wal())
     }
 
     fn in_database(&self) -> bool {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.in_database())
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.in_database())
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        forward!(self, [Postgres, Nats, Poll, None], store => boxed(store.load()).await)
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => boxed(store.load()).await)
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        forward!(self, [Postgres, Nats, Poll, None], store => boxed(store.save(checkpoint, replace)).await)
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => boxed(store.save(checkpoint, replace)).await)
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use waljet_job::{Failure, Shutdown, halt};
-use waljet_pipeline::{Checkpoints, Source};
 
 use crate::assemble::{Relay, Views};
+use crate::source::FiniteSource;
 use waljet_job::error::ABORTED;
 
 /// How often the progress is reported.
@@ -22,17 +22,17 @@ pub enum Ended {
     Stopped,
 }
 
-/// Runs a relay until its source is `done`. `on_progress` is called now and then with its state.
+/// Runs a relay until its source is done. `on_progress` is called now and then with its state.
 ///
 /// # Errors
 ///
 /// A fault that only a person can fix, or a second signal.
-pub(crate) async fn drive<S: Source, C: Checkpoints>(
-    relay: Relay<S, C>,
-    mut done: watch::Receiver<bool>,
+pub(crate) async fn drive(
+    relay: Relay<FiniteSource>,
     shutdown: &mut Shutdown,
-    mut on_progress: impl FnMut(&Views),
+    on_progress: &mut dyn FnMut(&Views),
 ) -> Result<(Ended, Arc<Views>), Failure> {
+    let mut done = relay.pipeline.source().done();
     let finished = done.clone();
     let (stop, stopped) = watch::channel(false);
     let mut running = Box::pin(relay.pipeline.run(stopped));

@@ -13,25 +13,21 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::{Fault, shell_option};
 use waljet_jetstream::{ModeChoice, SeekTarget};
 use waljet_job::{Job, Shutdown, halt};
-use waljet_pipeline::{
-    Columns, NoCheckpoints, OutboxTable, Places, ReplayWindow, Republish, Selection, Survey, survey,
-};
+use waljet_pipeline::{Columns, NoCheckpoints, OutboxTable, Places, Republish, Selection, Survey, survey};
 use waljet_postgres::error::{COLUMN_MISSING, REPLAY_WINDOW};
-use waljet_postgres::{
-    ReplayRows, ReplaySource, ReplayTable, SourceState, TableName, TableSource, end_of_wal, server_time,
-};
+use waljet_postgres::{ReplayRows, ReplaySource, ReplayTable, TableName, TableSource, end_of_wal, server_time};
 
 pub use self::removed::Removed;
-use crate::assemble::{Gap, RelayParts, Run, Views, assemble_with};
+use crate::assemble::{Run, Views, assemble_finite};
+use crate::checkpoint::Store;
 use crate::drive::{Ended, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
-use crate::source::is_read;
+use crate::source::{FiniteSource, is_read};
 use crate::{Call, RelayOptions};
 
 /// The longest name of a run: it is part of each copy's message id.
@@ -133,10 +129,10 @@ pub struct Prepared {
 }
 
 /// What the events are read from.
-enum ReplayOrigin {
-    /// The WAL; the second source holds it until the first has its own copy of the slot.
-    Wal(Box<ReplaySource>, Box<ReplaySource>),
-    Table(Box<TableSource>),
+struct ReplayOrigin {
+    source: FiniteSource,
+    /// Holds the WAL until the source has its own copy of the slot.
+    _kept: Option<Box<ReplaySource>>,
 }
 
 /// Finds the range and counts what is in it; publishes nothing. `on_progress` gets the LSN that is reached, and the
@@ -198,7 +194,7 @@ pub fn prepare<'a>(
         let removed = removed::count(relay, &request, events).await;
         let survey = Survey { events, ..Survey::default() };
         let republish = Republish { run, selection: Selection::default(), places: Places::Unknown, rate };
-        let origin = ReplayOrigin::Table(Box::new(source));
+        let origin = ReplayOrigin { source: FiniteSource::Table(Box::new(source)), _kept: None };
         Ok(Prepared { config, request, origin, republish, continued, survey, conflict, removed })
     })
 }
@@ -286,7 +282,7 @@ async fn from_wal(
     let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
     let options = waljet_postgres::SourceOptions { slot, ..config.source.clone() };
     let source = ReplaySource::new(options, request.from_lsn, selection.to);
-    Ok((ReplayOrigin::Wal(Box::new(source), Box::new(kept)), survey))
+    Ok((ReplayOrigin { source: FiniteSource::Wal(Box::new(source)), _kept: Some(Box::new(kept)) }, survey))
 }
 
 /// Begins to read the tables.
@@ -355,7 +351,6 @@ async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<(R
         }
     }
     config.lane.mode = ModeChoice::Auto;
-    config.replay_window = ReplayWindow::default();
     Ok((config, conflict))
 }
 
@@ -438,7 +433,7 @@ impl Prepared {
 
     /// Whether the events come from the WAL rather than from the table.
     pub fn is_from_wal(&self) -> bool {
-        matches!(self.origin, ReplayOrigin::Wal(..))
+        matches!(self.origin.source, FiniteSource::Wal(_))
     }
 
     /// Publishes the range. `on_progress` is called now and then with its state.
@@ -452,20 +447,10 @@ impl Prepared {
         on_progress: &'a mut dyn FnMut(&Views),
     ) -> Job<'a, (Ended, Arc<Views>)> {
         Box::pin(async move {
-            let Self { config, origin, republish, continued, .. } = self;
-            let (watch, store, process) =
-                (watch::channel(SourceState::default()).1, NoCheckpoints, ProcessState::default());
+            let Self { config, origin: ReplayOrigin { source, _kept }, republish, continued, .. } = self;
             let run = Run::Copy { republish: Box::new(republish), continued };
-            match origin {
-                ReplayOrigin::Wal(source, _kept) => {
-                    let (done, parts) = (source.done(), RelayParts { source: *source, watch, store, run, process });
-                    Box::pin(drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress)).await
-                }
-                ReplayOrigin::Table(source) => {
-                    let (done, parts) = (source.done(), RelayParts { source: *source, watch, store, run, process });
-                    Box::pin(drive(assemble_with(&config, parts, Gap::Refuse)?, done, shutdown, on_progress)).await
-                }
-            }
+            let relay = assemble_finite(&config, source, Store::None(NoCheckpoints), run, &ProcessState::default())?;
+            Box::pin(drive(relay, shutdown, on_progress)).await
         })
     }
 }

@@ -8,7 +8,7 @@ use waljet_fault::Fault;
 use waljet_jetstream::{NatsOptions, StreamOptions};
 use waljet_pipeline::poll::{PollSource, StreamState};
 use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, StreamMark};
-use waljet_postgres::{PolledDatabase, ReplicationSource, SharedControl, SourceState, slot};
+use waljet_postgres::{PolledDatabase, ReplaySource, ReplicationSource, SharedControl, SourceState, TableSource, slot};
 
 use crate::checkpoint::Store;
 use crate::{Call, RelayOptions};
@@ -102,6 +102,41 @@ impl Source for RelaySource {
 
     async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
         forward!(self, [Wal, Poll], source => source.close(flushed).await)
+    }
+}
+
+/// One of the sources that come to an end. They are one type, so that their pipeline is compiled once.
+#[derive(Debug)]
+pub(crate) enum FiniteSource {
+    /// A part of the WAL.
+    Wal(Box<ReplaySource>),
+    /// Rows of the outbox tables.
+    Table(Box<TableSource>),
+}
+
+impl FiniteSource {
+    /// Becomes true when everything is stored.
+    pub(crate) fn done(&self) -> watch::Receiver<bool> {
+        forward!(self, [Wal, Table], source => source.done())
+    }
+}
+
+// Neither source overrides a method that has a default.
+impl Source for FiniteSource {
+    async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
+        forward!(self, [Wal, Table], source => source.connect(resume).await)
+    }
+
+    async fn next(&mut self) -> Result<Frame, Fault> {
+        forward!(self, [Wal, Table], source => source.next().await)
+    }
+
+    fn report(&mut self, flushed: Lsn) {
+        forward!(self, [Wal, Table], source => source.report(flushed));
+    }
+
+    async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
+        forward!(self, [Wal, Table], source => source.close(flushed).await)
     }
 }
 

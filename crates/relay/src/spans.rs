@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 use waljet_fault::Fault;
 use waljet_job::{Shutdown, halt};
-use waljet_pipeline::{Checkpoints, Delivery, Observer, Source};
+use waljet_pipeline::{Delivery, Observer};
 
 use self::collector::Collector;
 use self::context::TraceContext;
@@ -93,7 +93,7 @@ impl Traces {
     /// # Errors
     ///
     /// The metric could not be registered.
-    pub fn follow<S: Source, C: Checkpoints>(&self, relay: Relay<S, C>) -> Result<Relay<S, C>, Fault> {
+    pub fn follow(&self, relay: Relay) -> Result<Relay, Fault> {
         let recorder = self.recorder(&relay.views.registry)?;
         Ok(Relay { pipeline: relay.pipeline.observed_by(recorder), ..relay })
     }

@@ -2,32 +2,25 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Progress, Shutdown};
 use waljet_pipeline::error::PUBLICATION_MISSING;
 use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{ReplaySource, SourceState, TableSource, slot};
+use waljet_postgres::{ReplaySource, slot};
 
 use super::site::Servers;
-use super::without_window;
-use crate::assemble::{Gap, Relay, RelayParts, Run, Views, assemble_with};
+use crate::assemble::{Relay, Run, Views, assemble_finite};
+use crate::checkpoint::Store;
 use crate::drive::{Ended, drive};
-
-/// The relay that reads the tables, and the signal that all their rows are stored.
-pub(super) struct TableRelay {
-    pub(super) relay: Relay<TableSource, PassStore>,
-    pub(super) done: watch::Receiver<bool>,
-    /// The number of rows to read.
-    pub(super) rows: u64,
-}
+use crate::source::FiniteSource;
 
 /// Publishes what the passes find missing.
 pub(super) struct Publisher<'a> {
     pub(super) servers: &'a Servers,
-    pub(super) tables: Option<TableRelay>,
+    /// The relay that reads the tables, and the number of rows to read.
+    pub(super) tables: Option<(Relay<FiniteSource>, u64)>,
     pub(super) store: PassStore,
     pub(super) shutdown: &'a mut Shutdown,
     pub(super) progress: Box<dyn Progress>,
@@ -42,24 +35,21 @@ impl Publisher<'_> {
     }
 
     async fn tables(&mut self) -> Result<Passed, Failure> {
-        let tables = self.tables.take();
-        let TableRelay { relay, done, rows } =
-            tables.ok_or_else(|| Fault::new(CATCH_UP, "the tables were read already"))?;
+        let (relay, rows) = self.tables.take().ok_or_else(|| Fault::new(CATCH_UP, "the tables were read already"))?;
         let progress = &mut self.progress;
-        let ended = Box::pin(drive(relay, done, self.shutdown, |views| {
+        let mut show = |views: &Views| {
             progress.show(views.settled(), rows);
             progress.waits_for(views.reason());
-        }));
-        Ok(if ended.await?.0 == Ended::Stopped { Passed::Stopped } else { Passed::All })
+        };
+        let (ended, _) = Box::pin(drive(relay, self.shutdown, &mut show)).await?;
+        Ok(if ended == Ended::Stopped { Passed::Stopped } else { Passed::All })
     }
 
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
-        let (watch, done) = (watch::channel(SourceState::default()).1, source.done());
-        let (store, process) = (self.store.clone(), self.views.process.clone());
-        let parts = RelayParts { source, watch, store, run: Run::UpToEnd, process };
-        let relay = assemble_with(&without_window(&self.servers.config), parts, Gap::Refuse)?;
+        let (source, store) = (FiniteSource::Wal(Box::new(source)), Store::Pass(self.store.clone()));
+        let relay = assemble_finite(&self.servers.config, source, store, Run::UpToEnd, &self.views.process)?;
         let views = &self.views;
-        match Box::pin(drive(relay, done, self.shutdown, |_| views.mark_alive())).await {
+        match Box::pin(drive(relay, self.shutdown, &mut |_| views.mark_alive())).await {
             Ok((Ended::Done, _)) => Ok(Passed::All),
             Ok((Ended::Stopped, _)) => Ok(Passed::Stopped),
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
