@@ -378,11 +378,7 @@ pub(crate) fn broker_fault(err_code: u64, description: &str, what: &str, stream:
         }
         _ => (classify(err_code), remedy(classify(err_code), stream)),
     };
-    let fault = Fault::new(code, format!("{what}: the broker answered {description:?} (error {err_code})"));
-    match hint {
-        Some(hint) => fault.hint(hint),
-        None => fault,
-    }
+    Fault { hint, ..Fault::new(code, format!("{what}: the broker answered {description:?} (error {err_code})")) }
 }
 
 #[cfg(test)]

@@ -53,11 +53,8 @@ async fn explain(api: &Api, stream: &str, about: &str, silence: Silence) -> Faul
         Silence::NoResponders => format!("publish {about}: no stream stores the subject"),
     };
     let fault = |code, why: String| {
-        let fault = Fault::acting(code, Action::Retry, format!("{what}; {why}"));
-        match error::remedy(code, stream) {
-            Some(hint) => fault.hint(hint),
-            None => fault,
-        }
+        let hint = error::remedy(code, stream);
+        Fault { hint, ..Fault::acting(code, Action::Retry, format!("{what}; {why}")) }
     };
     let info = match api.stream_info(stream).await {
         Ok(info) => info,

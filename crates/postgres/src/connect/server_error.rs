@@ -138,11 +138,7 @@ impl ServerError {
     pub(crate) fn into_fault(self, context: &str) -> Fault {
         let code = self.code();
         let hint = self.own_hint(code).map(str::to_owned).or_else(|| self.hint.clone());
-        let fault = Fault::new(code, format!("could not {context}")).cause(self);
-        match hint {
-            Some(hint) => fault.hint(hint),
-            None => fault,
-        }
+        Fault { hint, ..Fault::new(code, format!("could not {context}")).cause(self) }
     }
 
     /// Returns waljet's own hint, which replaces the server's.
