@@ -3,7 +3,7 @@
 use waljet_fault::Fault;
 
 use crate::connect::login::Login;
-use crate::connect::options::{ConnectOptions, Endpoint, SslMode};
+use crate::connect::options::{ConnectOptions, SslMode, word};
 
 impl ConnectOptions {
     /// Returns the variables with which another program connects to the first server. They include the password.
@@ -21,10 +21,7 @@ impl ConnectOptions {
             variables.push(("PGSSLROOTCERT", path.display().to_string()));
         }
         let Some(endpoint) = self.endpoints().first() else { return Ok(variables) };
-        let port = match endpoint {
-            Endpoint::Tcp { port, .. } | Endpoint::Unix { port, .. } => port,
-        };
-        variables.extend([("PGHOST", endpoint.host()), ("PGPORT", port.to_string())]);
+        variables.extend([("PGHOST", endpoint.host()), ("PGPORT", endpoint.port().to_string())]);
         let login = Login::at(endpoint, self)?;
         variables.push(("PGUSER", login.user));
         // A variable for a URL must be UTF-8.
@@ -32,17 +29,6 @@ impl ConnectOptions {
             variables.push(("PGPASSWORD", password));
         }
         Ok(variables)
-    }
-}
-
-fn word(mode: SslMode) -> &'static str {
-    match mode {
-        SslMode::Disable => "disable",
-        SslMode::Allow => "allow",
-        SslMode::Prefer => "prefer",
-        SslMode::Require => "require",
-        SslMode::VerifyCa => "verify-ca",
-        SslMode::VerifyFull => "verify-full",
     }
 }
 

@@ -69,14 +69,13 @@ impl Login {
             self.ignored_file = Some(IgnoredFile::OpenToOthers(path));
             return Ok(());
         }
-        let (host, port) = match endpoint {
-            Endpoint::Tcp { host, port, .. } => (host.clone(), port),
-            Endpoint::Unix { folder, port } if SOCKETS.iter().any(|known| folder == Path::new(known)) => {
-                ("localhost".to_owned(), port)
+        let host = match endpoint {
+            Endpoint::Unix { folder, .. } if SOCKETS.iter().any(|known| folder == Path::new(known)) => {
+                "localhost".to_owned()
             }
-            Endpoint::Unix { folder, port } => (folder.display().to_string(), port),
+            _ => endpoint.host(),
         };
-        let wanted = [&host, &port.to_string(), options.dbname(), &self.user];
+        let wanted = [&host, &endpoint.port().to_string(), options.dbname(), &self.user];
         self.password = text.lines().find_map(|line| password(line, wanted));
         Ok(())
     }

@@ -403,6 +403,11 @@ impl Endpoint {
         }
     }
 
+    pub(crate) fn port(&self) -> u16 {
+        let (Self::Tcp { port, .. } | Self::Unix { port, .. }) = self;
+        *port
+    }
+
     /// Returns this endpoint with a fixed address, because the name may resolve to another address the next time.
     pub(crate) fn at(&self, found: Option<IpAddr>) -> Self {
         match self {
@@ -438,15 +443,20 @@ impl std::str::FromStr for SslMode {
     type Err = Fault;
 
     fn from_str(text: &str) -> Result<Self, Fault> {
-        let values = [
-            ("disable", Self::Disable),
-            ("allow", Self::Allow),
-            ("prefer", Self::Prefer),
-            ("require", Self::Require),
-            ("verify-ca", Self::VerifyCa),
-            ("verify-full", Self::VerifyFull),
-        ];
-        one_of("sslmode", text, &values)
+        let modes = [Self::Disable, Self::Allow, Self::Prefer, Self::Require, Self::VerifyCa, Self::VerifyFull];
+        one_of("sslmode", text, &modes.map(|mode| (word(mode), mode)))
+    }
+}
+
+/// Returns the value of `sslmode` for a mode.
+pub(crate) fn word(mode: SslMode) -> &'static str {
+    match mode {
+        SslMode::Disable => "disable",
+        SslMode::Allow => "allow",
+        SslMode::Prefer => "prefer",
+        SslMode::Require => "require",
+        SslMode::VerifyCa => "verify-ca",
+        SslMode::VerifyFull => "verify-full",
     }
 }
 
