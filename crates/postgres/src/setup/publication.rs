@@ -151,9 +151,7 @@ impl Published {
     pub(crate) fn fault(&self, options: &SourceOptions) -> Option<Fault> {
         if !self.exists() {
             let tables: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
-            let message = format!("publication {:?} does not exist", options.publication);
-            let create = create_statement(&options.publication, &tables);
-            return Some(Fault::new(PUBLICATION_MISSING, message).hint(format!("{create};")));
+            return Some(missing(&options.publication, &tables));
         }
         self.of(options).find_map(|(membership, table)| membership.fault(&options.publication, &table.name))
     }
@@ -285,10 +283,7 @@ impl Membership {
     pub(crate) fn fault(&self, publication: &str, table: &TableName) -> Option<Fault> {
         let (quoted, table_sql) = (quote_ident(publication), table.quoted());
         if !self.exists {
-            let message = format!("publication {publication:?} does not exist");
-            return Some(
-                Fault::new(PUBLICATION_MISSING, message).hint(format!("{};", create_statement(publication, &[table]))),
-            );
+            return Some(missing(publication, &[table]));
         }
         if let Some(fault) = self.table_fault(table) {
             return Some(fault);
@@ -366,6 +361,12 @@ pub(crate) fn create_statement(publication: &str, tables: &[&TableName]) -> Stri
         "CREATE PUBLICATION {}{tables} WITH (publish = 'insert', publish_via_partition_root = true)",
         quote_ident(publication)
     )
+}
+
+/// Returns the fault for a publication that does not exist.
+fn missing(publication: &str, tables: &[&TableName]) -> Fault {
+    let message = format!("publication {publication:?} does not exist");
+    Fault::new(PUBLICATION_MISSING, message).hint(create_statement(publication, tables) + ";")
 }
 
 #[cfg(test)]
