@@ -1,5 +1,6 @@
 //! From configuration to a relay: source, pipeline and sink put together, and the views of them.
 
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -281,14 +282,18 @@ impl Views {
         self.monitor.mark_alive();
     }
 
-    /// The sink's own snapshots.
-    pub fn sink_watch(&self) -> watch::Receiver<SinkWatch> {
-        self.sink.clone()
-    }
-
-    /// Counts a lost connection to NATS.
-    pub fn count_lost_sink(&self) {
-        self.monitor.metrics.reconnects.with_label_values(&["nats"]).inc();
+    /// Counts the connections to NATS that were lost, until it is dropped.
+    pub(crate) async fn count_lost_sinks(&self) -> Infallible {
+        let mut sink = self.sink.clone();
+        let mut connected = false;
+        while sink.changed().await.is_ok() {
+            let now = sink.borrow_and_update().connected;
+            if connected && !now {
+                self.monitor.metrics.reconnects.with_label_values(&["nats"]).inc();
+            }
+            connected = now;
+        }
+        std::future::pending().await
     }
 
     /// Counts rows that the clean-up has deleted.

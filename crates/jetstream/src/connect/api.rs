@@ -153,7 +153,7 @@ impl Api {
     }
 
     /// Reads the message with a sequence, perhaps without its body.
-    async fn head(&self, stream: &str, sequence: u64) -> Result<Option<Message>, ApiError> {
+    pub(crate) async fn head(&self, stream: &str, sequence: u64) -> Result<Option<Message>, ApiError> {
         if let Some(found) = Box::pin(self.peek(stream, ">", sequence)).await.filter(|found| found.seq == sequence) {
             return Ok(Some(found));
         }
@@ -277,11 +277,6 @@ impl Api {
     /// Reads the whole message that a query selects, from the stream's leader.
     async fn get(&self, stream: &str, query: &Value) -> Result<Option<Message>, ApiError> {
         message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)
-    }
-
-    /// Reads the subject and the time of a message.
-    pub(crate) async fn place(&self, stream: &str, sequence: u64) -> Result<Option<(String, String)>, ApiError> {
-        Ok(self.head(stream, sequence).await?.map(|Message { subject, time, .. }| (subject, time)))
     }
 
     /// Reads the sequences between the stream's first and last one that were removed.

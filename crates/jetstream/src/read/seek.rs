@@ -12,7 +12,7 @@ use waljet_pipeline::IdDigest;
 
 use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::StoredHeaders;
+use crate::connect::stored::{Message, StoredHeaders};
 use crate::connect::version::{Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
@@ -168,8 +168,8 @@ pub async fn find(
     .await?;
     let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else { return Ok(None) };
     let position = position.or(late);
-    let place = api.place(stream, sequence).await.map_err(|error| error.fault("read the message", stream))?;
-    Ok(place.map(|(subject, time)| StoredEvent { sequence, subject, time, position, commit_time }))
+    let head = api.head(stream, sequence).await.map_err(|error| error.fault("read the message", stream))?;
+    Ok(head.map(|Message { subject, time, .. }| StoredEvent { sequence, subject, time, position, commit_time }))
 }
 
 /// Finds the event with this id.

@@ -1,6 +1,5 @@
 //! One run of the relay: the checks, the pipeline, and how it stops.
 
-use std::convert::Infallible;
 use std::panic::resume_unwind;
 
 use tokio::sync::watch;
@@ -53,24 +52,10 @@ impl Service<'_> {
         }
         tokio::select! {
             stopped = Box::pin(pipeline(relay.pipeline, shutdown)) => confirmed(stopped?, &relay.views),
-            never = count_lost(&relay.views) => match never {},
+            never = relay.views.count_lost_sinks() => match never {},
             never = Box::pin(retention::keep(config, &relay.views)) => match never {},
         }
     }
-}
-
-/// Counts the connections to NATS that were lost, until it is dropped.
-async fn count_lost(views: &Views) -> Infallible {
-    let mut sink = views.sink_watch();
-    let mut connected = false;
-    while sink.changed().await.is_ok() {
-        let now = sink.borrow_and_update().connected;
-        if connected && !now {
-            views.count_lost_sink();
-        }
-        connected = now;
-    }
-    std::future::pending().await
 }
 
 /// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the
