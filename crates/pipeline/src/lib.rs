@@ -30,6 +30,7 @@
 
 #![forbid(unsafe_code)]
 
+mod as_text;
 mod beat;
 mod broker_view;
 pub mod changes;
@@ -55,10 +56,12 @@ pub mod retry;
 pub mod sink;
 pub mod source;
 pub mod status;
+mod store_check;
 mod stream_mark;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub use as_text::as_text;
 pub use beat::{beats, next_beat};
 pub use broker_view::BrokerView;
 pub use changes::{Change, Changes, Part};
@@ -96,4 +99,5 @@ pub use retry::{Backoff, DEFAULT_RETRY_MAX, DEFAULT_RETRY_MIN, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
 pub use source::{ColumnLayout, Frame, Horizon, Moves, Source, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, Monitor, MonitorOptions, Status};
+pub use store_check::store_check;
 pub use stream_mark::{StoredEvent, StreamMark, StreamReading};

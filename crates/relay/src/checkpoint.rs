@@ -4,12 +4,12 @@ mod bucket;
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::poll::PollCheckpoints;
-use waljet_pipeline::recovery::after_advance;
+use waljet_pipeline::recovery::{PassStore, after_advance};
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
 use self::bucket::NatsStore;
-use crate::{Call, CheckpointStore, RelayOptions};
+use crate::{Call, CheckpointStore, RelayOptions, boxed};
 
 /// One of the stores.
 #[derive(Debug)]
@@ -20,6 +20,8 @@ pub enum Store {
     Nats(Box<NatsStore>),
     /// The same table, for a polling relay while it has the lease.
     Poll(PollCheckpoints<PolledDatabase>),
+    /// Memory, for a pass of a catch-up.
+    Pass(PassStore),
     /// None.
     None(NoCheckpoints),
 }
@@ -27,27 +29,21 @@ pub enum Store {
 impl Store {
     /// Takes the configured store; `control` is the source's connection, if there is one.
     pub fn new(config: &RelayOptions, control: SharedControl) -> Self {
-        let source = &config.source;
-        match config.checkpoint.store {
-            CheckpointStore::Postgres => {
-                Self::Postgres(Box::new(CheckpointTable::new(source.connect.clone(), &source.slot, control)))
-            }
-            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::of_slot(config))),
-            CheckpointStore::None => Self::None(NoCheckpoints),
-        }
+        Self::named(config, &config.source.slot, control)
     }
 
     /// Takes the place in the configured store that keeps the count of the dead letters in JetStream.
     pub fn witness(config: &RelayOptions) -> Self {
         // No slot has a slash in its name.
-        let name = format!("{}/dead-letters", config.source.slot);
+        Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControl::default())
+    }
+
+    fn named(config: &RelayOptions, name: &str, control: SharedControl) -> Self {
         match config.checkpoint.store {
-            CheckpointStore::Postgres => Self::Postgres(Box::new(CheckpointTable::new(
-                config.source.connect.clone(),
-                name,
-                SharedControl::default(),
-            ))),
-            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::named(config, &name))),
+            CheckpointStore::Postgres => {
+                Self::Postgres(Box::new(CheckpointTable::new(config.source.connect.clone(), name, control)))
+            }
+            CheckpointStore::Nats => Self::Nats(Box::new(NatsStore::new(config, name))),
             CheckpointStore::None => Self::None(NoCheckpoints),
         }
     }
@@ -57,7 +53,7 @@ impl Store {
         match self {
             Self::Postgres(table) => table.check().await,
             Self::Nats(bucket) => bucket.check().await,
-            Self::Poll(store) => match store.load().await {
+            Self::Poll(_) | Self::Pass(_) => match self.load().await {
                 Ok(_) => Check::good("checkpoint", "it can be read"),
                 Err(fault) => Check::fault("checkpoint", fault),
             },
@@ -90,22 +86,22 @@ pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(
 
 impl Checkpoints for Store {
     fn name(&self) -> &'static str {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.name())
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.name())
     }
 
     fn own_wal(&self) -> u64 {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.own_wal())
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.own_wal())
     }
 
     fn in_database(&self) -> bool {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.in_database())
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.in_database())
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.load().await)
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => boxed(store.load()).await)
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        forward!(self, [Postgres, Nats, Poll, None], store => store.save(checkpoint, replace).await)
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => boxed(store.save(checkpoint, replace)).await)
     }
 }

@@ -17,7 +17,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::recovery::Remains;
 use waljet_pipeline::{IdDigest, Missing};
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::stored::StoredHeaders;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::readback::Collected;
@@ -42,13 +42,9 @@ impl Collected {
         let behind = self.before.unwrap_or(0);
         let between = match info.state.num_deleted {
             0 => false,
-            1..=LISTED => {
-                let failed =
-                    |error: crate::connect::answer::ApiError| error.fault("read which messages were removed", stream);
-                api.removed(stream).await.map_err(failed)?.iter().any(|sequence| *sequence > behind)
-            }
+            1..=LISTED => last_removed(api, stream).await? > behind,
             // So many single messages are only removed if the stream does it by itself.
-            _ => !matches!(info.config.retention.as_str(), "" | "limits") || info.config.max_msgs_per_subject > 0,
+            _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
         };
         Ok(between.then_some(if self.before.is_none() && self.first.is_none() {
             Missing::Everything
@@ -56,6 +52,12 @@ impl Collected {
             Missing::Between
         }))
     }
+}
+
+/// Returns the highest sequence that was removed behind the stream's first message, or 0.
+async fn last_removed(api: &Api, stream: &str) -> Result<u64, Fault> {
+    let listed = api.removed(stream).await.map_err(|error| error.fault("read which messages were removed", stream))?;
+    Ok(listed.into_iter().max().unwrap_or(0))
 }
 
 /// Reads what a stream has after the last message that it removed. `published` has the ids of the dead letters that
@@ -73,30 +75,24 @@ pub fn remains<'a>(
 ) -> BoxFuture<'a, Result<Remains, Fault>> {
     Box::pin(async move {
         let StreamOptions { stream, subject_space: space, .. } = options;
-        let api = Api::on_client(client, nats.js_prefix(), DEFAULT_CONNECT_TIMEOUT);
-        let info = api.stream_info(stream).await.map_err(|e| e.fault("read the state of the stream", stream))?;
+        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let info = api.state(stream).await?;
         let removed = match info.state.num_deleted {
             0 => 0,
-            1..=LISTED => {
-                let listed =
-                    api.removed(stream).await.map_err(|e| e.fault("read which messages were removed", stream))?;
-                listed.iter().copied().max().unwrap_or(0)
-            }
+            1..=LISTED => last_removed(&api, stream).await?,
             _ => info.state.last_seq,
         };
         let first = info.state.first_seq.max(removed + 1);
         published.retain(|_, sequence| *sequence >= first);
         let mut events = Vec::new();
-        if first <= info.state.last_seq {
-            let take = |message: &StoredHeaders| {
-                if let Some(id) = message.id {
-                    published.remove(&id);
-                    events.extend(message.position.map(|_| id));
-                }
-                ControlFlow::Continue(())
-            };
-            Scan::new(&api, stream, space, &info).read(first..=info.state.last_seq, take).await?;
-        }
+        let mut take = |message: &StoredHeaders| {
+            if let Some(id) = message.id {
+                published.remove(&id);
+                events.extend(message.position.map(|_| id));
+            }
+            ControlFlow::Continue(())
+        };
+        Scan::new(&api, stream, space, &info).read_from(first, &mut take).await?;
         Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
     })
 }
@@ -120,7 +116,7 @@ impl Memory {
         if self.0.as_ref().is_none_or(|(known, _)| *known != server.server_id) {
             self.0 = Some((server.server_id.clone(), now));
         }
-        let window = Duration::from_nanos(info.config.duplicate_window.try_into().unwrap_or(0));
+        let window = nanos(info.config.duplicate_window);
         self.0.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)).min(window)
     }
 }

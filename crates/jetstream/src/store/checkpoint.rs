@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
-use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible};
+use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, store_check};
 
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
@@ -31,23 +31,15 @@ struct Record {
     system_id: String,
     timeline: u32,
     confirmed_lsn: String,
-    #[serde(default)]
     stream: Option<String>,
-    #[serde(default)]
     stream_created: Option<String>,
     #[serde(default)]
     stream_sequence: u64,
-    #[serde(default)]
     stream_event: Option<String>,
-    #[serde(default)]
     last_commit: Option<String>,
-    #[serde(default)]
     snapshot: Option<String>,
-    #[serde(default)]
     snapshot_after: Option<String>,
-    #[serde(default)]
     publication: Option<String>,
-    #[serde(default)]
     gap: Option<String>,
     #[serde(default)]
     at_unix_micros: i64,
@@ -57,7 +49,7 @@ impl CheckpointBucket {
     /// Creates a store for the checkpoint of a slot and a stream.
     #[must_use]
     pub fn new(nats: NatsOptions, stream: &str, slot: &str) -> Self {
-        Self { bucket: Bucket::new(nats, CHECKPOINT_BUCKET), key: format!("{stream}.{slot}") }
+        Self { bucket: Bucket::new(nats, CHECKPOINT_BUCKET, missing), key: format!("{stream}.{slot}") }
     }
 
     /// Creates the bucket if it does not exist.
@@ -66,27 +58,24 @@ impl CheckpointBucket {
     ///
     /// Any fault of the connection, and the broker's reason for not creating it.
     pub fn init<'a>(&'a self, options: &'a StreamOptions) -> BoxFuture<'a, Result<Done, Fault>> {
-        Box::pin(async move { self.bucket.init(options).await })
+        Box::pin(self.bucket.init(options))
     }
 
     /// Checks whether the checkpoint can be read.
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
             let place = format!("key {:?} of bucket {CHECKPOINT_BUCKET:?}", self.key);
-            match self.load().await {
-                Ok(Some(found)) => Check::good("checkpoint", format!("{place} is at {}", found.confirmed.lsn)),
-                Ok(None) => Check::good("checkpoint", format!("{place} does not exist yet")),
-                Err(fault) if fault.code == CHECKPOINT_MISSING => {
-                    Check::warning("checkpoint", fault.summary(), fault.hint.unwrap_or_default())
-                }
-                Err(fault) => Check::fault("checkpoint", fault),
-            }
+            let found = self.load().await.map(|found| match found {
+                Some(found) => format!("{place} is at {}", found.confirmed.lsn),
+                None => format!("{place} does not exist yet"),
+            });
+            store_check("checkpoint", found)
         })
     }
 
     /// Reads the key with its sequence, 0 if it does not exist.
     async fn read(&self) -> Result<(u64, Option<Checkpoint>), Fault> {
-        let Some(Value { sequence, value, .. }) = self.bucket.get(&self.key, missing).await? else {
+        let Some(Value { sequence, value, .. }) = self.bucket.get(&self.key).await? else {
             return Ok((0, None));
         };
         // A deleted key has an empty value.

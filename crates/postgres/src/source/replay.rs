@@ -80,8 +80,7 @@ impl ReplaySource {
         let limits = Limits::read(&control, &options).await?;
         let relations = Relations::read(&control, &options).await?;
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-        let system = commands::identify_system(&mut wire).await?;
-        let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+        let system = commands::identity(&mut wire).await?;
         let name = slot::temporary_name("replay");
         let start = copy_slot(&mut wire, &options.slot, &name).await?;
         if let Some(from) = self.from.filter(|from| *from < start) {
@@ -96,15 +95,7 @@ impl ReplaySource {
         let watcher = release_at_shutdown(Arc::clone(&self.options), control, proof);
         self.session = Some(Session::start(wire, start_options, relations, proven).with(watcher));
         self.copy = Some(name);
-        Ok(Identity {
-            history: system.history,
-            wal_end: system.wal_end,
-            switch_points,
-            slot_confirmed: from,
-            handed_over: false,
-            publication: None,
-            skipped: false,
-        })
+        Ok(Identity { slot_confirmed: from, ..system })
     }
 }
 
@@ -190,15 +181,9 @@ async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Ls
         quote_literal(slot),
         quote_literal(copy)
     );
-    let rows = wire.query(&context, &sql).await.map_err(|fault| {
-        if fault.code != SLOTS_EXHAUSTED {
-            return fault;
-        }
-        fault.hint(
-            "a replay needs two more slots and two more WAL senders than the relay: ALTER SYSTEM SET \
-                    max_replication_slots = 20; then restart the server",
-        )
-    })?;
+    let hint = "a replay needs two more slots and two more WAL senders than the relay: ALTER SYSTEM SET \
+                max_replication_slots = 20; then restart the server";
+    let rows = wire.query(&context, &sql).await.map_err(|fault| error::hint_for(SLOTS_EXHAUSTED, fault, hint))?;
     let lsn = rows.first().and_then(|row| row.get(1)).and_then(|lsn| lsn.as_deref()?.parse().ok());
     lsn.ok_or_else(|| error::protocol("its answer to the copy of a slot is not valid"))
 }

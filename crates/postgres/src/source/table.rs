@@ -24,9 +24,9 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
+use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{
-    ColumnLayout, Confirmed, EventIds, Frame, Identity, Moves, Resume, Source, SourceChange, TableLayout, Visible,
-    constant,
+    ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, Source, SourceChange, TableLayout, Visible, constant,
 };
 
 use crate::connect::commands;
@@ -37,8 +37,9 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
 use crate::error;
-use crate::error::{CATCH_UP, PRIVILEGE, REPLAY_TABLE, TABLE_MISSING};
+use crate::error::{CATCH_UP, REPLAY_TABLE, TABLE_MISSING};
 use crate::options::TableName;
+use crate::outbox::layout;
 use crate::outbox::row::not_stored;
 use crate::setup::slot;
 use crate::setup::slot::SlotLifetime;
@@ -166,17 +167,6 @@ fn value_sql(column: &str) -> String {
     constant(column).map_or_else(|| quote_ident(column), quote_literal)
 }
 
-/// What a catch-up will read.
-#[derive(Clone, Debug)]
-pub struct CatchUp {
-    /// The position of the new slot. Everything before it comes from the table.
-    pub at: Confirmed,
-    /// The snapshot that the table is read with.
-    pub visible: Visible,
-    /// The number of rows to check.
-    pub rows: u64,
-}
-
 /// A [`Source`] that reads rows from tables.
 pub struct TableSource {
     /// Why the tables are read.
@@ -237,13 +227,30 @@ enum State {
 }
 
 impl TableSource {
+    /// Makes an unconnected source that ends with the WAL of `identity`. `control` has begun the transaction.
+    fn new(purpose: Purpose, identity: Identity, control: Control, role: String, remaining: VecDeque<Part>) -> Self {
+        let (at, done) = (identity.wal_end, watch::Sender::new(false));
+        Self {
+            purpose,
+            identity,
+            at,
+            _snapshot: None,
+            control,
+            role,
+            remaining,
+            current: None,
+            state: State::Unconnected,
+            done,
+        }
+    }
+
     /// Creates the slot and starts to read the tables with its snapshot.
     ///
     /// # Errors
     ///
     /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end
     /// in time.
-    pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, CatchUp), Fault>> {
+    pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, Snapshot), Fault>> {
         Box::pin(async move {
             if let SlotLifetime::Kept(name, _) = &options.slot {
                 slot::validate_name(name)?;
@@ -251,18 +258,9 @@ impl TableSource {
             let control = Control::connect(&options.connect).await?;
             let parts = parts(&control, &options.tables).await?;
             let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
-            let system = commands::identify_system(&mut wire).await?;
-            let switch_points = commands::switch_points(&mut wire, system.history.timeline).await?;
+            let system = commands::identity(&mut wire).await?;
             let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
-            let identity = Identity {
-                history: system.history,
-                wal_end: at,
-                switch_points,
-                slot_confirmed: stored_before(&options.tables, at),
-                handed_over: false,
-                publication: None,
-                skipped: false,
-            };
+            let identity = Identity { wal_end: at, slot_confirmed: stored_before(&options.tables, at), ..system };
             let role = options.connect.user().to_owned();
             let started = start_reading(&control, &parts, &role, &snapshot).await;
             let (visible, rows) = match started {
@@ -276,24 +274,13 @@ impl TableSource {
                     return Err(fault);
                 }
             };
-            let about = CatchUp {
-                at: Confirmed { history: system.history, lsn: at },
+            let about = Snapshot {
+                at: Confirmed { history: identity.history, lsn: at },
                 visible: Visible { snapshot: visible, after: at },
                 rows,
             };
-            let source = Self {
-                purpose: Purpose::CatchUp,
-                identity,
-                at,
-                _snapshot: Some(wire),
-                control,
-                role,
-                remaining: parts,
-                current: None,
-                state: State::Unconnected,
-                done: watch::Sender::new(false),
-            };
-            Ok((source, about))
+            let source = Self::new(Purpose::CatchUp, identity, control, role, parts);
+            Ok((Self { _snapshot: Some(wire), ..source }, about))
         })
     }
 
@@ -312,32 +299,12 @@ impl TableSource {
                 parts.push_back(Part::read(&control, &table.table, table.needed(), &from, &table.order).await?);
             }
             let (history, at) = identify_with_end(&options.connect, &control).await?;
-            let identity = Identity {
-                history,
-                wal_end: at,
-                switch_points: Vec::new(),
-                slot_confirmed: at,
-                handed_over: false,
-                publication: None,
-                skipped: false,
-            };
+            let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
             control.set(&[("statement_timeout", "0")]).await?;
             control.begin("start to read", REPEATABLE_READ).await?;
             let role = options.connect.user().to_owned();
             let rows = count(&control, &parts, &role, REPLAY_TABLE).await?;
-            let source = Self {
-                purpose: Purpose::Replay,
-                identity,
-                at,
-                _snapshot: None,
-                control,
-                role,
-                remaining: parts,
-                current: None,
-                state: State::Unconnected,
-                done: watch::Sender::new(false),
-            };
-            Ok((source, rows))
+            Ok((Self::new(Purpose::Replay, identity, control, role, parts), rows))
         })
     }
 
@@ -476,12 +443,7 @@ impl Part {
         let Some(first) = rows.first() else {
             return Err(Fault::new(TABLE_MISSING, format!("table {table} does not exist")));
         };
-        let column = |row| ColumnLayout {
-            name: text(row, "attname").to_owned(),
-            now: None,
-            type_oid: Oid(text(row, "atttypid").parse().unwrap_or(0)),
-        };
-        let columns: Vec<ColumnLayout> = rows.iter().map(column).collect();
+        let columns: Vec<ColumnLayout> = rows.iter().map(layout::column).collect();
         for column in needed {
             if !columns.iter().any(|found| found.name == *column) {
                 let what = format!("table {table} has no column {column:?}, which this command needs");
@@ -492,13 +454,7 @@ impl Part {
                 ));
             }
         }
-        let layout = TableLayout {
-            table: Oid(text(first, "attrelid").parse().unwrap_or(0)),
-            outbox: Some(table.to_string()),
-            moves: Moves::Never,
-            columns,
-            unclear: Vec::new(),
-        };
+        let layout = layout::table(Oid(text(first, "attrelid").parse().unwrap_or(0)), table, columns);
         Ok(Self { name: table.clone(), layout, from: from.to_owned(), order: order.to_owned() })
     }
 
@@ -510,10 +466,7 @@ impl Part {
 
     /// Adds a hint with the missing privilege, if that is the fault.
     fn readable(&self, fault: Fault, role: &str) -> Fault {
-        if fault.code != PRIVILEGE {
-            return fault;
-        }
-        fault.hint(format!("GRANT SELECT ON {} TO {};", self.name.quoted(), quote_ident(role)))
+        error::hint_grant(fault, "SELECT", &self.name.quoted(), role)
     }
 }
 

@@ -11,12 +11,13 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{TryStreamExt, pin_mut};
 use tokio::time::{sleep, timeout};
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
-use waljet_pipeline::{IdDigest, StreamMark};
+use waljet_pipeline::{IdDigest, StreamMark, store_check};
 
 use crate::connect::control::{Control, flag};
 use crate::connect::options::ConnectOptions;
@@ -89,22 +90,12 @@ impl DeadLetterTable {
     /// Checks that the tables can be used.
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
-            const NAME: &str = "dead letters";
-            let open = match self.count_open().await {
-                Ok(waiting) => Ok(waiting),
+            let found = match self.count_open().await {
+                Ok(0) => Ok(format!("no open dead letters in {DEAD_LETTER_TABLE}")),
+                Ok(open) => Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list")),
                 Err(fault) => Err(self.explain_unused(fault).await),
             };
-            match open {
-                Ok(0) => Check::good(NAME, format!("no open dead letters in {DEAD_LETTER_TABLE}")),
-                Ok(waiting) => Check::good(
-                    NAME,
-                    format!("{waiting} open dead letters in {DEAD_LETTER_TABLE}: waljet dead-letters list"),
-                ),
-                Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
-                    Check::warning(NAME, fault.summary(), fault.hint.unwrap_or_default())
-                }
-                Err(fault) => Check::fault(NAME, fault),
-            }
+            store_check("dead letters", found)
         })
     }
 
@@ -170,14 +161,19 @@ impl DeadLetterTable {
         Ok(control)
     }
 
-    /// Begins a request, which [`finish`](Self::finish) ends.
+    /// Waits for the connection, and opens it if necessary.
     async fn session(&self) -> Result<Turn<'_>, Fault> {
         self.connection.turn(self.connect()).await.map_err(|fault| self.explain(fault))
     }
 
-    /// Keeps the connection, unless something failed.
-    async fn finish<T>(&self, session: Turn<'_>, what: &str, result: Result<T, Failed>) -> Result<T, Fault> {
-        let result = result.map_err(|failed| match failed {
+    /// Runs a request. Keeps the connection, unless something failed.
+    async fn request<T>(
+        &self,
+        what: &str,
+        work: impl AsyncFnOnce(&mut Control) -> Result<T, Failed>,
+    ) -> Result<T, Fault> {
+        let mut session = self.session().await?;
+        let result = work(&mut session).await.map_err(|failed| match failed {
             Failed::Client(cause) => self.explain(session.failed(what, cause)),
             Failed::TakenOver => {
                 Fault::new(DEAD_LETTERS_TAKEN, format!("{what}: another relay has taken over slot {:?}", self.slot))
@@ -198,8 +194,7 @@ impl DeadLetterTable {
     /// second row beside the relay's token, so it needs no privilege of its own. No slot has a slash in its name.
     async fn query_mark(&self, sql: &str, value: Option<&str>) -> Result<Option<String>, Fault> {
         let name = format!("{}/published", self.slot);
-        let mut session = self.session().await?;
-        let result = step(async {
+        let query = async |session: &mut Control| {
             let transaction = session.transaction().await?;
             let row = match value {
                 Some(value) => transaction.query_opt(sql, &[&name, &value]).await?,
@@ -207,9 +202,9 @@ impl DeadLetterTable {
             };
             let text = row.map(|row| row.get(0));
             transaction.commit().await.map(|()| text)
-        })
-        .await;
-        self.finish(session, "read or store where dead letters were published", result).await
+        };
+        self.request("read or store where dead letters were published", async |session| step(query(session)).await)
+            .await
     }
 
     /// Closes the connection until it is needed again, because most relays have no dead letters.
@@ -287,12 +282,8 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        let mut session = match self.session().await {
-            Ok(session) => session,
-            Err(fault) => return Err(self.explain_unused(fault).await),
-        };
-        let result = load(&mut session, &self.slot, &self.token, since, ids).await;
-        let known = match self.finish(session, "read the dead letters", result).await {
+        let read = async |session: &mut Control| load(session, &self.slot, &self.token, since, ids).await;
+        let known = match self.request("read the dead letters", read).await {
             Ok(known) => known,
             Err(fault) => return Err(self.explain_unused(fault).await),
         };
@@ -303,39 +294,22 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn put(&self, letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let mut session = self.session().await?;
-        let result = put(&mut session, &self.slot, &self.token, letters).await;
-        let open = self.finish(session, "store dead letters", result).await?;
+        let store = async |session: &mut Control| put(session, &self.slot, &self.token, letters).await;
+        let open = self.request("store dead letters", store).await?;
         self.wait_for_standbys().await?;
         Ok(open)
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let mut session = self.session().await?;
-        let sql = format!(
-            "SELECT {} FROM waljet.dead_letter \
-             WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
-            row::open(session.encoding)
-        );
-        let result = step(async {
-            let transaction = session.transaction().await?;
-            let open = transaction.query(&sql, &[&self.slot]).await?.iter().map(row::open_letter).collect();
-            transaction.commit().await.map(|()| open)
-        })
-        .await;
-        self.finish(session, "read the dead letters", result).await
+        self.request("read the dead letters", async |session| step(decisions(session, &self.slot)).await).await
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        let mut session = self.session().await?;
-        let result = take(&mut session, numbers, sequence).await;
-        self.finish(session, "read dead letters", result).await
+        self.request("read dead letters", async |session| take(session, numbers, sequence).await).await
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
-        let mut session = self.session().await?;
-        let result = settle(&mut session, outcomes).await;
-        self.finish(session, "store the results of dead letters", result).await
+        self.request("store the results of dead letters", async |session| settle(session, outcomes).await).await
     }
 
     async fn published(&self) -> Result<Option<StreamMark>, Fault> {
@@ -353,9 +327,8 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
-        let mut session = self.session().await?;
-        let result = forget(&mut session, &self.slot, keep, keep_payload).await;
-        self.finish(session, "remove old dead letters", result).await?;
+        self.request("remove old dead letters", async |session| forget(session, &self.slot, keep, keep_payload).await)
+            .await?;
         self.disconnect().await;
         Ok(())
     }
@@ -414,8 +387,9 @@ async fn put(
     let insert = step(transaction.prepare(&insert)).await?;
     let part = step(transaction.prepare(row::PART)).await?;
     // The statements are sent without waiting, and run in this order. So the numbers are in this order, too.
-    let values: Vec<row::Values<'_>> = letters.iter().map(|letter| row::Values::new(slot, letter)).collect();
-    let parameters: Vec<_> = values.iter().map(row::Values::parameters).collect();
+    let values: Vec<_> = letters.iter().map(|letter| row::values(slot, letter)).collect();
+    let parameters: Vec<Vec<&(dyn ToSql + Sync)>> =
+        values.iter().map(|row| row.iter().map(|value| &**value as _).collect()).collect();
     let rows = step(try_join_all(parameters.iter().map(|values| transaction.query_one(&insert, values)))).await?;
     // All small payloads need one round trip. Of a large payload, only one part is sent at a time.
     let payloads = letters.iter().zip(&rows).filter(|(_, row)| row.get("fresh")).filter_map(|(letter, row)| {
@@ -428,6 +402,17 @@ async fn put(
     let open = rows.iter().map(row::open_letter).collect();
     drop((rows, insert, part));
     step(transaction.commit()).await.map(|()| open)
+}
+
+async fn decisions(session: &mut Control, slot: &str) -> Result<Vec<OpenDeadLetter>, tokio_postgres::Error> {
+    let sql = format!(
+        "SELECT {} FROM waljet.dead_letter \
+         WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
+        row::open(session.encoding)
+    );
+    let transaction = session.transaction().await?;
+    let open = transaction.query(&sql, &[&slot]).await?.iter().map(row::open_letter).collect();
+    transaction.commit().await.map(|()| open)
 }
 
 async fn take(session: &mut Control, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Failed> {

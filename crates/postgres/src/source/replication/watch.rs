@@ -22,14 +22,14 @@ use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
-use waljet_pipeline::{FailureLog, Horizon, Visible, next_beat};
+use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
 
 use crate::connect::control::{Control, SharedControl, flag, text};
 use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
 use crate::setup::held_back::WalHolder;
 use crate::setup::publication::Published;
-use crate::setup::slot::{SlotState, as_text};
+use crate::setup::slot::SlotState;
 use crate::setup::{held_back, slot};
 use crate::source::replication::slot_monitor::{HEARTBEAT, SlotMonitor};
 use crate::sql::quote_literal;
@@ -89,6 +89,14 @@ pub enum PublicationState {
         /// The statement that fixes it.
         hint: Option<String>,
     },
+}
+
+impl PublicationState {
+    /// Returns the state after a check.
+    pub(crate) fn of(fault: Option<Fault>) -> Self {
+        let Some(Fault { code, message, hint, .. }) = fault else { return Self::Good };
+        Self::Fault { code: code.to_string(), message, hint }
+    }
 }
 
 /// What the reader of the stream must know.
@@ -420,13 +428,7 @@ impl Reading {
         let published = Published::read(control, options).await?;
         let fault = published.fault(options);
         let good = fault.is_none();
-        state.send_modify(|state| {
-            state.publication = fault.map_or(PublicationState::Good, |fault| PublicationState::Fault {
-                code: fault.code.to_string(),
-                message: fault.message,
-                hint: fault.hint,
-            });
-        });
+        state.send_modify(|state| state.publication = PublicationState::of(fault));
         let (fingerprint, is_uncertain, exists) =
             (published.fingerprint(), published.is_uncertain(), published.exists());
         Ok((Self { wal_end, fingerprint, is_uncertain, exists, good }, published))
