@@ -32,8 +32,21 @@ pub mod tail;
 pub mod targets;
 pub mod trace;
 
+use std::time::Duration;
+
+use waljet_event::Timestamp;
+
 pub use json::json_text;
 pub use outcome::{Caller, Effect, Operation, Outcome};
 
 /// The target of the debug lines with which dispatcher and deliverer report each result. [`dev`] shows them.
 pub const RESULTS: &str = "waljet_results";
+
+/// How much earlier than a known time a search starts. The time in a row, that of its commit and that of its message
+/// differ, and clocks can be adjusted.
+const MARGIN: Duration = Duration::from_secs(60);
+
+/// Returns where a search for the events of this time starts.
+fn earlier(time: Timestamp) -> Timestamp {
+    Timestamp(time.0.saturating_sub(i64::try_from(MARGIN.as_micros()).unwrap_or(0)))
+}

@@ -2,8 +2,6 @@
 
 mod effects;
 
-use std::time::Duration;
-
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
@@ -24,11 +22,7 @@ use crate::dead_letters::is_open;
 use crate::deliverer::source;
 use crate::overview::durable_consumers;
 use crate::status::running_relay;
-use crate::{Operation, Outcome};
-
-/// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be
-/// adjusted.
-const MARGIN: Duration = Duration::from_secs(60);
+use crate::{Operation, Outcome, earlier};
 
 /// The way of one event.
 #[derive(Debug, Serialize)]
@@ -229,10 +223,6 @@ impl InStream {
         let position = position.map(|position| position.to_string());
         Self { name: String::new(), sequence, subject, stored_at, position, commit_time }
     }
-}
-
-fn earlier(time: Timestamp) -> Timestamp {
-    Timestamp(time.0.saturating_sub(i64::try_from(MARGIN.as_micros()).unwrap_or(0)))
 }
 
 /// A row, and the id of its event.

@@ -128,6 +128,10 @@ async fn the_printed_commands_fill_a_gap_and_repeat_no_event_of_the_stream() -> 
     let advice = run_cli(&shop.rig, &["consumers", "accept-gap", "billing"]).await?.err;
     let commands: Vec<_> = advice.lines().filter_map(|line| line.strip_prefix("  waljet ")).collect();
     ensure!(commands.len() == 2, "{advice}");
+    // Those who name the run first are told the same replay.
+    let run = commands[0].split(' ').nth(4).unwrap_or_default();
+    let later = run_cli(&shop.rig, &["consumers", "accept-gap", "billing", "--replay", run]).await?.err;
+    ensure!(later.contains(&format!("come later: waljet {}", commands[0])), "{later}");
     for command in commands {
         shop.run(&command.split(' ').collect::<Vec<_>>()).await?;
     }

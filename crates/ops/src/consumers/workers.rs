@@ -11,14 +11,12 @@ use waljet_job::halt;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
 use super::Consumers;
-use super::reading::locate;
+use super::reading::{Location, locate};
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, Outcome, earlier};
 
 /// A dispatcher that has just started needs a moment to find a gap.
 const GAP_WAIT: Duration = Duration::from_secs(3);
-/// How long before its message an event may have been written, in microseconds.
-const RELAY_DELAY: i64 = 60_000_000;
 
 /// The gap after which a consumer continues.
 #[derive(Debug, Serialize)]
@@ -56,18 +54,17 @@ impl Consumers {
         effect: Effect,
     ) -> Operation<'a, GapAcceptance> {
         Box::pin(async move {
-            let ((tables, mut declaration), deadline) = (self.declared(name).await?, Instant::now() + GAP_WAIT);
-            let position = locate(&self.databases, name).await?.consumer;
+            let (tables, mut declaration, consumer) = self.declared(name).await?;
+            let deadline = Instant::now() + GAP_WAIT;
             while declaration.gap.is_none() && Instant::now() < deadline {
                 sleep(GAP_WAIT / 10).await;
                 declaration =
                     tables.declarations().await?.into_iter().find(|row| row.name == name).unwrap_or(declaration);
             }
             let Some(gap) = declaration.gap else {
+                let what = format!("no dispatcher has stopped at a gap of consumer {name:?}");
                 let hint = "if the list of consumers shows a gap, start the dispatcher, and repeat the command";
-                return Err(halt(NO_GAP, format!("no dispatcher has stopped at a gap of consumer {name:?}"))
-                    .hint(hint)
-                    .into());
+                return Err(halt(NO_GAP, what).hint(hint).into());
             };
             let accepted = effect.is_confirmed();
             if accepted {
@@ -75,12 +72,11 @@ impl Consumers {
             }
             let again = "copies take effect after later events of their aggregates. Unless the workers have the option \
                 inbox, an event that has left the stream takes effect again if a replay or a catch-up brings it back";
-            let filling = (!accepted && replays.is_empty()).then(|| how_to_fill(name, position.as_ref()));
+            let (position, since) = gap_start(consumer.as_ref());
+            let filling = (!accepted && replays.is_empty()).then(|| how_to_fill(name, position, &since));
             let later = replays.iter().map(|run| {
-                format!(
-                    "copies of run {run:?} also count if they come later: waljet replay {}",
-                    shell_option("--run", run)
-                )
+                let command = format!("waljet replay --since {since} {} --yes", shell_option("--run", run));
+                format!("copies of run {run:?} also count if they come later: {command}")
             });
             let what = format!("consumer {name:?} would continue without the events that the stream has lost");
             let report = GapAcceptance { name: declaration.name, gap, replays: replays.to_vec(), accepted };
@@ -91,7 +87,7 @@ impl Consumers {
     /// Removes a declared type. Its waiting events are skipped.
     pub fn drop_type<'a>(&'a self, name: &'a str, pattern: &'a str, effect: Effect) -> Operation<'a, TypeRemoval> {
         Box::pin(async move {
-            let (tables, DeclarationRow { mut types, crew, .. }) = self.declared(name).await?;
+            let (tables, DeclarationRow { mut types, crew, .. }, _) = self.declared(name).await?;
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let what = format!("consumer {name:?} has no type {pattern:?}; found {types:?}");
                 return Err(halt(CONSUMER, what).hint("name it exactly as it was declared").into());
@@ -111,21 +107,26 @@ impl Consumers {
         })
     }
 
-    async fn declared(&self, name: &str) -> Result<(ConsumerTables, DeclarationRow), Fault> {
-        let found = locate(&self.databases, name).await?;
-        let Some(declaration) = found.declaration else {
+    /// Finds a consumer of workers. It has no row until a dispatcher has served it.
+    async fn declared(&self, name: &str) -> Result<(ConsumerTables, DeclarationRow, Option<ConsumerRow>), Fault> {
+        let Location { tables, consumer, declaration: Some(declaration) } = locate(&self.databases, name).await? else {
             let hint = "a service with the crate sets its subjects and accepts gaps in its code";
             return Err(halt(CONSUMER, format!("no worker has declared consumer {name:?}")).hint(hint));
         };
-        Ok((found.tables, declaration))
+        Ok((tables, declaration, consumer))
     }
 }
 
-/// Returns the two commands that bring the lost events back from the outbox.
-fn how_to_fill(name: &str, consumer: Option<&ConsumerRow>) -> String {
+/// Returns the position after which a consumer has lost events, and the `--since` of a replay that has them.
+fn gap_start(consumer: Option<&ConsumerRow>) -> (u64, String) {
     let (position, stored_at) = consumer.map_or((0, None), |row| (row.position, row.stored_at));
-    let since = stored_at.filter(|_| position > 0).map_or(0, |time| time.0.saturating_sub(RELAY_DELAY));
-    let (since, name) = (commit_time(Timestamp(since)).unwrap_or_default(), shell_operand(name));
+    let since = stored_at.filter(|_| position > 0).map_or(Timestamp(0), earlier);
+    (position, commit_time(since).unwrap_or_default())
+}
+
+/// Returns the two commands that bring the lost events back from the outbox.
+fn how_to_fill(name: &str, position: u64, since: &str) -> String {
+    let name = shell_operand(name);
     format!(
         "to fill the gap from the outbox instead (choose an earlier time if the relay was over a minute behind):\n  \
          waljet replay --since {since} --run gap{position} --yes\n  \
