@@ -18,31 +18,29 @@ use super::opentelemetry::{self, Ignored};
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, Entry};
 use super::value::{Table, Value};
-use super::values::Values;
 use super::{Config, Log, check, deliver, libpq, otlp};
 
 /// Builds the result from values that have been checked.
-pub(super) fn build(effective: &Effective) -> Config {
-    let values = Values(effective);
-    let route = check::route(effective).expect("the templates were checked");
-    let (mut headers, deliver) = (build_headers(&values), deliver::build(effective));
+pub(super) fn build(values: &Effective) -> Config {
+    let route = check::route(values).expect("the templates were checked");
+    let (mut headers, deliver) = (build_headers(values), deliver::build(values));
     // This header decides which customer gets the event. A service may copy a row's headers from a request.
     if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
         headers.tenant_id = FromColumn::Always;
     }
-    let outbox = build_outbox(&values, &route, &headers);
-    let assumed = assumed(effective);
-    let tracing = build_tracing(&values);
+    let outbox = build_outbox(values, &route, &headers);
+    let assumed = assumed(values);
+    let tracing = build_tracing(values);
     let matters = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
-    let ignored = effective.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
+    let ignored = values.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
     let relay = RelayOptions {
-        source: build_source(effective, &values, (&outbox, &assumed), &route),
+        source: build_source(values, &outbox, &assumed, &route),
         poll: PollOptions {
             interval: values.duration("poll.interval"),
             idle_interval: values.duration("poll.idle_interval"),
             ..PollOptions::default()
         },
-        nats: build_nats(&values),
+        nats: build_nats(values),
         stream: StreamOptions {
             stream: values.text("nats.stream"),
             subject_space: route.subject_space(),
@@ -52,7 +50,7 @@ pub(super) fn build(effective: &Effective) -> Config {
             max_bytes: Some(values.number("nats.max_bytes")).filter(|bytes| *bytes > 0),
             row_headers: outbox.message_prefix.is_some()
                 || outbox.tables.iter().any(|table| table.columns.headers.is_some()),
-            atomic: values.text("publisher.mode") == "atomic",
+            atomic: values.is("publisher.mode", "atomic"),
             ..StreamOptions::default()
         },
         lane: LaneOptions {
@@ -80,7 +78,7 @@ pub(super) fn build(effective: &Effective) -> Config {
             },
             interval: values.duration("checkpoint.interval"),
         },
-        catches_up: values.text("postgres.on_gap") == "catch-up",
+        catches_up: values.is("postgres.on_gap", "catch-up"),
         replay_window: ReplayWindow {
             age: values.duration("replay.window"),
             max_bytes: Some(values.number("replay.max_bytes")).filter(|bytes| *bytes > 0),
@@ -126,10 +124,10 @@ pub(super) fn build(effective: &Effective) -> Config {
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
     Config {
-        dispatch: crate::dispatch::build(&values, &relay),
+        dispatch: crate::dispatch::build(values, &relay),
         relay,
         redact: values.list("dead_letter.redact"),
-        consumer_databases: values.databases("consumers.databases"),
+        consumer_databases: libpq::databases(values, "consumers.databases"),
         deliver,
         admin_listen: values.text_if("admin.listen").filter(|listen| listen != "off"),
         admin_token: values.hidden("admin.token"),
@@ -138,8 +136,8 @@ pub(super) fn build(effective: &Effective) -> Config {
 }
 
 /// Returns the optional columns of each table that only its preset names.
-fn assumed(effective: &Effective) -> Vec<Vec<String>> {
-    let of_preset = |path: String| match effective.entry(&path)? {
+fn assumed(values: &Effective) -> Vec<Vec<String>> {
+    let of_preset = |path: String| match values.entry(&path)? {
         Entry { origin: ValueOrigin::Preset(_), value: Some(Value::Text(column)), .. } => Some(column.clone()),
         _ => None,
     };
@@ -147,17 +145,12 @@ fn assumed(effective: &Effective) -> Vec<Vec<String>> {
     let columns = |(section, _): (String, Table)| {
         names.iter().filter_map(|name| of_preset(format!("{section}.columns.{name}"))).collect()
     };
-    check::tables(effective).into_iter().map(columns).collect()
+    check::tables(values).into_iter().map(columns).collect()
 }
 
 /// Builds `[postgres]`.
-fn build_source(
-    effective: &Effective,
-    values: &Values<'_>,
-    (outbox, assumed): (&OutboxOptions, &[Vec<String>]),
-    route: &Route,
-) -> SourceOptions {
-    let connect = libpq::connect(effective).expect("the connection options were checked");
+fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<String>], route: &Route) -> SourceOptions {
+    let connect = libpq::connect(values).expect("the connection options were checked");
     let table = |(table, assumed): (&OutboxTable, &Vec<String>)| {
         let columns = &table.columns;
         let optional = [&columns.headers, &columns.tenant_id, &columns.schema_version].into_iter().flatten();
@@ -192,7 +185,7 @@ fn build_source(
         sequence: table.columns.sequence.clone().unwrap_or_default(),
         columns: table.columns.clone(),
     };
-    if values.text("postgres.source") == "poll" {
+    if values.is("postgres.source", "poll") {
         source.polling(outbox.tables.iter().map(polled).collect())
     } else {
         source
@@ -200,7 +193,7 @@ fn build_source(
 }
 
 /// Builds `[headers]` and `[cloudevents]`.
-fn build_headers(values: &Values<'_>) -> HeaderOptions {
+fn build_headers(values: &Effective) -> HeaderOptions {
     let mode = match values.text("cloudevents.mode").as_str() {
         "binary" => Some(CloudEventMode::Binary),
         "structured" => Some(CloudEventMode::Structured),
@@ -239,7 +232,7 @@ fn names(column: &str) -> (String, Vec<(String, String)>) {
 }
 
 /// Builds `[outbox]` and `[[outbox.tables]]`; the presets have filled in the columns.
-fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
+fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
     let extensions = headers.cloud_events.iter().flat_map(|options| &options.extensions);
     let of_headers: Vec<&str> = headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str()).collect();
     let further = |table: &str| {
@@ -269,12 +262,12 @@ fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> 
             earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
         };
         let json_only = values.text(&format!("{prefix}.payload_format")) == "json";
-        let id_prefix = values.0.plain(&format!("{prefix}.id_prefix"));
+        let id_prefix = values.plain(&format!("{prefix}.id_prefix"));
         OutboxTable { schema, name, columns, json_only, id_prefix }
     };
     let message_prefix = values.text_if("outbox.message_prefix");
     OutboxOptions {
-        tables: check::tables(values.0).into_iter().map(table).collect(),
+        tables: check::tables(values).into_iter().map(table).collect(),
         message_members: message_prefix
             .as_ref()
             .map(|prefix| further(&format!("message:{prefix}")))
@@ -284,7 +277,7 @@ fn build_outbox(values: &Values<'_>, route: &Route, headers: &HeaderOptions) -> 
 }
 
 /// Builds `[tracing]`.
-fn build_tracing(values: &Values<'_>) -> Option<TracingOptions> {
+fn build_tracing(values: &Effective) -> Option<TracingOptions> {
     let mut resource: BTreeMap<String, String> = BTreeMap::new();
     for item in values.list("tracing.resource_attributes") {
         resource.extend(otlp::pair(&item).map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -308,7 +301,7 @@ fn build_tracing(values: &Values<'_>) -> Option<TracingOptions> {
 const SERVICE_NAME: &str = "service.name";
 
 /// Builds `[nats]`.
-fn build_nats(values: &Values<'_>) -> NatsOptions {
+fn build_nats(values: &Effective) -> NatsOptions {
     NatsOptions {
         servers: values.urls("nats.url"),
         servers_file: values.file("nats.url"),
@@ -328,7 +321,7 @@ fn build_nats(values: &Values<'_>) -> NatsOptions {
 }
 
 /// Takes the one way to log in that is set.
-fn build_auth(values: &Values<'_>) -> Auth {
+fn build_auth(values: &Effective) -> Auth {
     let secret = |path| values.secret(path);
     if let Some(file) = values.path("nats.credentials") {
         return Auth::Credentials(file);

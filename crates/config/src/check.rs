@@ -15,7 +15,6 @@ use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, File, TABLES};
 use super::value::{Table, Value};
-use super::values::Values;
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::{Printable, has_split_url, printable_urls};
 
@@ -66,7 +65,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let mut rules = Vec::new();
     for number in 0..effective.count(RULES) {
         let path = |name: &str| format!("{RULES}.{number}.{name}");
-        let list = |name: &str| Values(effective).list(&path(name));
+        let list = |name: &str| effective.list(&path(name));
         let events = Pattern {
             table: list("table"),
             aggregate_type: list("aggregate_type"),
@@ -181,7 +180,7 @@ impl Rules<'_> {
         }
         for (section, _) in &tables {
             let path = format!("{section}.columns.renamed");
-            if Values(self.effective).list(&path).iter().any(|item| !item.contains('|')) {
+            if self.effective.list(&path).iter().any(|item| !item.contains('|')) {
                 faults.push(self.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
             }
         }
@@ -240,7 +239,7 @@ impl Rules<'_> {
         if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
             faults.push(self.wrong("headers.content_type", "expected a string without control characters"));
         }
-        for (column, name) in Values(self.effective).named_columns("headers.columns") {
+        for (column, name) in self.effective.named_columns("headers.columns") {
             if let Err(error) = row_headers::check_name(&name) {
                 faults.push(
                     self.wrong("headers.columns", &format!("column {column:?} cannot be header {name:?}")).cause(error),
@@ -265,7 +264,7 @@ impl Rules<'_> {
             }
             Some(_) => {}
         }
-        for (column, name) in Values(self.effective).named_columns("cloudevents.extensions") {
+        for (column, name) in self.effective.named_columns("cloudevents.extensions") {
             if !is_extension(&name) {
                 let what = format!(
                     "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \

@@ -12,7 +12,7 @@ use waljet_job::halt;
 
 use super::resolve::Effective;
 use super::value::{Value, network};
-use super::values::{Listen, Values};
+use super::values::Listen;
 use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::Secret;
 
@@ -39,18 +39,18 @@ impl Deliver {
 }
 
 /// Returns the faults in combinations of a target's keys.
-pub(super) fn check(effective: &Effective) -> Vec<Fault> {
-    let (values, mut faults, mut names) = (Values(effective), Vec::new(), HashSet::new());
+pub(super) fn check(values: &Effective) -> Vec<Fault> {
+    let (mut faults, mut names) = (Vec::new(), HashSet::new());
     let wrong_at = |code, path: &str, what: &str| {
-        let origin = effective.entry(path).map(|entry| entry.origin.to_string()).unwrap_or_default();
+        let origin = values.entry(path).map(|entry| entry.origin.to_string()).unwrap_or_default();
         halt(code, format!("{path} ({origin}): {what}"))
     };
     let wrong_proxy = |path: &str| Some(wrong_at(CONFIG_VALUE, path, check_proxy(&values.exposed(path)?).err()?));
     faults.extend(wrong_proxy("deliver.proxy"));
-    for number in 0..effective.count(TARGETS) {
+    for number in 0..values.count(TARGETS) {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
         let wrong = |code, key: &str, what: &str| wrong_at(code, &path(key), what);
-        let is_missing = |key: &&str| !effective.is_set(&path(key)) && !effective.misspelt.contains(&path(key));
+        let is_missing = |key: &&str| !values.is_set(&path(key)) && !values.misspelt.contains(&path(key));
         for key in ["name", "url"].into_iter().filter(is_missing) {
             faults.push(
                 halt(CONFIG_MISSING, format!("{} is not set", path(key)))
@@ -66,12 +66,12 @@ pub(super) fn check(effective: &Effective) -> Vec<Fault> {
                 &format!("expected a printable name that no other target has, found {name:?}"),
             ));
         }
-        let access = target_access(&values, &path);
+        let access = target_access(values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
         faults.extend(url.map(|expected| wrong(CONFIG_VALUE, "url", expected)));
         faults.extend(wrong_proxy(&path("proxy")));
         for (set, missing) in [("cert", "key"), ("key", "cert")] {
-            if effective.is_set(&path(set)) && is_missing(&missing) {
+            if values.is_set(&path(set)) && is_missing(&missing) {
                 faults.push(wrong(CONFIG_CONFLICT, set, &format!("expected {}, too", path(missing))));
             }
         }
@@ -79,11 +79,12 @@ pub(super) fn check(effective: &Effective) -> Vec<Fault> {
     faults
 }
 
-pub(super) fn build(effective: &Effective) -> Deliver {
-    let values = Values(effective);
+pub(super) fn build(values: &Effective) -> Deliver {
+    // `halt` would let one customer stop the deliveries to all others.
+    let passes = values.is("dead_letter.order", "pass");
     let options = Options {
         master_key_file: values.path("deliver.master_key_file"),
-        access: row_access(&values),
+        access: row_access(values),
         max_concurrency: values.number("deliver.max_concurrency") as u32,
         max_rate: values.text_if("deliver.max_rate").and_then(|rate| rate.parse().ok()),
         replays: values.list("deliver.replays"),
@@ -93,28 +94,23 @@ pub(super) fn build(effective: &Effective) -> Deliver {
             longest_pause: values.duration("deliver.retry_max"),
             retry_for: values.duration("deliver.retry_for"),
             longest_outage: values.duration("deliver.max_outage"),
-            // `halt` would let one customer stop the deliveries to all others.
-            after_dead_letter: if values.text("dead_letter.order") == "pass" {
-                AfterDeadLetter::Pass
-            } else {
-                AfterDeadLetter::Park
-            },
+            after_dead_letter: if passes { AfterDeadLetter::Pass } else { AfterDeadLetter::Park },
             failed_events: values.size("dead_letter.max_events"),
             ..Limits::default()
         },
         keep_discarded: values.duration("dead_letter.keep"),
         log_successes: values.bool("deliver.log_successes"),
-        targets: (0..effective.count(TARGETS)).map(|number| target(&values, number)).collect(),
+        targets: (0..values.count(TARGETS)).map(|number| target(values, number)).collect(),
     };
     let of_targets =
-        effective.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
+        values.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
     let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
     Deliver { options, listen: values.listen("deliver.listen"), token: values.hidden("deliver.token"), secret_files }
 }
 
-fn target(values: &Values<'_>, number: usize) -> ConfiguredTarget {
+fn target(values: &Effective, number: usize) -> ConfiguredTarget {
     let path = |key: &str| format!("{TARGETS}.{number}.{key}");
-    let is = |key, word| values.text(&path(key)) == word;
+    let is = |key, word| values.is(&path(key), word);
     let options = TargetOptions {
         url: values.exposed(&path("url")),
         events: values.list(&path("events")),
@@ -130,7 +126,7 @@ fn target(values: &Values<'_>, number: usize) -> ConfiguredTarget {
     ConfiguredTarget { name: values.text(&path("name")), options, access: target_access(values, &path) }
 }
 
-fn row_access(values: &Values<'_>) -> Access {
+fn row_access(values: &Effective) -> Access {
     Access {
         allow_networks: networks(values, "deliver.allow_networks"),
         allow_http: values.bool("deliver.allow_http"),
@@ -142,19 +138,19 @@ fn row_access(values: &Values<'_>) -> Access {
 }
 
 /// A target of the configuration may do everything that a row may.
-fn target_access(values: &Values<'_>, path: &dyn Fn(&str) -> String) -> Access {
+fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> Access {
     let of_rows = row_access(values);
     Access {
         allow_networks: [of_rows.allow_networks, networks(values, &path("allow_networks"))].concat(),
         allow_http: of_rows.allow_http || values.bool(&path("allow_http")),
         allow_low_ports: true,
-        timeout: if let Some(Value::Duration(own)) = values.0.value(&path("timeout")) { *own } else { of_rows.timeout },
+        timeout: values.duration_if(&path("timeout")).unwrap_or(of_rows.timeout),
         authorities: values.path(&path("ca")).or(of_rows.authorities),
         identity: values.path(&path("cert")).zip(values.path(&path("key"))),
         proxy: values.exposed(&path("proxy")).or(of_rows.proxy),
-        trusts_proxy: values.0.is_set(&path("proxy")),
+        trusts_proxy: values.is_set(&path("proxy")),
         title_case_headers: values.bool(&path("title_case_headers")),
-        headers: if let Some(Value::Headers(headers)) = values.0.value(&path("headers")) {
+        headers: if let Some(Value::Headers(headers)) = values.value(&path("headers")) {
             headers.clone()
         } else {
             Vec::new()
@@ -162,12 +158,12 @@ fn target_access(values: &Values<'_>, path: &dyn Fn(&str) -> String) -> Access {
     }
 }
 
-fn numbers<T: std::str::FromStr>(values: &Values<'_>, path: &str) -> Option<Vec<T>> {
+fn numbers<T: std::str::FromStr>(values: &Effective, path: &str) -> Option<Vec<T>> {
     let numbers: Vec<T> = values.list(path).iter().filter_map(|text| text.parse().ok()).collect();
     (!numbers.is_empty()).then_some(numbers)
 }
 
-fn networks(values: &Values<'_>, path: &str) -> Vec<IpNet> {
+fn networks(values: &Effective, path: &str) -> Vec<IpNet> {
     values.list(path).iter().filter_map(|text| network(text)).collect()
 }
 

@@ -3,8 +3,9 @@
 use waljet_dispatch::Options;
 use waljet_relay::RelayOptions;
 
+use super::libpq;
+use super::resolve::Effective;
 use super::values::Listen;
-use super::values::Values;
 
 /// The settings of `waljet dispatch`.
 #[derive(Clone, Debug)]
@@ -17,8 +18,8 @@ pub struct Dispatch {
     pub listen: Option<Listen>,
 }
 
-pub(crate) fn build(values: &Values<'_>, relay: &RelayOptions) -> Dispatch {
-    let databases = values.databases("dispatch.databases");
+pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
+    let databases = libpq::databases(values, "dispatch.databases");
     let names_databases = !databases.is_empty();
     let options = Options {
         databases: or_one(databases, &relay.source.connect.direct()),

@@ -110,12 +110,9 @@ pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
         }
     }
     let mut options = ConnectOptions::new(&conninfo).map_err(|fault| discreet(effective, fault))?;
-    let file = |path: &str| effective.entry(path).and_then(|entry| entry.secret_file.as_ref()).map(Into::into);
-    options.password_file = file("postgres.password");
-    options.conninfo_file = file("postgres.url").filter(|_| !effective.is_set("postgres.password"));
-    if let Some(Value::Duration(timeout)) = effective.value("postgres.connect_timeout") {
-        options.connect_timeout = *timeout;
-    }
+    options.password_file = effective.file("postgres.password");
+    options.conninfo_file = effective.file("postgres.url").filter(|_| !effective.is_set("postgres.password"));
+    options.connect_timeout = effective.duration_if("postgres.connect_timeout").unwrap_or(options.connect_timeout);
     Ok(options)
 }
 
@@ -135,6 +132,11 @@ fn url(effective: &Effective) -> Result<Conninfo, Fault> {
 /// It cannot be read; the fault never shows a password.
 pub fn typed(text: &str) -> Result<ConnectOptions, Fault> {
     with_variables(text, &|variable| std::env::var(variable).ok())
+}
+
+/// Reads a list of URLs that was checked.
+pub(super) fn databases(effective: &Effective, path: &str) -> Vec<ConnectOptions> {
+    effective.urls(path).iter().flat_map(|url| typed(url)).collect()
 }
 
 fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<ConnectOptions, Fault> {

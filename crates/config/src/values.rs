@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use waljet_jetstream::Secret;
 use waljet_pipeline::FromColumn;
-use waljet_postgres::ConnectOptions;
 
-use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::value::Value;
@@ -21,13 +19,11 @@ pub struct Listen {
     pub is_default: bool,
 }
 
-/// Returns checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the
-/// defaults finds it.
-pub(super) struct Values<'a>(pub(super) &'a Effective);
-
-impl Values<'_> {
+/// Checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the defaults
+/// finds it.
+impl Effective {
     pub(super) fn text_if(&self, path: &str) -> Option<String> {
-        match self.0.value(path)? {
+        match self.value(path)? {
             Value::Text(text) if !text.is_empty() => Some(text.clone()),
             _ => None,
         }
@@ -35,6 +31,11 @@ impl Values<'_> {
 
     pub(super) fn text(&self, path: &str) -> String {
         self.text_if(path).expect("the key has a default of this kind")
+    }
+
+    /// Returns whether a key has exactly this text.
+    pub(super) fn is(&self, path: &str, word: &str) -> bool {
+        matches!(self.value(path), Some(Value::Text(text)) if text == word)
     }
 
     pub(super) fn path(&self, path: &str) -> Option<PathBuf> {
@@ -47,7 +48,7 @@ impl Values<'_> {
 
     /// A secret, as it was when the configuration was read.
     pub(super) fn hidden(&self, path: &str) -> Option<crate::secret::Secret> {
-        if let Some(Value::Secret(secret)) = self.0.value(path) { Some(secret.clone()) } else { None }
+        if let Some(Value::Secret(secret)) = self.value(path) { Some(secret.clone()) } else { None }
     }
 
     /// The text of that.
@@ -58,18 +59,18 @@ impl Values<'_> {
     /// The address of an admin endpoint. Its default is off if the relay's endpoint is.
     pub(super) fn listen(&self, path: &str) -> Option<Listen> {
         let address = self.text(path);
-        let is_default = self.0.entry(path).is_none_or(|entry| entry.origin == ValueOrigin::Default);
+        let is_default = self.entry(path).is_none_or(|entry| entry.origin == ValueOrigin::Default);
         let is_off = address == "off" || is_default && self.text("admin.listen") == "off";
         (!is_off).then_some(Listen { address, is_default })
     }
 
     /// The file that a secret comes from, which is read again at each connection.
     pub(super) fn file(&self, path: &str) -> Option<PathBuf> {
-        self.0.entry(path)?.secret_file.as_ref().map(PathBuf::from)
+        self.entry(path)?.secret_file.as_ref().map(PathBuf::from)
     }
 
     pub(super) fn header(&self, path: &str) -> FromColumn {
-        match self.0.value(path) {
+        match self.value(path) {
             Some(Value::Bool(true)) => FromColumn::Always,
             Some(Value::Text(_)) => FromColumn::Unclaimed,
             _ => FromColumn::Never,
@@ -77,11 +78,11 @@ impl Values<'_> {
     }
 
     pub(super) fn bool(&self, path: &str) -> bool {
-        matches!(self.0.value(path), Some(Value::Bool(true)))
+        matches!(self.value(path), Some(Value::Bool(true)))
     }
 
     pub(super) fn number(&self, path: &str) -> u64 {
-        let (Some(Value::Integer(number)) | Some(Value::Bytes(number))) = self.0.value(path) else {
+        let (Some(Value::Integer(number)) | Some(Value::Bytes(number))) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
         };
         *number
@@ -92,21 +93,27 @@ impl Values<'_> {
     }
 
     pub(super) fn duration(&self, path: &str) -> Duration {
-        let Some(Value::Duration(duration)) = self.0.value(path) else {
+        let Some(Value::Duration(duration)) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
         };
         *duration
     }
 
+    /// A duration, unless the key is unset or its value is invalid.
+    pub(super) fn duration_if(&self, path: &str) -> Option<Duration> {
+        let Value::Duration(duration) = self.value(path)? else { return None };
+        (!self.faulty.contains(path)).then_some(*duration)
+    }
+
     pub(super) fn share(&self, path: &str) -> f64 {
-        let Some(Value::Share(millionths)) = self.0.value(path) else {
+        let Some(Value::Share(millionths)) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
         };
         f64::from(*millionths) / 1e6
     }
 
     pub(super) fn list(&self, path: &str) -> Vec<String> {
-        if let Some(Value::List(items)) = self.0.value(path) { items.clone() } else { Vec::new() }
+        if let Some(Value::List(items)) = self.value(path) { items.clone() } else { Vec::new() }
     }
 
     /// The items `column` or `column:name` of a list, each with the name under which it is sent.
@@ -118,11 +125,7 @@ impl Values<'_> {
         self.list(path).iter().map(named).collect()
     }
 
-    pub(super) fn databases(&self, path: &str) -> Vec<ConnectOptions> {
-        self.urls(path).iter().flat_map(|url| libpq::typed(url)).collect()
-    }
-
     pub(super) fn urls(&self, path: &str) -> Vec<String> {
-        if let Some(Value::Urls(urls)) = self.0.value(path) { urls.clone() } else { Vec::new() }
+        if let Some(Value::Urls(urls)) = self.value(path) { urls.clone() } else { Vec::new() }
     }
 }
