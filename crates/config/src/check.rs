@@ -5,17 +5,14 @@ mod polling;
 use std::collections::HashSet;
 
 use waljet_fault::Fault;
-use waljet_job::halt;
 use waljet_job::units::format_duration;
 use waljet_pipeline::cloud_event::is_extension;
 use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
 
-use super::key::variable;
 use super::libpq;
 use super::origin::ValueOrigin;
-use super::resolve::{Effective, File, TABLES};
+use super::resolve::{Effective, TABLES};
 use super::value::{Table, Value};
-use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
 use crate::secret::{Printable, has_split_url, printable_urls};
 
 /// Ways to log in to NATS, of which one can be used.
@@ -25,29 +22,28 @@ const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.
 const MIN_TOKEN_LENGTH: usize = 16;
 
 /// Adds all faults in combinations of keys. A key with an invalid value counts as set.
-pub(crate) fn check(effective: &Effective, faults: &mut Vec<Fault>) {
-    let rules = Rules { effective };
-    let postgres = rules.postgres();
-    let mut invalid = effective.faulty.iter().chain(&effective.misspelt);
-    if postgres.is_empty() && !invalid.any(|path| path.starts_with("postgres.")) {
-        faults.extend(libpq::connect(effective).err());
+pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
+    let before = faults.len();
+    postgres(values, faults);
+    let mut invalid = values.faulty.iter().chain(&values.misspelt);
+    if faults.len() == before && !invalid.any(|path| path.starts_with("postgres.")) {
+        faults.extend(libpq::connect(values).err());
     }
-    faults.extend(postgres);
-    faults.extend(rules.outbox());
-    faults.extend(rules.route());
-    faults.extend(rules.cloud_events());
-    faults.extend(rules.polling());
-    faults.extend(rules.retention());
-    faults.extend(rules.nats());
-    faults.extend(rules.order("retry.initial", "retry.max"));
-    if rules.duration("nats.max_age").is_some_and(|age| !age.is_zero()) {
-        faults.extend(rules.order("nats.duplicate_window", "nats.max_age"));
+    outbox(values, faults);
+    subjects_and_headers(values, faults);
+    cloud_events(values, faults);
+    polling::check(values, faults);
+    retention(values, faults);
+    nats(values, faults);
+    faults.extend(order(values, "retry.initial", "retry.max"));
+    if values.duration_if("nats.max_age").is_some_and(|age| !age.is_zero()) {
+        faults.extend(order(values, "nats.duplicate_window", "nats.max_age"));
     }
-    faults.extend(["consumers.databases", "dispatch.databases"].into_iter().filter_map(|path| rules.databases(path)));
-    faults.extend(rules.order("deliver.retry_initial", "deliver.retry_max"));
-    faults.extend(super::deliver::check(effective));
-    faults.extend(["admin.token", "deliver.token"].into_iter().filter_map(|path| rules.token(path)));
-    faults.extend(rules.log_level());
+    faults.extend(["consumers.databases", "dispatch.databases"].into_iter().filter_map(|path| databases(values, path)));
+    faults.extend(order(values, "deliver.retry_initial", "deliver.retry_max"));
+    faults.extend(super::deliver::check(values));
+    faults.extend(["admin.token", "deliver.token"].into_iter().filter_map(|path| token(values, path)));
+    faults.extend(log_level(values));
 }
 
 /// Reads the templates of the subjects, and the rules.
@@ -91,348 +87,253 @@ pub(crate) fn tables(effective: &Effective) -> Vec<(String, Table)> {
     std::iter::once("outbox".to_owned()).chain(further).filter_map(table).collect()
 }
 
-/// The rules, each giving the faults that it finds.
-struct Rules<'a> {
-    effective: &'a Effective,
+/// The database is given completely, either as a URL or in separate keys.
+fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
+    let of_libpq = |part: &str| values.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
+    let parts: Vec<&str> = libpq::parts().filter(|part| values.is_set(part)).collect();
+    match (values.is_set("postgres.url"), parts.iter().find(|part| !of_libpq(part))) {
+        (true, Some(part)) => faults.push(values.conflict("postgres.url", part)),
+        (true, None) => {}
+        (false, _) if parts.is_empty() => {
+            // A misspelt key such as `hosts` also shows that the user did not want a URL.
+            if !libpq::parts().any(|part| values.misspelt.contains(part)) {
+                faults.extend(values.missing("postgres.url", "where the database is"));
+            }
+        }
+        (false, _) => {
+            let needed = [("postgres.host", "where the database is"), ("postgres.user", "the role to log in as")];
+            faults.extend(needed.iter().filter_map(|(path, what)| values.missing(path, what)));
+        }
+    }
+    for part in ["postgres.host", "postgres.user", "postgres.dbname"] {
+        if values.plain(part).is_some_and(|text| text.contains("://") || text.contains("password=")) {
+            let what = "expected a name, found a URL or a connection string";
+            faults.push(values.wrong(part, what).hint("set postgres.url to it"));
+        }
+    }
+    faults.extend(values.needs("postgres.sslcert", "postgres.sslkey"));
+    faults.extend(values.needs("postgres.sslkey", "postgres.sslcert"));
+    let [hosts, ports] = ["postgres.host", "postgres.port"].map(|path| values.list(path).len());
+    if hosts > 0 && ports > 1 && ports != hosts {
+        let what = format!("expected one port or one for each of {hosts} hosts, found {ports}");
+        faults.push(values.wrong("postgres.port", &what));
+    }
+    if let Some(Value::Urls(urls)) = values.value("postgres.url") {
+        let url = urls.concat();
+        let known = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
+        let place = url.rsplit('@').next().unwrap_or_default();
+        if known && place.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
+            let what = "expected a URL, found a comment after it";
+            let hint = "remove the comment: in a file of environment variables, it needs a line of its own";
+            faults.push(values.wrong("postgres.url", what).hint(hint));
+        }
+        if !known && (url.contains("://") || !url.contains('=')) {
+            let found = Printable::new(&url).shown;
+            let what = format!("expected postgres://user@host:5432/database or key=value pairs, found {found:?}");
+            faults.push(values.wrong("postgres.url", &what));
+        }
+    }
 }
 
-impl Rules<'_> {
-    /// The database is given completely, either as a URL or in separate keys.
-    fn postgres(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        let of_libpq =
-            |part: &str| self.effective.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
-        let parts: Vec<&str> = libpq::parts().filter(|part| self.set(part)).collect();
-        match (self.set("postgres.url"), parts.iter().find(|part| !of_libpq(part))) {
-            (true, Some(part)) => faults.push(self.conflict("postgres.url", part)),
-            (true, None) => {}
-            (false, _) if parts.is_empty() => {
-                // A misspelt key such as `hosts` also shows that the user did not want a URL.
-                if !libpq::parts().any(|part| self.effective.misspelt.contains(part)) {
-                    faults.extend(self.missing("postgres.url", "where the database is"));
-                }
-            }
-            (false, _) => {
-                let needed = [("postgres.host", "where the database is"), ("postgres.user", "the role to log in as")];
-                faults.extend(needed.iter().filter_map(|(path, what)| self.missing(path, what)));
-            }
-        }
-        for part in ["postgres.host", "postgres.user", "postgres.dbname"] {
-            if self.effective.plain(part).is_some_and(|text| text.contains("://") || text.contains("password=")) {
-                let what = "expected a name, found a URL or a connection string";
-                faults.push(self.wrong(part, what).hint("set postgres.url to it"));
-            }
-        }
-        faults.extend(self.needs("postgres.sslcert", "postgres.sslkey"));
-        faults.extend(self.needs("postgres.sslkey", "postgres.sslcert"));
-        if let (Some(Value::List(hosts)), Some(Value::List(ports))) =
-            (self.value("postgres.host"), self.value("postgres.port"))
-            && ports.len() > 1
-            && ports.len() != hosts.len()
-        {
-            let what = format!("expected one port or one for each of {} hosts, found {}", hosts.len(), ports.len());
-            faults.push(self.wrong("postgres.port", &what));
-        }
-        if let Some(Value::Urls(urls)) = self.value("postgres.url") {
-            let url = urls.concat();
-            let known = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
-            let place = url.rsplit('@').next().unwrap_or_default();
-            if known && place.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
-                let what = "expected a URL, found a comment after it";
-                faults.push(
-                    self.wrong("postgres.url", what)
-                        .hint("remove the comment: in a file of environment variables, it needs a line of its own"),
-                );
-            }
-            if !known && (url.contains("://") || !url.contains('=')) {
-                let found = Printable::new(&url).shown;
-                let what = format!("expected postgres://user@host:5432/database or key=value pairs, found {found:?}");
-                faults.push(self.wrong("postgres.url", &what));
-            }
-        }
-        faults
+/// There is a source of events, and the columns exist that headers and subjects need.
+fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
+    let (tables, messages) = (tables(values), values.value("outbox.message_prefix"));
+    for number in 0..values.count(TABLES) {
+        let path = format!("{TABLES}.{number}.table");
+        faults.extend(values.missing(&path, "which table it is"));
     }
+    let mut named = HashSet::new();
+    for (section, table) in &tables {
+        if !named.insert((&table.schema, &table.name)) {
+            faults.push(values.conflict_text(&format!("{section}.table"), &format!("{table} is named twice")));
+        }
+    }
+    if tables.is_empty() && messages.is_none() && !values.faulty.iter().any(|path| path.ends_with(".table")) {
+        let what = "without a table, outbox.message_prefix has to say which messages are events";
+        faults.push(values.conflict_text("outbox.table", what));
+    }
+    if values.is("outbox.message_prefix", "waljet") {
+        let what = "expected another prefix than \"waljet\", which is the relay's own";
+        faults.push(values.wrong("outbox.message_prefix", what));
+    }
+    for (section, _) in &tables {
+        let path = format!("{section}.columns.renamed");
+        if values.list(&path).iter().any(|item| !item.contains('|')) {
+            faults.push(values.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
+        }
+    }
+    if tables.len() != 1 || messages.is_some() {
+        return;
+    }
+    let subject = values.plain("route.subject").unwrap_or_default();
+    for name in ["schema_version", "tenant_id"] {
+        let (header, column) = (format!("headers.{name}"), format!("{}.columns.{name}", tables[0].0));
+        if !values.is(&column, "") {
+            continue;
+        }
+        let absent = format!("{column} is \"\": there is no such column");
+        if values.bool(&header) {
+            faults.push(values.conflict_text(&header, &absent));
+        }
+        if subject.contains(&format!("{{{name}}}")) {
+            faults.push(values.conflict_text("route.subject", &absent));
+        }
+    }
+}
 
-    /// There is a source of events, and the columns exist that headers and subjects need.
-    fn outbox(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        let (tables, messages) = (tables(self.effective), self.value("outbox.message_prefix"));
-        for number in 0..self.effective.count(TABLES) {
-            let path = format!("{TABLES}.{number}.table");
-            faults.extend(self.missing(&path, "which table it is"));
+/// The subject templates are valid, and so are the headers that every event gets.
+fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
+    let before = faults.len();
+    for path in values.entries.iter().map(|entry| &entry.path).filter(|path| path.ends_with(".subject")) {
+        let template = values.plain(path).unwrap_or_default();
+        if let Some(error) = (!template.is_empty()).then(|| template.parse::<Template>().err()).flatten() {
+            let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
+            faults.push(values.wrong(path, &what).cause(error));
         }
-        let mut named = HashSet::new();
-        for (section, table) in &tables {
-            if !named.insert((&table.schema, &table.name)) {
-                faults.push(self.conflict_text(&format!("{section}.table"), &format!("{table} is named twice")));
-            }
-        }
-        if tables.is_empty() && messages.is_none() && !self.effective.faulty.iter().any(|path| path.ends_with(".table"))
-        {
-            faults.push(self.conflict_text(
-                "outbox.table",
-                "without a table, outbox.message_prefix has to say which messages are events",
-            ));
-        }
-        if messages == Some(&Value::Text("waljet".to_owned())) {
-            let what = "expected another prefix than \"waljet\", which is the relay's own";
-            faults.push(self.wrong("outbox.message_prefix", what));
-        }
-        for (section, _) in &tables {
-            let path = format!("{section}.columns.renamed");
-            if self.effective.list(&path).iter().any(|item| !item.contains('|')) {
-                faults.push(self.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
-            }
-        }
-        if tables.len() != 1 || messages.is_some() {
-            return faults;
-        }
-        let subject = self.effective.plain("route.subject").unwrap_or_default();
-        for name in ["schema_version", "tenant_id"] {
-            let (header, column) = (format!("headers.{name}"), format!("{}.columns.{name}", tables[0].0));
-            if self.value(&column).is_none_or(|value| *value != Value::Text(String::new())) {
-                continue;
-            }
-            let absent = format!("{column} is \"\": there is no such column");
-            if self.value(&header) == Some(&Value::Bool(true)) {
-                faults.push(self.conflict_text(&header, &absent));
-            }
-            if subject.contains(&format!("{{{name}}}")) {
-                faults.push(self.conflict_text("route.subject", &absent));
-            }
-        }
-        faults
     }
+    if faults.len() == before
+        && let Err(error) = route(values)
+    {
+        faults.push(values.wrong("route.subject", "expected subjects that one stream can take").cause(error));
+    }
+    for number in 0..values.count(RULES) {
+        let (subject, drop) = (format!("{RULES}.{number}.subject"), format!("{RULES}.{number}.drop"));
+        let drops = values.bool(&drop);
+        if drops && values.is_set(&subject) {
+            faults.push(values.conflict(&subject, &drop));
+        } else if !drops {
+            faults.extend(values.missing(&subject, "where these events go, unless drop = true"));
+        }
+        let (column, wanted) = (format!("{RULES}.{number}.column"), format!("{RULES}.{number}.values"));
+        if values.is_set(&column) {
+            faults.extend(values.missing(&wanted, "the values of the column that the rule applies to"));
+        } else if values.is_set(&wanted) {
+            faults.extend(values.missing(&column, "the column that has these values"));
+        }
+    }
+    let content_type = values.plain("headers.content_type");
+    if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
+        faults.push(values.wrong("headers.content_type", "expected a string without control characters"));
+    }
+    for (column, name) in values.named_columns("headers.columns") {
+        if let Err(error) = row_headers::check_name(&name) {
+            let what = format!("column {column:?} cannot be header {name:?}");
+            faults.push(values.wrong("headers.columns", &what).cause(error));
+        }
+    }
+}
 
-    /// The subject templates are valid, and so are the headers that every event gets.
-    fn route(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        let templates: Vec<&str> = self.effective.entries.iter().map(|entry| entry.path.as_str()).collect();
-        for path in templates.into_iter().filter(|path| path.ends_with(".subject")) {
-            let template = self.effective.plain(path).unwrap_or_default();
-            if let Some(error) = (!template.is_empty()).then(|| template.parse::<Template>().err()).flatten() {
-                let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
-                faults.push(self.wrong(path, &what).cause(error));
-            }
-        }
-        if faults.is_empty()
-            && let Err(error) = route(self.effective)
-        {
-            faults.push(self.wrong("route.subject", "expected subjects that one stream can take").cause(error));
-        }
-        for number in 0..self.effective.count(RULES) {
-            let (subject, drop) = (format!("{RULES}.{number}.subject"), format!("{RULES}.{number}.drop"));
-            let drops = self.value(&drop) == Some(&Value::Bool(true));
-            if drops && self.set(&subject) {
-                faults.push(self.conflict(&subject, &drop));
-            } else if !drops {
-                faults.extend(self.missing(&subject, "where these events go, unless drop = true"));
-            }
-            let (column, values) = (format!("{RULES}.{number}.column"), format!("{RULES}.{number}.values"));
-            if self.set(&column) {
-                faults.extend(self.missing(&values, "the values of the column that the rule applies to"));
-            } else if self.set(&values) {
-                faults.extend(self.missing(&column, "the column that has these values"));
-            }
-        }
-        let content_type = self.effective.plain("headers.content_type");
-        if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
-            faults.push(self.wrong("headers.content_type", "expected a string without control characters"));
-        }
-        for (column, name) in self.effective.named_columns("headers.columns") {
-            if let Err(error) = row_headers::check_name(&name) {
-                faults.push(
-                    self.wrong("headers.columns", &format!("column {column:?} cannot be header {name:?}")).cause(error),
-                );
-            }
-        }
-        faults
+/// CloudEvents need a source, and valid attribute names.
+fn cloud_events(values: &Effective, faults: &mut Vec<Fault>) {
+    if values.is("cloudevents.mode", "off") {
+        return;
     }
+    faults.extend(values.missing("cloudevents.source", "where the events come from, such as /shop/orders"));
+    let source = values.plain("cloudevents.source").unwrap_or_default();
+    if !source.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte)) {
+        faults.push(values.wrong("cloudevents.source", &format!("expected a URI reference, found {source:?}")));
+    }
+    for (column, name) in values.named_columns("cloudevents.extensions") {
+        if !is_extension(&name) {
+            let what = format!(
+                "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \
+                 found {name:?} for column {column:?}"
+            );
+            faults.push(values.wrong("cloudevents.extensions", &what));
+        }
+    }
+}
 
-    /// CloudEvents need a source, and valid attribute names.
-    fn cloud_events(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        if self.value("cloudevents.mode") == Some(&Value::Text("off".to_owned())) {
-            return faults;
+/// Clean-up needs a checkpoint, and a partition covers whole hours because its name contains the hour.
+fn retention(values: &Effective, faults: &mut Vec<Fault>) {
+    if !values.is("retention.mode", "off") && values.is("checkpoint.store", "none") {
+        let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \
+                    \"none\"";
+        faults.push(values.conflict_text("retention.mode", what));
+    }
+    if values.bool("retention.detach") && !values.is("retention.mode", "partitions") {
+        faults.push(values.conflict_text("retention.detach", "it needs retention.mode = \"partitions\""));
+    }
+    let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
+    if let Some(period) = values.duration_if("retention.partition").filter(|period| !hours(period)) {
+        let what = format!("expected whole hours, found {}", format_duration(period));
+        faults.push(values.wrong("retention.partition", &what));
+    }
+}
+
+/// There is at most one login method, it is complete, and URLs and names are valid for NATS.
+fn nats(values: &Effective, faults: &mut Vec<Fault>) {
+    let logins: Vec<&str> = LOGINS.into_iter().filter(|login| values.is_set(login)).collect();
+    faults.extend(logins.windows(2).map(|pair| values.conflict(pair[0], pair[1])));
+    for (key, other) in [
+        ("nats.password", "nats.user"),
+        ("nats.user", "nats.password"),
+        ("nats.jwt", "nats.nkey"),
+        ("nats.tls.cert", "nats.tls.key"),
+        ("nats.tls.key", "nats.tls.cert"),
+    ] {
+        faults.extend(values.needs(key, other));
+    }
+    if values.is_set("nats.domain") && values.is_set("nats.api_prefix") {
+        faults.push(values.conflict("nats.domain", "nats.api_prefix"));
+    }
+    let urls = values.urls("nats.url");
+    let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
+    if has_split_url(&urls) {
+        faults.push(values.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
+    } else {
+        for url in urls.iter().filter(|url| !is_nats_url(url)) {
+            let found = printable_urls(std::slice::from_ref(url)).concat();
+            let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
+            let fault = values.wrong("nats.url", &what);
+            faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
         }
-        match self.effective.plain("cloudevents.source") {
-            None => {
-                faults.extend(self.missing("cloudevents.source", "where the events come from, such as /shop/orders"));
-            }
-            Some(source) if !source.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte)) => {
-                faults.push(self.wrong("cloudevents.source", &format!("expected a URI reference, found {source:?}")));
-            }
-            Some(_) => {}
+    }
+    let stream = values.text_if("nats.stream").unwrap_or_default();
+    if stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
+        let what = format!("expected a name without white space and without . * > / \\, found {stream:?}");
+        faults.push(values.wrong("nats.stream", &what));
+    }
+    for path in ["nats.inbox_prefix", "nats.api_prefix", "nats.domain"] {
+        if let Some(subject) = values.text_if(path).filter(|subject| !is_subject_prefix(subject)) {
+            let what = format!("expected tokens separated by dots, without wildcards, found {subject:?}");
+            faults.push(values.wrong(path, &what));
         }
-        for (column, name) in self.effective.named_columns("cloudevents.extensions") {
-            if !is_extension(&name) {
-                let what = format!(
-                    "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \
-                     found {name:?} for column {column:?}"
-                );
-                faults.push(self.wrong("cloudevents.extensions", &what));
-            }
-        }
-        faults
     }
+}
 
-    /// Clean-up needs a checkpoint, and a partition covers whole hours because its name contains the hour.
-    fn retention(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        let is = |path: &str, word: &str| self.value(path) == Some(&Value::Text(word.to_owned()));
-        if !is("retention.mode", "off") && is("checkpoint.store", "none") {
-            let what = "clean-up needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \
-                        \"none\"";
-            faults.push(self.conflict_text("retention.mode", what));
-        }
-        if self.value("retention.detach") == Some(&Value::Bool(true)) && !is("retention.mode", "partitions") {
-            faults.push(self.conflict_text("retention.detach", "it needs retention.mode = \"partitions\""));
-        }
-        let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
-        if let Some(period) = self.duration("retention.partition").filter(|period| !hours(period)) {
-            let what = format!("expected whole hours, found {}", format_duration(period));
-            faults.push(self.wrong("retention.partition", &what));
-        }
-        faults
-    }
+/// The duration of `short` is not longer than that of `long`.
+fn order(values: &Effective, short: &str, long: &str) -> Option<Fault> {
+    let (shorter, longer) = (values.duration_if(short)?, values.duration_if(long)?);
+    let [a, b] = [shorter, longer].map(format_duration);
+    (shorter > longer).then(|| values.conflict_text(short, &format!("{a} is longer than {long}, which is {b}")))
+}
 
-    /// There is at most one login method, it is complete, and URLs and names are valid for NATS.
-    fn nats(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        let logins: Vec<&str> = LOGINS.into_iter().filter(|login| self.set(login)).collect();
-        faults.extend(logins.windows(2).map(|pair| self.conflict(pair[0], pair[1])));
-        for (key, other) in [
-            ("nats.password", "nats.user"),
-            ("nats.user", "nats.password"),
-            ("nats.jwt", "nats.nkey"),
-            ("nats.tls.cert", "nats.tls.key"),
-            ("nats.tls.key", "nats.tls.cert"),
-        ] {
-            faults.extend(self.needs(key, other));
-        }
-        if self.set("nats.domain") && self.set("nats.api_prefix") {
-            faults.push(self.conflict("nats.domain", "nats.api_prefix"));
-        }
-        if let Some(Value::Urls(urls)) = self.value("nats.url") {
-            let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
-            if has_split_url(urls) {
-                faults.push(self.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
-            } else {
-                for url in urls.iter().filter(|url| !is_nats_url(url)) {
-                    let found = printable_urls(std::slice::from_ref(url)).concat();
-                    let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
-                    let fault = self.wrong("nats.url", &what);
-                    faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
-                }
-            }
-        }
-        if let Some(Value::Text(stream)) = self.value("nats.stream")
-            && stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c))
-        {
-            let what = format!("expected a name without white space and without . * > / \\, found {stream:?}");
-            faults.push(self.wrong("nats.stream", &what));
-        }
-        for path in ["nats.inbox_prefix", "nats.api_prefix", "nats.domain"] {
-            if let Some(Value::Text(subject)) = self.value(path)
-                && !is_subject_prefix(subject)
-            {
-                let what = format!("expected tokens separated by dots, without wildcards, found {subject:?}");
-                faults.push(self.wrong(path, &what));
-            }
-        }
-        faults
-    }
+/// The token cannot be guessed, and fits into a header.
+fn token(values: &Effective, path: &str) -> Option<Fault> {
+    let token = values.exposed(path)?;
+    let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
+    let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
+    (!fits).then(|| values.wrong(path, &what).hint("create a token with: openssl rand -hex 16"))
+}
 
-    /// The duration of `short` is not longer than that of `long`.
-    fn order(&self, short: &str, long: &str) -> Option<Fault> {
-        let (shorter, longer) = (self.duration(short)?, self.duration(long)?);
-        let [a, b] = [shorter, longer].map(format_duration);
-        (shorter > longer).then(|| self.conflict_text(short, &format!("{a} is longer than {long}, which is {b}")))
+/// Each database of consumers has a valid URL.
+fn databases(values: &Effective, path: &'static str) -> Option<Fault> {
+    let urls = values.urls(path);
+    // Not shown: what follows a comma may be the rest of a password.
+    if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {
+        let fault = values.wrong(path, "expected URLs that begin with postgres://");
+        return Some(fault.hint("if a URL contains a comma, write the list as an array"));
     }
+    let fault = urls.iter().find_map(|url| libpq::typed(url).err())?;
+    Some(values.wrong(path, &fault.summary()))
+}
 
-    /// The token cannot be guessed, and fits into a header.
-    fn token(&self, path: &str) -> Option<Fault> {
-        let Some(Value::Secret(token)) = self.value(path) else { return None };
-        let token = token.expose();
-        let fits = token.len() >= MIN_TOKEN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic());
-        let what = format!("expected at least {MIN_TOKEN_LENGTH} visible ASCII characters, without spaces");
-        (!fits).then(|| self.wrong(path, &what).hint("create a token with: openssl rand -hex 16"))
-    }
-
-    /// Each database of consumers has a valid URL.
-    fn databases(&self, path: &'static str) -> Option<Fault> {
-        let Some(Value::Urls(urls)) = self.value(path) else { return None };
-        // Not shown: what follows a comma may be the rest of a password.
-        if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {
-            let fault = self.wrong(path, "expected URLs that begin with postgres://");
-            return Some(fault.hint("if a URL contains a comma, write the list as an array"));
-        }
-        let fault = urls.iter().find_map(|url| libpq::typed(url).err())?;
-        Some(self.wrong(path, &fault.summary()))
-    }
-
-    /// The filter of the log can be read.
-    fn log_level(&self) -> Option<Fault> {
-        let Some(Value::Text(level)) = self.value("log.level") else { return None };
-        let error = tracing_subscriber::EnvFilter::try_new(level).err()?;
-        Some(self.wrong("log.level", &format!("expected a level or a filter, found {level:?}")).cause(error))
-    }
-
-    fn value(&self, path: &str) -> Option<&Value> {
-        self.effective.value(path)
-    }
-
-    fn set(&self, path: &str) -> bool {
-        self.effective.is_set(path)
-    }
-
-    fn duration(&self, path: &str) -> Option<std::time::Duration> {
-        if self.effective.faulty.contains(path) {
-            return None;
-        }
-        if let Some(Value::Duration(duration)) = self.value(path) { Some(*duration) } else { None }
-    }
-
-    /// `key (origin)`.
-    fn place(&self, path: &str) -> String {
-        let origin = self.effective.entry(path).map(|entry| entry.origin.to_string());
-        format!("{path} ({})", origin.unwrap_or_default())
-    }
-
-    /// Returns the fault of a key that has to be set, unless it is. A misspelt one was reported already.
-    fn missing(&self, path: &str, what: &str) -> Option<Fault> {
-        if self.set(path) || self.effective.misspelt.contains(path) {
-            return None;
-        }
-        let (fault, variable) = (halt(CONFIG_MISSING, format!("{path} is not set: {what}")), variable(path));
-        Some(match &self.effective.file {
-            File::Absent { expected } => fault.hint(format!(
-                "there is no file {expected}: name yours with --config, or set the environment variable {variable}"
-            )),
-            _ => fault.hint(format!("set {path} in the configuration file, or the environment variable {variable}")),
-        })
-    }
-
-    fn conflict(&self, one: &str, other: &str) -> Fault {
-        halt(CONFIG_CONFLICT, format!("{} and {} exclude each other", self.place(one), self.place(other)))
-            .hint("remove one of them")
-    }
-
-    fn conflict_text(&self, path: &str, what: &str) -> Fault {
-        halt(CONFIG_CONFLICT, format!("{}: {what}", self.place(path)))
-    }
-
-    fn needs(&self, path: &str, other: &str) -> Option<Fault> {
-        let lacking = self.set(path) && !self.set(other) && !self.effective.misspelt.contains(other);
-        lacking.then(|| {
-            halt(CONFIG_MISSING, format!("{} needs {other}, which is not set", self.place(path)))
-                .hint(format!("set {other} in the configuration file, or the environment variable {}", variable(other)))
-        })
-    }
-
-    fn wrong(&self, path: &str, what: &str) -> Fault {
-        halt(CONFIG_VALUE, format!("{}: {what}", self.place(path)))
-    }
+/// The filter of the log can be read.
+fn log_level(values: &Effective) -> Option<Fault> {
+    let level = &values.text_if("log.level")?;
+    let error = tracing_subscriber::EnvFilter::try_new(level).err()?;
+    Some(values.wrong("log.level", &format!("expected a level or a filter, found {level:?}")).cause(error))
 }
 
 /// Returns whether NATS can be reached by `url`: over TCP, by scheme or without one.

@@ -13,7 +13,7 @@ use waljet_job::halt;
 use super::resolve::Effective;
 use super::value::{Value, network};
 use super::values::Listen;
-use crate::error::{CONFIG_CONFLICT, CONFIG_MISSING, CONFIG_VALUE};
+use crate::error::CONFIG_MISSING;
 use crate::secret::Secret;
 
 const TARGETS: &str = "targets";
@@ -41,38 +41,28 @@ impl Deliver {
 /// Returns the faults in combinations of a target's keys.
 pub(super) fn check(values: &Effective) -> Vec<Fault> {
     let (mut faults, mut names) = (Vec::new(), HashSet::new());
-    let wrong_at = |code, path: &str, what: &str| {
-        let origin = values.entry(path).map(|entry| entry.origin.to_string()).unwrap_or_default();
-        halt(code, format!("{path} ({origin}): {what}"))
-    };
-    let wrong_proxy = |path: &str| Some(wrong_at(CONFIG_VALUE, path, check_proxy(&values.exposed(path)?).err()?));
+    let wrong_proxy = |path: &str| Some(values.wrong(path, check_proxy(&values.exposed(path)?).err()?));
     faults.extend(wrong_proxy("deliver.proxy"));
     for number in 0..values.count(TARGETS) {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
-        let wrong = |code, key: &str, what: &str| wrong_at(code, &path(key), what);
         let is_missing = |key: &&str| !values.is_set(&path(key)) && !values.misspelt.contains(&path(key));
         for key in ["name", "url"].into_iter().filter(is_missing) {
-            faults.push(
-                halt(CONFIG_MISSING, format!("{} is not set", path(key)))
-                    .hint("each of [[targets]] needs a name and a url"),
-            );
+            let fault = halt(CONFIG_MISSING, format!("{} is not set", path(key)));
+            faults.push(fault.hint("each of [[targets]] needs a name and a url"));
         }
         if let Some(name) = values.text_if(&path("name"))
             && (!names.insert(name.clone()) || name.contains(char::is_control))
         {
-            faults.push(wrong(
-                CONFIG_VALUE,
-                "name",
-                &format!("expected a printable name that no other target has, found {name:?}"),
-            ));
+            let what = format!("expected a printable name that no other target has, found {name:?}");
+            faults.push(values.wrong(&path("name"), &what));
         }
         let access = target_access(values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
-        faults.extend(url.map(|expected| wrong(CONFIG_VALUE, "url", expected)));
+        faults.extend(url.map(|expected| values.wrong(&path("url"), expected)));
         faults.extend(wrong_proxy(&path("proxy")));
         for (set, missing) in [("cert", "key"), ("key", "cert")] {
             if values.is_set(&path(set)) && is_missing(&missing) {
-                faults.push(wrong(CONFIG_CONFLICT, set, &format!("expected {}, too", path(missing))));
+                faults.push(values.conflict_text(&path(set), &format!("expected {}, too", path(missing))));
             }
         }
     }

@@ -11,6 +11,7 @@ mod dev;
 mod dispatch;
 mod environment;
 pub mod error;
+mod faults;
 mod file;
 mod key;
 pub mod keys;

@@ -3,7 +3,7 @@
 use waljet_fault::Fault;
 use waljet_pipeline::constant;
 
-use super::{Rules, tables};
+use super::{Effective, order, tables};
 
 /// The columns that a poller needs, with their definitions.
 const COLUMNS: [(&str, &str, &str); 2] = [
@@ -11,39 +11,34 @@ const COLUMNS: [(&str, &str, &str); 2] = [
     ("sequence", "seq", "bigint GENERATED ALWAYS AS IDENTITY"),
 ];
 
-impl Rules<'_> {
-    /// A polling relay reads nothing but rows, and keeps its state beside them.
-    pub(super) fn polling(&self) -> Vec<Fault> {
-        let text = |path: &str| self.effective.plain(path).filter(|text| !text.is_empty());
-        let mut faults = Vec::new();
-        if text("postgres.source").as_deref() != Some("poll") {
-            return faults;
-        }
-        let mut refuse = |path: &str, why: &str, hint: &str| {
-            faults.push(self.conflict_text(path, &format!("postgres.source is \"poll\", {why}")).hint(hint));
-        };
-        if text("outbox.message_prefix").is_some() {
-            let hint = "write the events to an outbox table, and remove this key";
-            refuse("outbox.message_prefix", "and logical messages are only in the WAL", hint);
-        }
-        if text("checkpoint.store").is_some_and(|store| store != "postgres") {
-            refuse("checkpoint.store", "which needs its checkpoint in the database", "remove this key");
-        }
-        if self.duration("replay.window").is_some_and(|window| !window.is_zero()) {
-            refuse("replay.window", "so no slot keeps WAL", "remove this key; retention.keep keeps rows for replays");
-        }
-        for (section, table) in tables(self.effective) {
-            for (key, column, definition) in COLUMNS {
-                let path = format!("{section}.columns.{key}");
-                if text(&path).is_none_or(|name| constant(&name).is_some()) {
-                    let table = waljet_postgres::TableName::new(&table.schema, &table.name).quoted();
-                    let hint =
-                        format!("ALTER TABLE {table} ADD COLUMN {column} {definition}; then set {path} = {column:?}");
-                    refuse(&path, "which needs this column", &hint);
-                }
+/// A polling relay reads nothing but rows, and keeps its state beside them.
+pub(super) fn check(values: &Effective, faults: &mut Vec<Fault>) {
+    if !values.is("postgres.source", "poll") {
+        return;
+    }
+    let mut refuse = |path: &str, why: &str, hint: &str| {
+        faults.push(values.conflict_text(path, &format!("postgres.source is \"poll\", {why}")).hint(hint));
+    };
+    if values.text_if("outbox.message_prefix").is_some() {
+        let hint = "write the events to an outbox table, and remove this key";
+        refuse("outbox.message_prefix", "and logical messages are only in the WAL", hint);
+    }
+    if values.text_if("checkpoint.store").is_some_and(|store| store != "postgres") {
+        refuse("checkpoint.store", "which needs its checkpoint in the database", "remove this key");
+    }
+    if values.duration_if("replay.window").is_some_and(|window| !window.is_zero()) {
+        refuse("replay.window", "so no slot keeps WAL", "remove this key; retention.keep keeps rows for replays");
+    }
+    for (section, table) in tables(values) {
+        for (key, column, definition) in COLUMNS {
+            let path = format!("{section}.columns.{key}");
+            if values.text_if(&path).is_none_or(|name| constant(&name).is_some()) {
+                let table = waljet_postgres::TableName::new(&table.schema, &table.name).quoted();
+                let hint =
+                    format!("ALTER TABLE {table} ADD COLUMN {column} {definition}; then set {path} = {column:?}");
+                refuse(&path, "which needs this column", &hint);
             }
         }
-        faults.extend(self.order("poll.interval", "poll.idle_interval"));
-        faults
     }
+    faults.extend(order(values, "poll.interval", "poll.idle_interval"));
 }
