@@ -17,7 +17,7 @@ use waljet_relay::{
 use super::opentelemetry::{self, Ignored};
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, Entry};
-use super::value::{Table, Value};
+use super::value::Value;
 use super::{Config, Log, check, deliver, libpq, otlp};
 
 /// Builds the result from values that have been checked.
@@ -142,7 +142,7 @@ fn assumed(values: &Effective) -> Vec<Vec<String>> {
         _ => None,
     };
     let names = ["headers", "tenant_id", "schema_version", "sequence", "xid", "created_at"];
-    let columns = |(section, _): (String, Table)| {
+    let columns = |(section, _): (String, TableName)| {
         names.iter().filter_map(|name| of_preset(format!("{section}.columns.{name}"))).collect()
     };
     check::tables(values).into_iter().map(columns).collect()
@@ -239,8 +239,7 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(of_headers.iter().copied()).collect();
         all.into_iter().map(str::to_owned).collect::<Vec<_>>()
     };
-    let table = |(prefix, table): (String, Table)| {
-        let Table { schema, name } = table;
+    let table = |(prefix, TableName { schema, name }): (String, TableName)| {
         let text = |column: &str| names(&values.text(&format!("{prefix}.columns.{column}"))).0;
         let text_if = |column: &str| Some(names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
         let earlier = |key: &&str| Some(names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);

@@ -8,11 +8,12 @@ use waljet_fault::Fault;
 use waljet_job::units::format_duration;
 use waljet_pipeline::cloud_event::is_extension;
 use waljet_pipeline::{InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, row_headers};
+use waljet_postgres::TableName;
 
 use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
-use super::value::{Table, Value};
+use super::value::{Value, table_text};
 use crate::secret::{Printable, has_split_url, printable_urls};
 
 /// Ways to log in to NATS, of which one can be used.
@@ -55,7 +56,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let mut own = Vec::new();
     for (prefix, table) in tables(effective) {
         if let Some(template) = text(&format!("{prefix}.subject")) {
-            own.push((format!("{}.{}", table.schema, table.name), template.parse()?));
+            own.push((table.to_string(), template.parse()?));
         }
     }
     let mut rules = Vec::new();
@@ -78,7 +79,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
 const RULES: &str = "route.rules";
 
 /// Returns the outbox tables, each with the path of the section that it is in.
-pub(crate) fn tables(effective: &Effective) -> Vec<(String, Table)> {
+pub(crate) fn tables(effective: &Effective) -> Vec<(String, TableName)> {
     let further = (0..effective.count(TABLES)).map(|number| format!("{TABLES}.{number}"));
     let table = |section: String| match effective.value(&format!("{section}.table")) {
         Some(Value::Table(table)) => Some((section, table.clone())),
@@ -144,8 +145,9 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
     }
     let mut named = HashSet::new();
     for (section, table) in &tables {
-        if !named.insert((&table.schema, &table.name)) {
-            faults.push(values.conflict_text(&format!("{section}.table"), &format!("{table} is named twice")));
+        if !named.insert(table) {
+            let what = format!("{} is named twice", table_text(table));
+            faults.push(values.conflict_text(&format!("{section}.table"), &what));
         }
     }
     if tables.is_empty() && messages.is_none() && !values.faulty.iter().any(|path| path.ends_with(".table")) {

@@ -8,6 +8,7 @@ use http::HeaderName;
 use serde_json::json;
 use waljet_deliver::{HeaderSource, IpNet, Rate, check_header};
 use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
+use waljet_postgres::TableName;
 
 use super::key::Kind;
 use super::otlp::{headers, is_endpoint, pair};
@@ -98,20 +99,11 @@ pub enum Value {
     /// URLs, whose passwords are not printed.
     Urls(Vec<String>),
     /// A table.
-    Table(Table),
+    Table(TableName),
     /// A text that is not printed.
     Secret(Secret),
     /// Headers, which are not printed.
     Headers(Vec<(HeaderName, HeaderSource)>),
-}
-
-/// A table by schema and name, exactly as the catalog has them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
-    /// The schema.
-    pub schema: String,
-    /// The table.
-    pub name: String,
 }
 
 impl Value {
@@ -206,7 +198,7 @@ impl Value {
             Self::Duration(duration) => json!(format_duration(*duration)),
             Self::Bytes(bytes) => json!(format_bytes(*bytes)),
             Self::Share(millionths) => json!(f64::from(*millionths) / 1e6),
-            Self::Table(table) => json!(table.to_string()),
+            Self::Table(table) => json!(table_text(table)),
         }
     }
 }
@@ -225,7 +217,7 @@ impl fmt::Display for Value {
             Self::Duration(duration) => write!(f, "\"{}\"", format_duration(*duration)),
             Self::Bytes(bytes) => write!(f, "\"{}\"", format_bytes(*bytes)),
             Self::Share(millionths) => write!(f, "{}", f64::from(*millionths) / 1e6),
-            Self::Table(table) => write!(f, "{:?}", table.to_string()),
+            Self::Table(table) => write!(f, "{:?}", table_text(table)),
             Self::Secret(_) | Self::Headers(_) => f.write_str(HIDDEN),
             Self::Urls(urls) => f.write_str(&list(&shown(urls))),
             Self::List(items) => f.write_str(&list(&items.iter().map(|item| plain(item)).collect::<Vec<_>>())),
@@ -239,13 +231,12 @@ impl fmt::Debug for Value {
     }
 }
 
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let part = |text: &str| {
-            if text.contains(['.', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
-        };
-        write!(f, "{}.{}", part(&self.schema), part(&self.name))
-    }
+/// Writes a table as it is typed in the configuration.
+pub(super) fn table_text(table: &TableName) -> String {
+    let part = |text: &str| {
+        if text.contains(['.', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
+    };
+    format!("{}.{}", part(&table.schema), part(&table.name))
 }
 
 /// Reads a table of headers. In the environment, it is written `name=value,other=value`.
@@ -299,17 +290,16 @@ fn is_address(text: &str) -> bool {
 }
 
 /// Reads `name`, `schema.name` or `"schema"."name"`; the schema is `public` where none is named.
-fn parse_table(text: &str) -> Option<Table> {
+fn parse_table(text: &str) -> Option<TableName> {
     let (first, rest) = parse_identifier(text)?;
-    let table = match rest.strip_prefix('.') {
-        None => Table { schema: "public".to_owned(), name: first },
-        Some(rest) => {
-            let (name, rest) = parse_identifier(rest)?;
-            rest.is_empty().then_some(Table { schema: first, name })?
-        }
+    let table = if rest.is_empty() {
+        TableName::new("public", first)
+    } else {
+        let (name, "") = parse_identifier(rest.strip_prefix('.')?)? else { return None };
+        TableName::new(first, name)
     };
     let fits = |text: &str| (1..=63).contains(&text.len());
-    (fits(&table.schema) && fits(&table.name) && (rest.is_empty() || rest.starts_with('.'))).then_some(table)
+    (fits(&table.schema) && fits(&table.name)).then_some(table)
 }
 
 /// Splits off one identifier, quoted or up to the next dot, case as it is.
@@ -346,7 +336,7 @@ mod tests {
         assert_eq!(read("app.OutBox").as_deref(), Some("\"app.OutBox\""));
         assert_eq!(
             Value::parse(Kind::Table, &Raw::Text("\"a.b\".\"c\"\"d\"".into())),
-            Some(Value::Table(Table { schema: "a.b".into(), name: "c\"d".into() }))
+            Some(Value::Table(TableName { schema: "a.b".into(), name: "c\"d".into() }))
         );
         for text in ["", ".", "a.", ".b", "a.b.c", "\"a", "a b.c", "\"a\"x.b"] {
             assert_eq!(read(text), None, "{text}");

@@ -33,10 +33,8 @@ pub(super) fn check(values: &Effective, faults: &mut Vec<Fault>) {
         for (key, column, definition) in COLUMNS {
             let path = format!("{section}.columns.{key}");
             if values.text_if(&path).is_none_or(|name| constant(&name).is_some()) {
-                let table = waljet_postgres::TableName::new(&table.schema, &table.name).quoted();
-                let hint =
-                    format!("ALTER TABLE {table} ADD COLUMN {column} {definition}; then set {path} = {column:?}");
-                refuse(&path, "which needs this column", &hint);
+                let statement = format!("ALTER TABLE {} ADD COLUMN {column} {definition}", table.quoted());
+                refuse(&path, "which needs this column", &format!("{statement}; then set {path} = {column:?}"));
             }
         }
     }
