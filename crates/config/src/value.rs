@@ -206,21 +206,11 @@ impl Value {
 impl fmt::Display for Value {
     /// Prints the value as TOML, without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |items: &[String]| match items {
-            [item] => format!("{item:?}"),
-            items => format!("[{}]", items.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(", ")),
-        };
-        match self {
-            Self::Bool(value) => write!(f, "{value}"),
-            Self::Integer(value) => write!(f, "{value}"),
-            Self::Text(text) => write!(f, "{:?}", plain(text)),
-            Self::Duration(duration) => write!(f, "\"{}\"", format_duration(*duration)),
-            Self::Bytes(bytes) => write!(f, "\"{}\"", format_bytes(*bytes)),
-            Self::Share(millionths) => write!(f, "{}", f64::from(*millionths) / 1e6),
-            Self::Table(table) => write!(f, "{:?}", table_text(table)),
-            Self::Secret(_) | Self::Headers(_) => f.write_str(HIDDEN),
-            Self::Urls(urls) => f.write_str(&list(&shown(urls))),
-            Self::List(items) => f.write_str(&list(&items.iter().map(|item| plain(item)).collect::<Vec<_>>())),
+        match (self, self.to_json()) {
+            (Self::Secret(_) | Self::Headers(_), _) => f.write_str(HIDDEN),
+            // JSON would write 0 as 0.0.
+            (Self::Share(millionths), _) => write!(f, "{}", f64::from(*millionths) / 1e6),
+            (_, json) => f.write_str(&toml_text(&json)),
         }
     }
 }
@@ -228,6 +218,15 @@ impl fmt::Display for Value {
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
+    }
+}
+
+/// Writes the JSON form of a value as TOML. A list of one item needs no brackets.
+fn toml_text(json: &serde_json::Value) -> String {
+    match json.as_array().map(Vec::as_slice) {
+        Some([item]) => toml_text(item),
+        Some(items) => format!("[{}]", items.iter().map(toml_text).collect::<Vec<_>>().join(", ")),
+        None => json.as_str().map_or_else(|| json.to_string(), |text| format!("{text:?}")),
     }
 }
 
