@@ -58,20 +58,14 @@ pub enum Kind {
         /// The maximum.
         max: &'static str,
     },
-    /// One of a few words.
-    Choice {
-        /// The words.
-        values: &'static [&'static str],
-    },
+    /// One of these words.
+    Choice(&'static [&'static str]),
     /// Texts: an array, or one text with commas.
     List,
     /// Port numbers: one, or as many as there are hosts.
     Ports,
-    /// Whole numbers.
-    Numbers {
-        /// Which are allowed.
-        allowed: &'static [(u32, u32)],
-    },
+    /// Whole numbers in these ranges.
+    Numbers(&'static [(u32, u32)]),
     /// URLs that may hold a password.
     Urls,
     /// One URL or connection string that may hold a password.
@@ -115,13 +109,10 @@ impl Kind {
             Self::Integer { min, max } => format!("a whole number from {min} to {max}"),
             Self::Duration { min, max } => format!("a duration such as \"5s\", from {min} to {max}"),
             Self::Bytes { min, max } => format!("a size such as \"8MiB\", from {min} to {max}"),
-            Self::Choice { values } => {
-                let quoted: Vec<_> = values.iter().map(|value| format!("\"{value}\"")).collect();
-                quoted.join(" or ")
-            }
+            Self::Choice(words) => words.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(" or "),
             Self::List => "a list of strings".to_owned(),
             Self::Ports => "a port number, or a list of them".to_owned(),
-            Self::Numbers { allowed } => {
+            Self::Numbers(allowed) => {
                 let ranges: Vec<_> = allowed.iter().map(|(min, max)| format!("{min} to {max}")).collect();
                 format!("a list of whole numbers: {}", ranges.join(", "))
             }

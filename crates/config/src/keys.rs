@@ -14,11 +14,6 @@ const fn key(path: &'static str, kind: Kind, default: &'static str, doc: &'stati
     Key { path, kind, default: Some(default), doc }
 }
 
-/// Makes a kind of one of a few words.
-const fn choice(values: &'static [&'static str]) -> Kind {
-    Kind::Choice { values }
-}
-
 /// All keys, in the order of the reference.
 pub const KEYS: &[Key] = &[
     unset(
@@ -40,12 +35,12 @@ pub const KEYS: &[Key] = &[
     unset("postgres.dbname", Kind::Text, "The database with the outbox table. The name of the role if it is not set."),
     unset(
         "postgres.sslmode",
-        choice(&["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),
+        Kind::Choice(&["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),
         "Whether the connection is encrypted, and how the server's certificate is verified. `prefer` if it is not set.",
     ),
     unset(
         "postgres.sslnegotiation",
-        choice(&["postgres", "direct"]),
+        Kind::Choice(&["postgres", "direct"]),
         "`postgres` asks the server for TLS first; `direct` begins with TLS at once, which needs PostgreSQL 17.",
     ),
     unset(
@@ -58,12 +53,12 @@ pub const KEYS: &[Key] = &[
     unset("postgres.sslkey", Kind::Path, "The client's key."),
     unset(
         "postgres.channel_binding",
-        choice(&["disable", "prefer", "require"]),
+        Kind::Choice(&["disable", "prefer", "require"]),
         "Whether the login is bound to this TLS session, so that nobody between waljet and the server can use it.",
     ),
     unset(
         "postgres.target_session_attrs",
-        choice(&["any", "primary", "standby", "read-write", "read-only"]),
+        Kind::Choice(&["any", "primary", "standby", "read-write", "read-only"]),
         "Which one of several servers waljet uses. The primary if it is not set.",
     ),
     unset(
@@ -78,7 +73,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "postgres.source",
-        choice(&["wal", "poll"]),
+        Kind::Choice(&["wal", "poll"]),
         "wal",
         "How events are read. `wal`: through a logical replication slot. `poll`: [from the table](polling.md), for a \
          database on which you cannot have a slot.",
@@ -100,7 +95,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "postgres.on_gap",
-        choice(&["halt", "catch-up"]),
+        Kind::Choice(&["halt", "catch-up"]),
         "halt",
         "What the relay does if events may be missing in the stream. `halt`: it ends with exit code 4. `catch-up`: it \
          publishes them from the outbox table and continues, as `waljet run --catch-up` does.",
@@ -127,13 +122,13 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "outbox.preset",
-        choice(&Columns::PRESETS),
+        Kind::Choice(&Columns::PRESETS),
         "waljet",
         "The layout of the table: which column names apply if `outbox.columns` does not set them.",
     ),
     key(
         "outbox.payload_format",
-        choice(&["any", "json"]),
+        Kind::Choice(&["any", "json"]),
         "any",
         "`json`: an event whose payload is not JSON becomes a dead letter.",
     ),
@@ -198,8 +193,8 @@ pub const KEYS: &[Key] = &[
         Kind::Table,
         "One more outbox table. The events of all tables are published in one order.",
     ),
-    key("outbox.tables.*.preset", choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
-    key("outbox.tables.*.payload_format", choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
+    key("outbox.tables.*.preset", Kind::Choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
+    key("outbox.tables.*.payload_format", Kind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
     unset(
         "outbox.tables.*.id_prefix",
         Kind::Prefix,
@@ -233,7 +228,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "route.unsafe_token",
-        choice(&["escape", "refuse"]),
+        Kind::Choice(&["escape", "refuse"]),
         "escape",
         "What happens to a value that cannot be part of a subject. `escape`: it is percent-encoded. `refuse`: the \
          event becomes a dead letter.",
@@ -273,7 +268,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "cloudevents.mode",
-        choice(&["off", "binary", "structured"]),
+        Kind::Choice(&["off", "binary", "structured"]),
         "off",
         "Publishes CloudEvents 1.0. `binary`: the attributes are headers (`ce-id`, …), and the payload stays as it is. \
          `structured`: one JSON object has both.",
@@ -353,7 +348,7 @@ pub const KEYS: &[Key] = &[
     unset("nats.tls.key", Kind::Path, "The client's key."),
     key(
         "publisher.mode",
-        choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
+        Kind::Choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
         "How the relay keeps events in order. `fast`: in the broker's fast-ingest batches (nats-server 2.14, stream \
          with `allow_batched`). `chain`: each message names the expected last sequence. `lanes`: one event of each \
@@ -381,7 +376,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "checkpoint.store",
-        choice(&["postgres", "nats", "none"]),
+        Kind::Choice(&["postgres", "nats", "none"]),
         "postgres",
         "Where the relay stores its position, so that the next start notices a slot or a stream that was changed in \
          between. `postgres`: in the table `waljet.checkpoint`. `nats`: in the JetStream bucket `waljet`, for roles \
@@ -409,7 +404,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "retention.mode",
-        choice(&["off", "delete", "partitions"]),
+        Kind::Choice(&["off", "delete", "partitions"]),
         "off",
         "Whether the relay removes rows from the outbox tables. `delete`: in small batches. `partitions`: it drops \
          whole partitions and creates new ones, for tables that are partitioned by time (`waljet init --partitioned`). \
@@ -449,7 +444,7 @@ pub const KEYS: &[Key] = &[
     key("retry.max", Kind::Duration { min: "10ms", max: "10m" }, "5s", "The longest pause between two attempts."),
     key(
         "dead_letter.store",
-        choice(&["postgres", "nats"]),
+        Kind::Choice(&["postgres", "nats"]),
         "postgres",
         "Where dead letters are stored: events that can never be published as they are. `postgres`: in the table \
          `waljet.dead_letter`. `nats`: in the JetStream bucket `waljet_dead_letters`, for roles that may not write and \
@@ -457,7 +452,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "dead_letter.order",
-        choice(&["park", "pass", "halt"]),
+        Kind::Choice(&["park", "pass", "halt"]),
         "park",
         "What happens to later events of the same aggregate. `park`: they wait until the dead letter is retried or \
          discarded, so that their order stays. `pass`: they are published. `halt`: there are no dead letters, and the \
@@ -631,17 +626,17 @@ pub const KEYS: &[Key] = &[
     unset("targets.*.tenant_id", Kind::Text, "The tenant of its events. All tenants if it is not set."),
     unset(
         "targets.*.schema_versions",
-        Kind::Numbers { allowed: &[(0, 1_000_000_000)] },
+        Kind::Numbers(&[(0, 1_000_000_000)]),
         "The schema versions of its events. All if it is not set.",
     ),
     unset(
         "targets.*.final_statuses",
-        Kind::Numbers { allowed: &[(400, 409), (411, 428), (430, 599)] },
+        Kind::Numbers(&[(400, 409), (411, 428), (430, 599)]),
         "The statuses that make an event a dead letter at once.",
     ),
     key(
         "targets.*.order",
-        choice(&["aggregate", "none"]),
+        Kind::Choice(&["aggregate", "none"]),
         "aggregate",
         "Whether an event waits until the earlier ones of its aggregate are delivered.",
     ),
@@ -649,13 +644,13 @@ pub const KEYS: &[Key] = &[
     unset("targets.*.rate", Kind::Rate, "The most requests in a second, a minute or an hour."),
     key(
         "targets.*.body",
-        choice(&["envelope", "raw"]),
+        Kind::Choice(&["envelope", "raw"]),
         "envelope",
         "`envelope`: JSON with type, time and payload. `raw`: the payload alone.",
     ),
     key(
         "targets.*.signature",
-        choice(&["hmac", "ed25519"]),
+        Kind::Choice(&["hmac", "ed25519"]),
         "hmac",
         "With `ed25519`, the receiver needs only a public key.",
     ),
@@ -719,7 +714,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "log.format",
-        choice(&["auto", "text", "json"]),
+        Kind::Choice(&["auto", "text", "json"]),
         "auto",
         "`text` for people, `json` for programs. `auto`: text on a terminal, JSON elsewhere.",
     ),

@@ -154,10 +154,10 @@ impl Value {
                 };
                 (parse_bytes(min)? <= value && value <= parse_bytes(max)?).then_some(Self::Bytes(value))
             }
-            Kind::Choice { values } => text_if(&|text| values.contains(&text)),
+            Kind::Choice(values) => text_if(&|text| values.contains(&text)),
             Kind::List => raw.items().map(Self::List),
             Kind::Ports => list_if(&|item| item.parse::<u16>().is_ok_and(|port| port > 0)),
-            Kind::Numbers { allowed } => {
+            Kind::Numbers(allowed) => {
                 let is_allowed = |number| allowed.iter().any(|(min, max)| (*min..=*max).contains(&number));
                 list_if(&|item| item.parse().is_ok_and(is_allowed))
             }
