@@ -14,7 +14,7 @@ use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
 use super::value::{Value, table_text};
-use crate::secret::{Printable, has_split_url, printable_urls};
+use crate::secret::{Printable, has_split_url, port_of, printable_urls};
 
 /// Ways to log in to NATS, of which one can be used.
 const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
@@ -346,15 +346,10 @@ fn is_nats_url(url: &str) -> bool {
         Some(_) => return false,
     };
     let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
+    let port = port_of(host.split(['/', '?', '#']).next().unwrap_or_default());
+    let has_port = port.is_empty() || port.parse::<u16>().is_ok();
     // The client would read the text after one of these characters as a path.
-    !user.contains(['/', '?', '#']) && !host.is_empty() && !host.contains(char::is_whitespace) && has_port(host)
-}
-
-/// Returns whether what follows the colon of a host is a port.
-fn has_port(host: &str) -> bool {
-    let host = host.split(['/', '?', '#']).next().unwrap_or_default();
-    let port = host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':').map_or("", |(_, port)| port);
-    port.is_empty() || port.parse::<u16>().is_ok()
+    !user.contains(['/', '?', '#']) && !host.is_empty() && !host.contains(char::is_whitespace) && has_port
 }
 
 /// Returns whether a text is a valid prefix of a subject.

@@ -6,18 +6,16 @@ use percent_encoding::percent_decode_str;
 /// The default path at which a collector receives traces.
 pub(super) const PATH: &str = "/v1/traces";
 
-/// Returns whether traces can be sent to a URL. A URL with a password is refused: credentials belong in a header.
-pub(super) fn is_endpoint(text: &str) -> bool {
-    text.parse::<Uri>().is_ok_and(|uri| {
-        matches!(uri.scheme_str(), Some("http" | "https"))
-            && uri.host().is_some_and(|host| !host.is_empty())
-            && uri.authority().is_some_and(|authority| !authority.as_str().contains('@'))
-    })
-}
-
-/// Returns the URL that traces are sent to; `None` for `off`.
+/// Returns the URL that traces are sent to; `None` for `off`, or if they cannot be sent there. A URL with a password is
+/// refused: credentials belong in a header.
 pub(super) fn endpoint(text: &str) -> Option<Uri> {
-    let uri: Uri = text.parse().ok().filter(|_| is_endpoint(text))?;
+    let uri: Uri = text.parse().ok()?;
+    if !matches!(uri.scheme_str()?, "http" | "https")
+        || uri.host()?.is_empty()
+        || uri.authority()?.as_str().contains('@')
+    {
+        return None;
+    }
     if uri.path() == "/" && uri.query().is_none() {
         return format!("{}{PATH}", text.trim_end_matches('/')).parse().ok();
     }

@@ -6,6 +6,7 @@ mod url;
 
 use std::fmt;
 
+pub(crate) use url::port_of;
 pub use url::{Printable, has_split_url, printable_urls};
 
 /// What is printed instead of a secret.

@@ -11,7 +11,7 @@ use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_durati
 use waljet_postgres::TableName;
 
 use super::key::Kind;
-use super::otlp::{headers, is_endpoint, pair};
+use super::otlp::{endpoint, headers, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
 
 /// A value as it is written.
@@ -164,7 +164,7 @@ impl Value {
             Kind::Urls => raw.items().map(Self::Urls),
             Kind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
             Kind::Listen => text_if(&|text| text == "off" || is_address(text)),
-            Kind::Endpoint => text_if(&|text| text == "off" || is_endpoint(text)),
+            Kind::Endpoint => text_if(&|text| text == "off" || endpoint(text).is_some()),
             Kind::Share => {
                 let share = match raw {
                     Raw::Decimal(value) => *value,

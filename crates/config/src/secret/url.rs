@@ -123,24 +123,17 @@ impl Printable {
 
     /// Writes `user:password@host:port/path?query` or `token@…`, of which any part may be anything.
     fn address(&mut self, text: &str) {
-        let Some((user, place)) = text.rsplit_once('@') else {
-            let (place, query) = split_query(text);
-            if has_ports(place) {
-                self.shown.push_str(place);
-                self.query(query);
-            } else {
-                self.user(text);
+        // The @ may be within the value of an option.
+        let has_option = |user: &str| user.split_once('?').is_some_and(|(_, query)| query.contains('='));
+        let (place, query) = match text.rsplit_once('@') {
+            Some((user, place)) if !has_option(user) => {
+                self.user(user);
+                self.shown.push('@');
+                split_query(place)
             }
-            return;
+            None if has_ports(split_query(text).0) => split_query(text),
+            _ => return self.user(text),
         };
-        if user.split_once('?').is_some_and(|(_, query)| query.contains('=')) {
-            // The @ may be within the value of an option.
-            self.user(text);
-            return;
-        }
-        self.user(user);
-        self.shown.push('@');
-        let (place, query) = split_query(place);
         self.shown.push_str(place);
         self.query(query);
     }
@@ -222,10 +215,12 @@ fn split_query(text: &str) -> (&str, Option<&str>) {
 /// Returns whether what follows the colons of hosts are ports, and not the rest of `user:password`.
 fn has_ports(place: &str) -> bool {
     let hosts = place.split('/').next().unwrap_or_default();
-    hosts.split(',').all(|host| {
-        let port = host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':').map_or("", |(_, port)| port);
-        port.bytes().all(|byte| byte.is_ascii_digit())
-    })
+    hosts.split(',').all(|host| port_of(host).bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// Returns what follows the colon of a host, which may be an IPv6 address in brackets.
+pub(crate) fn port_of(host: &str) -> &str {
+    host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':').map_or("", |(_, port)| port)
 }
 
 fn kind(name: &str) -> Name {
