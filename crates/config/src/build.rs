@@ -267,24 +267,19 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
     let message_prefix = values.text_if("outbox.message_prefix");
     OutboxOptions {
         tables: check::tables(values).into_iter().map(table).collect(),
-        message_members: message_prefix
-            .as_ref()
-            .map(|prefix| further(&format!("message:{prefix}")))
-            .unwrap_or_default(),
+        message_members: message_prefix.iter().flat_map(|prefix| further(&format!("message:{prefix}"))).collect(),
         message_prefix,
     }
 }
 
 /// Builds `[tracing]`.
 fn build_tracing(values: &Effective) -> Option<TracingOptions> {
-    let mut resource: BTreeMap<String, String> = BTreeMap::new();
+    // A later value replaces an earlier one.
+    let mut resource = BTreeMap::from([(SERVICE_NAME.to_owned(), "waljet".to_owned())]);
     for item in values.list("tracing.resource_attributes") {
         resource.extend(otlp::pair(&item).map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
-    match values.text_if("tracing.service_name") {
-        Some(name) => drop(resource.insert(SERVICE_NAME.to_owned(), name)),
-        None => drop(resource.entry(SERVICE_NAME.to_owned()).or_insert_with(|| "waljet".to_owned())),
-    }
+    resource.extend(values.text_if("tracing.service_name").map(|name| (SERVICE_NAME.to_owned(), name)));
     Some(TracingOptions {
         endpoint: otlp::endpoint(&values.text("tracing.endpoint"))?,
         headers: values.exposed("tracing.headers").and_then(|text| otlp::headers(&text)).unwrap_or_default(),

@@ -29,7 +29,7 @@ type GivenByPath<'a> = HashMap<&'a str, Vec<&'a Given>>;
 pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// The effective value of every key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Effective {
     /// In the order of the table of keys.
     pub entries: Vec<Entry>,
@@ -46,9 +46,10 @@ pub struct Effective {
 }
 
 /// The result of reading the configuration file.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) enum File {
     /// It was read.
+    #[default]
     Read,
     /// No file was named, and the default file does not exist.
     Absent {
@@ -126,14 +127,8 @@ pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Faul
         let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", further.len()));
         faults.push(fault.hint("correct those above, then: waljet config validate"));
     }
-    let mut effective = Effective {
-        entries: Vec::new(),
-        places: HashMap::new(),
-        faulty: BTreeSet::new(),
-        misspelt: named.iter().filter_map(|unknown| meant(unknown, &by_path)).collect(),
-        file: File::Read,
-        ignored: Vec::new(),
-    };
+    let misspelt = named.iter().filter_map(|unknown| meant(unknown, &by_path)).collect();
+    let mut effective = Effective { misspelt, ..Effective::default() };
     for (key, path) in paths(given, faults) {
         let entry = choose(key, &path, &by_path, read).unwrap_or_else(|fault| {
             faults.push(fault);
@@ -235,10 +230,8 @@ fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) ->
         return Ok(Some(Entry { path, value: Some(value), origin, secret_file: None }));
     }
     let Some(Value::Text(file)) = Value::parse(Kind::Path, &top.raw) else {
-        return Err(halt(
-            CONFIG_VALUE,
-            format!("{} ({origin}): expected the path of a file, found {}", top.path, top.raw.shown(Kind::Path)),
-        ));
+        let found = top.raw.shown(Kind::Path);
+        return Err(halt(CONFIG_VALUE, format!("{} ({origin}): expected the path of a file, found {found}", top.path)));
     };
     let secret = read_secret(&top.path, &origin, &file, read)?;
     let value = parse(key, &path, &Raw::Untyped(secret), &origin)?;
