@@ -10,7 +10,6 @@ mod show;
 mod store;
 mod waiting;
 
-use bytes::Bytes;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::Targets;
@@ -145,32 +144,6 @@ impl<'a> DeadLetters<'a> {
 /// Returns whether a dead letter is neither stored nor discarded.
 pub fn is_open(state: DeadLetterState) -> bool {
     !matches!(state, DeadLetterState::Stored | DeadLetterState::Discarded)
-}
-
-impl Summary {
-    fn of(record: &DeadLetterRecord) -> Self {
-        let (letter, event) = (&record.letter, &record.letter.event);
-        let text = |value: &Option<Bytes>| value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-        Self {
-            letter: record.number,
-            state: letter.state,
-            reason: letter.reason.clone(),
-            error: letter.error.clone(),
-            id: text(&event.id),
-            aggregate_type: text(&event.aggregate_type),
-            aggregate_id: text(&event.aggregate_id),
-            event_type: text(&event.event_type),
-            tenant_id: text(&event.tenant_id),
-            schema_version: text(&event.schema_version),
-            position: letter.position.to_string(),
-            commit_time: time_text(letter.commit_time),
-            set_aside_at: time_text(letter.at),
-            last_at: time_text(record.last_at),
-            attempts: letter.attempts,
-            payload_bytes: record.payload_bytes,
-            sequence: record.sequence,
-        }
-    }
 }
 
 /// Creates the history entry for something that is done now.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_config::Config;
@@ -11,7 +12,7 @@ use waljet_job::units::human_bytes;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
-use super::{DeadLetters, Store, Summary};
+use super::{DeadLetters, Store, Summary, time_text};
 use crate::error::DEAD_LETTER;
 use crate::{Operation, Outcome};
 
@@ -86,11 +87,32 @@ impl DeadLetters<'_> {
 
     /// Describes a dead letter without the values that must stay hidden. The relay's own errors have no values.
     pub(super) fn summary(&self, record: &DeadLetterRecord) -> Summary {
-        let mut summary = Redaction { names: &self.config.redact, shows_values: true }.summary(Summary::of(record));
-        if !matches!(self.store, Store::Relay(_)) {
-            summary.error = redacted(self.config, summary.error);
+        let (letter, event) = (&record.letter, &record.letter.event);
+        let redaction = Redaction { names: &self.config.redact, shows_values: true };
+        let field = |name, value: &Option<Bytes>| {
+            let text = String::from_utf8_lossy(value.as_ref()?);
+            Some(if redaction.hides(name) { HIDDEN.to_owned() } else { text.into_owned() })
+        };
+        let error = letter.error.clone();
+        Summary {
+            letter: record.number,
+            state: letter.state,
+            reason: letter.reason.clone(),
+            error: if matches!(self.store, Store::Relay(_)) { error } else { redacted(self.config, error) },
+            id: field("id", &event.id),
+            aggregate_type: field("aggregate_type", &event.aggregate_type),
+            aggregate_id: field("aggregate_id", &event.aggregate_id),
+            event_type: field("event_type", &event.event_type),
+            tenant_id: field("tenant_id", &event.tenant_id),
+            schema_version: field("schema_version", &event.schema_version),
+            position: letter.position.to_string(),
+            commit_time: time_text(letter.commit_time),
+            set_aside_at: time_text(letter.at),
+            last_at: time_text(record.last_at),
+            attempts: letter.attempts,
+            payload_bytes: record.payload_bytes,
+            sequence: record.sequence,
         }
-        summary
     }
 
     /// Returns the subject that a dead letter would be published to now, or why it would not. The broker's limits are
@@ -130,22 +152,6 @@ struct Redaction<'a> {
 impl Redaction<'_> {
     fn hides(&self, name: &str) -> bool {
         self.names.iter().any(|hidden| hidden.eq_ignore_ascii_case(name))
-    }
-
-    fn summary(&self, mut summary: Summary) -> Summary {
-        for (name, value) in [
-            ("id", &mut summary.id),
-            ("aggregate_type", &mut summary.aggregate_type),
-            ("aggregate_id", &mut summary.aggregate_id),
-            ("event_type", &mut summary.event_type),
-            ("tenant_id", &mut summary.tenant_id),
-            ("schema_version", &mut summary.schema_version),
-        ] {
-            if value.is_some() && self.hides(name) {
-                *value = Some(HIDDEN.to_owned());
-            }
-        }
-        summary
     }
 
     fn headers(&self, text: &[u8]) -> Value {
