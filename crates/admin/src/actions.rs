@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use waljet_config::Config;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::Consumers;
-use waljet_ops::dead_letters::{DeadLetters, DecideRequest, Filter, ListRequest, Owner, Selection, ShowRequest};
+use waljet_ops::dead_letters::{DeadLetters, Filter, ListRequest, Owner, Selection, ShowRequest};
 use waljet_ops::process::{self, Process};
 use waljet_ops::targets::Targets;
 use waljet_ops::{Caller, Outcome, trace};
@@ -148,8 +148,8 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
     if letters.is_empty() {
         return Err(bad_request("expected the numbers of dead letters"));
     }
-    let request = DecideRequest { decision, selection: Selection::AnyOf(letters.clone()), caller };
-    in_time(async { wanted.dead_letters(config).await?.decide(request).await }).await
+    let selection = Selection::AnyOf(letters.clone());
+    in_time(async { wanted.dead_letters(config).await?.decide(decision, selection, caller).await }).await
 }
 
 impl ActionRequest {

@@ -19,7 +19,7 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry, Scope};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-pub use self::decide::{DecideRequest, Decisions, LetterResult, Selection};
+pub use self::decide::{Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
 pub(crate) use self::show::redacted;

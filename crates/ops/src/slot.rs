@@ -16,15 +16,6 @@ use waljet_relay::{RelayOptions, checkpoint};
 
 use crate::{Effect, Operation, Outcome};
 
-/// Which slots are shown.
-#[derive(Clone, Copy, Debug)]
-pub struct ShowRequest {
-    /// All slots of the server, and not only the relay's.
-    pub all: bool,
-    /// For how long the growth is measured.
-    pub sample: Duration,
-}
-
 /// Some slots. As JSON, a single slot is an object, otherwise it is an array.
 #[derive(Debug)]
 pub struct Slots(pub Vec<Slot>);
@@ -48,8 +39,8 @@ pub struct Slot {
     pub held_back: Option<Vec<WalHolder>>,
 }
 
-/// Reads slots twice, to measure their growth.
-pub fn show(relay: &RelayOptions, ShowRequest { all, sample }: ShowRequest) -> Operation<'_, Slots> {
+/// Reads the relay's slot, or `all` slots of the server. It reads them again after `sample`, to measure their growth.
+pub fn show(relay: &RelayOptions, all: bool, sample: Duration) -> Operation<'_, Slots> {
     Box::pin(async move {
         let source = &relay.source;
         let read =

@@ -17,17 +17,6 @@ use crate::{Caller, Effect, Operation, Outcome};
 /// How often [`DeadLetters::wait`] reads the state of the dead letters.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A retry or a discard.
-#[derive(Debug)]
-pub struct DecideRequest {
-    /// What is decided.
-    pub decision: Decision,
-    /// About which dead letters.
-    pub selection: Selection,
-    /// For the history.
-    pub caller: Caller,
-}
-
 /// Which dead letters a decision is about.
 #[derive(Debug)]
 pub enum Selection {
@@ -74,10 +63,9 @@ impl Decisions {
 }
 
 impl DeadLetters<'_> {
-    /// Records a decision.
-    pub fn decide(&self, request: DecideRequest) -> Operation<'_, Decisions> {
+    /// Records a retry or a discard, with the caller in the history.
+    pub fn decide(&self, decision: Decision, selection: Selection, caller: Caller) -> Operation<'_, Decisions> {
         Box::pin(async move {
-            let DecideRequest { decision, selection, caller } = request;
             let found = self.select(&selection, decision).await?;
             let (entry, mut decisions) = (history_entry(caller, decision.name()), Decisions::new());
             for (number, record) in &found {

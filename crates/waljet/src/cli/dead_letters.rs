@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
-use waljet_ops::dead_letters::{self, DecideRequest, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
+use waljet_ops::dead_letters::{self, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
 use waljet_ops::error::DEAD_LETTER;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
@@ -76,8 +76,7 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                 print(letters.show(request).await?, *json, details)
             }
             Command::Retry(Retry { which, reason, who, wait }) => {
-                let (selection, caller) = (which.selection()?, who.caller(reason.as_ref()));
-                let decided = letters.decide(DecideRequest { decision: Decision::Retry, selection, caller }).await?;
+                let decided = letters.decide(Decision::Retry, which.selection()?, who.caller(reason.as_ref())).await?;
                 let pending = decided.report.pending.clone();
                 let exit = print(decided, false, results)?;
                 let Some(limit) = wait else { return Ok(exit) };
@@ -85,9 +84,8 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
             }
             Command::Edit(args) => print(letters.edit(args.request()).await?, false, result),
             Command::Discard(Discard { which, reason, who }) => {
-                let (selection, caller) = (which.selection()?, who.caller(Some(reason)));
-                let request = DecideRequest { decision: Decision::Discard, selection, caller };
-                print(letters.decide(request).await?, false, results)
+                let decided = letters.decide(Decision::Discard, which.selection()?, who.caller(Some(reason))).await?;
+                print(decided, false, results)
             }
         }
     })

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use waljet_event::Lsn;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure};
-use waljet_ops::slot::{self, Growth, ShowRequest, Slots};
+use waljet_ops::slot::{self, Growth, Slots};
 use waljet_postgres::{Failover, SlotState, WalHolder};
 
 use super::{Global, duration, effect, wait};
@@ -64,7 +64,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     let relay = &global.load_quietly()?.relay;
     let (change, json) = match *command {
         Command::Show { sample, all, json } => {
-            return print(wait(slot::show(relay, ShowRequest { all, sample }))?, json, slots);
+            return print(wait(slot::show(relay, all, sample))?, json, slots);
         }
         Command::Create { failover, json } => {
             (slot::create(relay, if failover { Failover::On } else { Failover::Off }), json)
