@@ -18,14 +18,14 @@ const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 const RELEASES: [(&str, &[(&str, usize)]); 1] = [("0.1.0", &[("inbox", 1), ("webhooks", 1)])];
 
 /// What a service uses waljet for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+#[derive(Clone, Copy, Debug)]
+pub struct Purposes {
     /// It publishes events.
-    Outbox,
+    pub outbox: bool,
     /// It processes events.
-    Consumer,
+    pub consumer: bool,
     /// Its customers get webhooks.
-    Webhooks,
+    pub webhooks: bool,
 }
 
 /// Writes the script. With `since`, it has only what has changed after that release.
@@ -33,18 +33,18 @@ pub enum Purpose {
 /// # Errors
 ///
 /// There is no such release.
-pub fn script(purposes: &[Purpose], since: Option<&str>) -> Result<String, Failure> {
+pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure> {
     let this = env!("CARGO_PKG_VERSION");
     let after = since.map(|since| format!(", after {since}")).unwrap_or_default();
     let mut text = format!("-- waljet {this}{after}. This can run in a transaction, and more than once.\n");
-    if purposes.contains(&Purpose::Outbox) && since.is_none() {
+    if purposes.outbox && since.is_none() {
         let create = format!("IF to_regclass('public.outbox') IS NULL THEN EXECUTE $sql$\n{OUTBOX}$sql$; END IF;");
         let _ =
             write!(text, "\nDO $outbox$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{create}\nEND $outbox$;\n");
     }
-    for (purpose, part) in [(Purpose::Consumer, INBOX), (Purpose::Consumer, CONSUMERS), (Purpose::Webhooks, WEBHOOKS)] {
+    for (wanted, part) in [(purposes.consumer, INBOX), (purposes.consumer, CONSUMERS), (purposes.webhooks, WEBHOOKS)] {
         let known = since.map_or(Ok(0), |release| version_in(release, part))?;
-        if purposes.contains(&purpose) && known < part.latest() {
+        if wanted && known < part.latest() {
             text.push_str(&upgrade(part, known));
         }
     }
@@ -114,12 +114,13 @@ mod tests {
 
     #[test]
     fn a_script_has_only_what_was_asked_for() {
-        let outbox = script(&[Purpose::Outbox], None).unwrap();
+        let publisher = Purposes { outbox: true, consumer: false, webhooks: false };
+        let outbox = script(publisher, None).unwrap();
         assert!(outbox.contains("CREATE TABLE public.outbox") && !outbox.contains("waljet.inbox"));
-        let upgrade = script(&[Purpose::Outbox, Purpose::Consumer], Some("0.1.0")).unwrap();
+        let upgrade = script(Purposes { consumer: true, ..publisher }, Some("0.1.0")).unwrap();
         assert!(upgrade.contains("first_time_exact") && !upgrade.contains("CREATE TABLE waljet.inbox"));
         assert!(!upgrade.contains("public.outbox") && !upgrade.contains("waljet.target"));
-        assert_eq!(script(&[Purpose::Outbox], Some("7")).unwrap_err().exit, Exit::Usage);
+        assert_eq!(script(publisher, Some("7")).unwrap_err().exit, Exit::Usage);
     }
 
     #[test]

@@ -71,17 +71,6 @@ pub struct StreamState {
     pub server_version: String,
 }
 
-/// What a probe asks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Probe {
-    /// Does the relay respond?
-    Live,
-    /// Are events published?
-    Ready,
-    /// Are events published, or does this relay stand by for another one?
-    Standby,
-}
-
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
@@ -123,13 +112,8 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     })
 }
 
-/// Asks the running relay one question, and reports the text of its answer.
-pub fn probe(config: &Config, probe: Probe) -> Operation<'_, String> {
-    let path = match probe {
-        Probe::Live => "/livez".to_owned(),
-        Probe::Ready => "/readyz".to_owned(),
-        Probe::Standby => format!("/readyz?{STANDBY_TOO}"),
-    };
+/// Asks the running relay the question of a path such as `/livez`, and reports the text of its answer.
+pub fn probe(config: &Config, path: String) -> Operation<'_, String> {
     Box::pin(async move {
         let answer = async { client::probe(config.admin_listen.as_deref().ok_or(OFF)?, &path).await };
         let (yes, text) = answer.await.unwrap_or_else(|why| (false, why + "\n"));

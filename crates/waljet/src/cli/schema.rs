@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use waljet_job::{Exit, Failure};
-use waljet_ops::schema::{Purpose, script};
+use waljet_ops::schema::{Purposes, script};
 
 use crate::render::verbatim;
 
@@ -17,7 +17,7 @@ pub(crate) struct Schema {
     since: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum Part {
     /// The table public.outbox, to publish events
     Outbox,
@@ -29,11 +29,8 @@ enum Part {
 
 /// Runs the command.
 pub(crate) fn run(args: &Schema) -> Result<Exit, Failure> {
-    let parts = if args.parts.is_empty() { Part::value_variants() } else { &args.parts };
-    let purposes = parts.iter().map(|part| match part {
-        Part::Outbox => Purpose::Outbox,
-        Part::Consumer => Purpose::Consumer,
-        Part::Webhooks => Purpose::Webhooks,
-    });
-    verbatim(&script(&purposes.collect::<Vec<_>>(), args.since.as_deref())?).map(|()| Exit::Done)
+    let wants = |part| args.parts.is_empty() || args.parts.contains(&part);
+    let purposes =
+        Purposes { outbox: wants(Part::Outbox), consumer: wants(Part::Consumer), webhooks: wants(Part::Webhooks) };
+    verbatim(&script(purposes, args.since.as_deref())?).map(|()| Exit::Done)
 }

@@ -52,14 +52,14 @@ enum Probe {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let probe = match args.probe {
-        Some(Probe::Live) => status::Probe::Live,
-        Some(Probe::Ready) => status::Probe::Ready,
-        Some(Probe::Standby) => status::Probe::Standby,
+    let path = match args.probe {
+        Some(Probe::Live) => "/livez".to_owned(),
+        Some(Probe::Ready) => "/readyz".to_owned(),
+        Some(Probe::Standby) => format!("/readyz?{}", status::STANDBY_TOO),
         None if args.watch => return until_stopped(async |shutdown| watch::watch(&config, args, shutdown).await),
         None => {
             return print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())));
         }
     };
-    print(wait(status::probe(&config, probe))?, false, |answer| waljet_fault::plain_output(answer).into_owned())
+    print(wait(status::probe(&config, path))?, false, |answer| waljet_fault::plain_output(answer).into_owned())
 }
