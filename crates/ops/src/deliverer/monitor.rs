@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_deliver::{Overview, Prepared, Source, State, TargetStatus, Targets};
-use waljet_fault::{Code, Fault};
+use waljet_dispatch::Problem;
 
 use super::observer::ProcessObserver;
 use super::{metrics, source};
@@ -101,14 +101,7 @@ pub(crate) struct WebhooksStatus {
     overview: Option<Overview>,
     targets: Vec<TargetStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    fault: Option<ReadFault>,
-}
-
-#[derive(Clone, Debug, Serialize)]
-struct ReadFault {
-    code: Code,
-    message: String,
-    hint: Option<String>,
+    fault: Option<Problem>,
 }
 
 impl WebhooksStatus {
@@ -116,10 +109,8 @@ impl WebhooksStatus {
         let read = async {
             Ok(Self { overview: Some(targets.overview().await?), targets: targets.worst(SHOWN).await?, fault: None })
         };
-        read.await.unwrap_or_else(|fault: Fault| {
-            let fault = ReadFault { code: fault.code, message: fault.summary(), hint: fault.hint };
-            Self { overview: None, targets: Vec::new(), fault: Some(fault) }
-        })
+        let unread = |fault| Self { overview: None, targets: Vec::new(), fault: Some(Problem::from(&fault)) };
+        read.await.unwrap_or_else(unread)
     }
 }
 

@@ -69,16 +69,3 @@ lenient! {
     WalHolder { what: String, remedy: String }
     Broker { server: Option<String>, server_version: Option<String>, stream: String }
 }
-
-impl From<&waljet_postgres::SlotState> for Slot {
-    fn from(state: &waljet_postgres::SlotState) -> Self {
-        Self {
-            name: state.name.clone(),
-            active_pid: state.active_pid,
-            confirmed_flush: state.confirmed_flush.map(|lsn| lsn.to_string()),
-            retained_bytes: state.retained_bytes,
-            safe_wal_size: state.safe_wal_size,
-            wal_status: state.wal_status.clone(),
-        }
-    }
-}

@@ -24,16 +24,13 @@ pub(super) fn text(status: &Status, style: Style) -> String {
             let (store, confirmed_lsn) =
                 polled.as_ref().map(|polled| (polled.store, polled.confirmed_lsn.clone())).unzip();
             rows.push(("source", format!("polling{lease}")));
-            rows.push(checkpoint(&Checkpoint {
-                store: word(&store),
-                confirmed_lsn: confirmed_lsn.flatten(),
-                fault: None,
-            }));
+            rows.push(checkpoint(&word(&store), confirmed_lsn.flatten().as_ref(), None));
             rows.extend(polled.as_ref().and_then(|polled| polled.gap.clone()).map(|gap| ("gap", gap)));
             rows.extend(stream(state.as_ref()));
         }
         Answer::Replicated { slot: state, stream: stream_state } => {
-            rows.push(slot(state.as_deref().map(Slot::from).as_ref()));
+            // A running relay sends the same JSON.
+            rows.push(slot(serde_json::from_value(serde_json::json!(state)).ok().as_ref()));
             rows.extend(stream(stream_state.as_ref()));
         }
     }
@@ -88,7 +85,8 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
         ),
     ];
     rows.extend(read_back(sink));
-    rows.push(checkpoint(&relay.checkpoint));
+    let Checkpoint { store, confirmed_lsn, fault } = &relay.checkpoint;
+    rows.push(checkpoint(store, confirmed_lsn.as_ref(), fault.as_ref()));
     rows.extend(dead_letters(&relay.dead_letter_store));
     rows.push(if relay.polling {
         ("source", "polling, without a slot".to_owned())
@@ -110,7 +108,7 @@ fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<
     [("read back", format!("{read}, {} events found", all.found))].into_iter().chain(unknown).collect()
 }
 
-fn checkpoint(Checkpoint { store, confirmed_lsn, fault }: &Checkpoint) -> Line {
+fn checkpoint(store: &str, confirmed_lsn: Option<&String>, fault: Option<&Retries>) -> Line {
     let text = match (fault, confirmed_lsn) {
         (Some(fault), Some(lsn)) => format!("{store}, position {lsn}: {}", fault.message),
         (None, Some(lsn)) => format!("{store}, position {lsn}"),
