@@ -61,19 +61,14 @@ pub struct Removal {
 impl Consumers {
     /// Takes those of `database`, or else of `consumers.databases` and `dispatch.databases`, or else of `postgres.url`.
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
-        let databases = match database {
-            Some(named) => vec![named],
-            None if config.consumer_databases.is_empty() && !config.dispatch.names_databases => {
-                vec![config.relay.source.connect.clone()]
-            }
-            None => {
-                let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
-                let is_new =
-                    |database: &&_| watched.iter().all(|known| database_name(known) != database_name(database));
-                let served = served.iter().filter(|_| config.dispatch.names_databases).filter(is_new);
-                watched.iter().chain(served).cloned().collect()
-            }
-        };
+        let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
+        let is_new = |database: &&_| watched.iter().all(|known| database_name(known) != database_name(database));
+        let served = served.iter().filter(|_| config.dispatch.names_databases).filter(is_new);
+        let mut databases =
+            database.map_or_else(|| watched.iter().chain(served).cloned().collect(), |named| vec![named]);
+        if databases.is_empty() {
+            databases.push(config.relay.source.connect.clone());
+        }
         Self { databases, nats: config.relay.nats.clone() }
     }
 
@@ -148,10 +143,9 @@ impl Consumers {
         Box::pin(async move {
             let Location { tables, consumer, declaration } = locate(&self.databases, name).await?;
             if declaration.as_ref().is_some_and(|declaration| declaration.has_workers()) {
+                let what = format!("workers of consumer {name:?} ask for events");
                 let hint = "stop them first: they would declare it again, and process the whole stream again";
-                return Err(halt(CONSUMER_IN_USE, format!("workers of consumer {name:?} ask for events"))
-                    .hint(hint)
-                    .into());
+                return Err(halt(CONSUMER_IN_USE, what).hint(hint).into());
             }
             let removed = effect.is_confirmed();
             match &consumer {

@@ -26,7 +26,6 @@ pub(crate) use self::show::redacted;
 pub use self::show::{Details, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, reading};
-use crate::overview::{self, Problem};
 use crate::{Caller, Operation, Outcome};
 
 /// Whose dead letters are meant.
@@ -108,16 +107,6 @@ impl<'a> DeadLetters<'a> {
                 }
             };
             Ok(Outcome::of(Self { config, store }))
-        })
-    }
-
-    /// Says which consumers and targets have failed events, and how to list them.
-    pub fn elsewhere(&self) -> Operation<'_, Vec<String>> {
-        Box::pin(async move {
-            let failed = |problems: Vec<Problem>| {
-                problems.iter().filter(|problem| problem.has_events).map(Problem::to_string).collect()
-            };
-            Ok(overview::problems(self.config).await?.map(failed))
         })
     }
 

@@ -111,12 +111,9 @@ pub(crate) fn prepared(config: &Config) -> Result<Prepared, Failure> {
 
 /// Connects to NATS.
 pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {
-    let client = Box::pin(waljet_jetstream::connect(&config.relay.nats)).await?;
-    Ok(Source::new(
-        client,
-        &config.relay.nats.js_prefix(),
-        (&config.relay.stream.stream, &config.relay.stream.subject_space),
-    ))
+    let (nats, stream) = (&config.relay.nats, &config.relay.stream);
+    let client = Box::pin(waljet_jetstream::connect(nats)).await?;
+    Ok(Source::new(client, &nats.js_prefix(), (&stream.stream, &stream.subject_space)))
 }
 
 async fn wait_for_servers(config: &Config, observer: &ProcessObserver) -> Result<Source, Fault> {

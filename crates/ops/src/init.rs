@@ -12,12 +12,13 @@ use std::path::PathBuf;
 use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_fault::shell_option;
-use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
+use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::{Done, Failover, Outcome, ProvisionOptions, ProvisionTable, TableName};
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 
+pub use self::backfill::backfill;
 pub use self::parts::{consumer, consumer_sql, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 
@@ -28,7 +29,7 @@ pub struct InitRequest {
     pub partitioned: bool,
     /// Standbys copy the slot.
     pub failover: bool,
-    /// The rows that are in the table already are published by [`backfill`], which then creates the slot.
+    /// The rows that are in the table already are published by [`backfill()`], which then creates the slot.
     pub backfill: bool,
     /// A polled table gets no index, which a migration tool would want to drop.
     pub without_index: bool,
@@ -117,16 +118,6 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         }
         Ok(())
     })
-}
-
-/// Publishes what is in the table, and creates the slot that continues from there.
-pub fn backfill<'a>(
-    relay: &'a RelayOptions,
-    request: &InitRequest,
-    shutdown: Shutdown,
-    reporter: &'a dyn StepReporter,
-) -> Job<'a, Exit> {
-    Box::pin(backfill::run(relay, request.failover(), shutdown, reporter))
 }
 
 /// Writes all steps as SQL. The stream's settings are comments, so that psql can run the whole text.

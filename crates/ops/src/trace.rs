@@ -181,10 +181,9 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         let (id, meaning, dead_letter) = (id.to_owned(), state.meaning(), letter);
         let (consumers, targets, unread) = Default::default();
         let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets, unread };
-        let unread = Box::pin(trace.follow(config)).await;
-        trace.unread.clone_from(&unread);
-        let unread =
-            unread.into_iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
+        trace.unread = Box::pin(trace.follow(config)).await;
+        let warn = |why| format!("warning: not every consumer and target could be read: {why}");
+        let unread: Vec<_> = trace.unread.iter().map(warn).collect();
         Ok(Outcome::of(trace).remarks(unread).shows_fault(!matches!(state, State::Stored | State::Pending)))
     })
 }

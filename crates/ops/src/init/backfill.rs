@@ -1,47 +1,49 @@
 //! Publishes the rows that a table has before its slot exists.
 
-use waljet_job::{Exit, Failure, Shutdown, halt};
+use waljet_job::{Exit, Job, Shutdown, halt};
 use waljet_pipeline::poll::Compare;
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{Failover, owner_below_superuser, slot};
+use waljet_postgres::{owner_below_superuser, slot};
 use waljet_relay::catch_up::{self, Policy};
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
 use waljet_relay::{RelayOptions, checkpoint};
 
-use super::{Step, StepReporter};
+use super::{InitRequest, Step, StepReporter};
 
-pub(super) async fn run(
-    relay: &RelayOptions,
-    failover: Failover,
+/// Publishes what is in the table, and creates the slot that continues from there.
+pub fn backfill<'a>(
+    relay: &'a RelayOptions,
+    request: &'a InitRequest,
     mut shutdown: Shutdown,
-    reporter: &dyn StepReporter,
-) -> Result<Exit, Failure> {
-    // The other steps of `init` run as that owner. A backfill cannot: its transactions take several requests.
-    if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
-        reporter.remark(&format!(
-            "warning: role {owner} owns schema waljet, or its tables, so it can run code as the superuser who runs a \
-             backfill or a relay; put the relay's role into postgres.url"
-        ));
-    }
-    let name = &relay.source.slot;
-    let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
-    if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
-        let what = format!("slot {name:?} exists: it sends what was committed since it was created");
-        return Err(halt(CATCH_UP, what)
-            .hint("if no relay has ever read from it: waljet slot drop --yes, then waljet init --backfill")
-            .into());
-    }
-    let process = ProcessState::default();
-    let prepare = catch_up::prepare(relay, failover, (Policy::Any, Compare::All), &process);
-    let Some(prepared) = prepare.await? else {
-        reporter.remark("nothing is missing in the stream");
-        return Ok(Exit::Done);
-    };
-    if prepared.run(&mut shutdown, reporter.begin("backfill")).await? == Ended::Stopped {
-        reporter.remark("stopped; waljet init --backfill continues, and publishes nothing twice");
-        return Ok(Exit::Failed);
-    }
-    reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));
-    Ok(Exit::Done)
+    reporter: &'a dyn StepReporter,
+) -> Job<'a, Exit> {
+    Box::pin(async move {
+        // The other steps of `init` run as that owner. A backfill cannot: its transactions take several requests.
+        if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
+            reporter.remark(&format!(
+                "warning: role {owner} owns schema waljet, or its tables, so it can run code as the superuser who runs \
+                 a backfill or a relay; put the relay's role into postgres.url"
+            ));
+        }
+        let name = &relay.source.slot;
+        let unfinished = checkpoint::load(relay).await?.is_some_and(|stored| stored.has_gap(CATCH_UP));
+        if !relay.polls() && slot::show(&relay.source.connect, name).await?.is_some() && !unfinished {
+            let what = format!("slot {name:?} exists: it sends what was committed since it was created");
+            let hint = "if no relay has ever read from it: waljet slot drop --yes, then waljet init --backfill";
+            return Err(halt(CATCH_UP, what).hint(hint).into());
+        }
+        let process = ProcessState::default();
+        let prepare = catch_up::prepare(relay, request.failover(), (Policy::Any, Compare::All), &process);
+        let Some(prepared) = prepare.await? else {
+            reporter.remark("nothing is missing in the stream");
+            return Ok(Exit::Done);
+        };
+        if prepared.run(&mut shutdown, reporter.begin("backfill")).await? == Ended::Stopped {
+            reporter.remark("stopped; waljet init --backfill continues, and publishes nothing twice");
+            return Ok(Exit::Failed);
+        }
+        reporter.step(Step::Created(&format!("{} {name}", if relay.polls() { "checkpoint" } else { "slot" })));
+        Ok(Exit::Done)
+    })
 }

@@ -9,6 +9,7 @@ use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
 use waljet_ops::dead_letters::{self, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
 use waljet_ops::error::DEAD_LETTER;
+use waljet_ops::overview;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
@@ -67,7 +68,10 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
             Command::List(args) => {
                 let mut listed = letters.list(args.request()).await?.map(|listing| listing.letters);
                 if matches!(owner, Owner::Relay) {
-                    listed.remarks.extend(letters.elsewhere().await?.report);
+                    // Nobody must overlook the failed events of consumers and targets.
+                    let problems = overview::problems(&config).await?.report;
+                    let failed = problems.iter().filter(|problem| problem.has_events);
+                    listed.remarks.extend(failed.map(ToString::to_string));
                 }
                 print(listed, args.json, |all| list(all))
             }
