@@ -131,6 +131,10 @@ impl Process {
         if let MainPart::Deliverer(deliverer) = &self.main { Some(deliverer) } else { self.companions.deliverer() }
     }
 
+    fn dispatcher(&self) -> Option<&Monitor> {
+        if let MainPart::Dispatcher(monitor) = &self.main { Some(monitor) } else { self.companions.dispatcher() }
+    }
+
     /// Answers from memory.
     pub fn health(&self) -> Health {
         match &self.main {
@@ -211,24 +215,21 @@ impl Process {
     /// Returns the metrics in Prometheus' text format.
     pub fn metrics(&self) -> Reading<'_, Result<String, prometheus::Error>> {
         Box::pin(async move {
-            let mut text = String::new();
-            let mut families = match &self.main {
-                MainPart::Relay(relay) => {
-                    let views = relay.views();
-                    // A snapshot sets the gauges, so that they cannot disagree with the status.
-                    views.snapshot();
-                    views.registry.gather()
-                }
-                MainPart::Dispatcher(monitor) => {
-                    dispatcher::write_metrics(monitor, &mut text);
-                    Vec::new()
-                }
-                MainPart::Deliverer(deliverer) => {
-                    deliverer.write_target_metrics(&mut text).await;
-                    deliverer.registry().gather()
-                }
-            };
-            self.companions.add_metrics(&mut text, &mut families).await;
+            let (mut text, mut families) = (String::new(), Vec::new());
+            if let Some(views) = self.relay().map(RelayHandle::views) {
+                // A snapshot sets the gauges, so that they cannot disagree with the status.
+                views.snapshot();
+                families = views.registry.gather();
+            }
+            if let Some(monitor) = self.dispatcher() {
+                dispatcher::write_metrics(monitor, &mut text);
+            }
+            if let Some(deliverer) = self.deliverer() {
+                let mut own = deliverer.metrics(self.companions.deliverer_has_stopped(), &mut text).await;
+                // Both count the spans of traces, with one counter.
+                own.retain(|family| families.iter().all(|known| known.name() != family.name()));
+                families.extend(own);
+            }
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             self.consumers.write_metrics(&mut text);
             if self.relay().is_some() {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use prometheus::Registry;
+use prometheus::proto::MetricFamily;
 use serde::Serialize;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::task::JoinSet;
@@ -68,29 +68,24 @@ impl DelivererHandle {
         }
     }
 
-    /// Shows in the metrics that it has ended, while its process continues.
-    pub(crate) fn has_stopped(&self) {
-        self.observer.active.set(0);
-    }
-
     /// Reads the targets, unless that takes too long.
     pub(crate) async fn webhooks(&self) -> Option<WebhooksStatus> {
         timeout(SERVER_TIMEOUT, WebhooksStatus::read(&self.targets)).await.ok()
     }
 
-    pub(crate) fn registry(&self) -> &Registry {
-        &self.observer.registry
-    }
-
-    pub(crate) async fn write_target_metrics(&self, text: &mut String) {
-        // Otherwise each series would be there once for each process.
-        if self.observer.current() == Some(State::Standby) {
-            return;
+    /// Writes the metrics of the targets, and returns its own. They show if it has stopped while its process continues.
+    pub(crate) async fn metrics(&self, has_stopped: bool, text: &mut String) -> Vec<MetricFamily> {
+        if has_stopped {
+            self.observer.active.set(0);
         }
-        let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
-        let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();
-        // Without the database, `waljet_deliver_active` is 0.
-        let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, keeps, text)).await;
+        // Otherwise each series would be there once for each process.
+        if self.observer.current() != Some(State::Standby) {
+            let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
+            let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();
+            // Without the database, `waljet_deliver_active` is 0.
+            let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, keeps, text)).await;
+        }
+        self.observer.registry.gather()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use prometheus::proto::MetricFamily;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use waljet_config::Config;
@@ -122,6 +121,10 @@ impl CompanionHandles {
         self.deliverer.as_ref().map(|(deliverer, _)| deliverer)
     }
 
+    pub(super) fn deliverer_has_stopped(&self) -> bool {
+        self.deliverer.as_ref().is_some_and(|(_, ending)| ending.get().is_some())
+    }
+
     pub(super) fn status(&self) -> CompanionsStatus {
         let part = |name: &str, health: Health, ending: &Ending| {
             let (name, Health { not_ready: reason, code, standby, .. }) = (name.to_owned(), health);
@@ -137,23 +140,11 @@ impl CompanionHandles {
         let dispatcher =
             self.dispatcher.iter().map(|(monitor, end)| part("dispatch", dispatcher::health(monitor), end));
         let deliverer = self.deliverer.iter().map(|(deliverer, end)| part("deliver", deliverer.health(), end));
-        let dispatch = self.dispatcher.as_ref().map(|(monitor, _)| monitor.status());
+        let dispatch = self.dispatcher().map(Monitor::status);
         CompanionsStatus { parts: dispatcher.chain(deliverer).collect(), dispatch }
     }
 
-    /// Writes their metrics, and adds those of their registries to the relay's.
-    pub(super) async fn add_metrics(&self, text: &mut String, families: &mut Vec<MetricFamily>) {
-        if let Some((monitor, _)) = &self.dispatcher {
-            dispatcher::write_metrics(monitor, text);
-        }
-        let Some((deliverer, ending)) = &self.deliverer else { return };
-        if ending.get().is_some() {
-            deliverer.has_stopped();
-        }
-        deliverer.write_target_metrics(text).await;
-        let mut own = deliverer.registry().gather();
-        // Both count the spans of traces, with one counter.
-        own.retain(|family| families.iter().all(|known| known.name() != family.name()));
-        families.extend(own);
+    pub(super) fn dispatcher(&self) -> Option<&Monitor> {
+        self.dispatcher.as_ref().map(|(monitor, _)| monitor)
     }
 }
