@@ -62,7 +62,7 @@ struct Progress {
     logs: bool,
     /// Whether a bar is drawn: where standard error is a terminal.
     draws: bool,
-    /// The bar, once there is something to count.
+    /// The bar, once there is something to count. It is cleared when it is dropped.
     bar: Option<ProgressBar>,
     written: Instant,
     /// What it waits for, since when, and whether that was reported.
@@ -112,7 +112,7 @@ impl waljet_job::Progress for Progress {
     }
 
     fn finish(mut self: Box<Self>, done: u64, of: u64) {
-        self.bar.take().inspect(|bar| bar.finish_and_clear());
+        self.bar = None;
         let what = self.what;
         match of {
             0 if self.logs => tracing::info!("{what}: there was nothing to publish"),
@@ -134,14 +134,6 @@ impl waljet_job::Progress for Progress {
                 }
             }
             _ => self.waits = Some((reason, Instant::now(), false)),
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
         }
     }
 }

@@ -195,10 +195,7 @@ fn row(arg: &Arg) -> String {
         (None, value) => value.unwrap_or_else(|| arg.get_id().to_string()),
     };
     let help = arg.get_long_help().or_else(|| arg.get_help()).map(ToString::to_string).unwrap_or_default();
-    let words: Vec<String> = match arg.get_possible_values() {
-        words if takes_value => words.iter().map(|word| format!("`{}`", word.get_name())).collect(),
-        _ => Vec::new(),
-    };
+    let words: Vec<String> = arg.get_possible_values().iter().map(|word| format!("`{}`", word.get_name())).collect();
     let words = if words.is_empty() { String::new() } else { format!(" One of {}.", words.join(", ")) };
     let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     // A default that is not a constant is written at the end of the help text.
