@@ -158,6 +158,11 @@ pub(crate) fn table_of<T, const N: usize>(head: [&str; N], items: &[T], row: imp
     table(&[head.map(str::to_owned).to_vec()].into_iter().chain(rows).collect::<Vec<_>>())
 }
 
+/// Like [`table_of`], but an empty list has no head.
+pub(crate) fn list_of<T, const N: usize>(head: [&str; N], items: &[T], row: impl Fn(&T) -> [String; N]) -> String {
+    if items.is_empty() { String::new() } else { table_of(head, items, row) }
+}
+
 /// Writes lines of a name and a value, with the values aligned.
 pub(crate) fn lines<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> String {
     table(&lines.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect::<Vec<_>>())

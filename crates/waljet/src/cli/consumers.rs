@@ -7,7 +7,7 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::consumers::{self, ConsumerState};
 
 use super::{Global, effect, load_quietly, time, wait};
-use crate::render::{lines, print, table_of};
+use crate::render::{lines, list_of, print};
 
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]
@@ -26,40 +26,31 @@ pub(crate) struct Consumers {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Move a consumer's position back, so that the effects of events happen again; its service can keep running
-    Rewind(Rewind),
+    Rewind {
+        /// Process the events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        since: Timestamp,
+        #[command(flatten)]
+        consumer: Named,
+    },
     /// Remove a consumer with its position, its waiting events and its dead letters
     Remove(Named),
     /// Let a consumer of workers continue after the stream has lost events that it had not read
-    AcceptGap(AcceptGap),
+    AcceptGap {
+        /// Let the copies of this run of waljet replay take effect; can be repeated
+        #[arg(long, value_name = "RUN")]
+        replay: Vec<String>,
+        #[command(flatten)]
+        consumer: Named,
+    },
     /// Give a consumer of workers no more events of a declared type, and skip those that wait
-    DropType(DropType),
-}
-
-#[derive(Debug, Args)]
-struct AcceptGap {
-    /// Let the copies of this run of waljet replay take effect; can be repeated
-    #[arg(long, value_name = "RUN")]
-    replay: Vec<String>,
-    #[command(flatten)]
-    consumer: Named,
-}
-
-#[derive(Debug, Args)]
-struct DropType {
-    #[command(flatten)]
-    consumer: Named,
-    /// The type or pattern, as it was declared
-    #[arg(value_name = "TYPE")]
-    pattern: String,
-}
-
-#[derive(Debug, Args)]
-struct Rewind {
-    /// Process the events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
-    #[arg(long, value_name = "TIME", value_parser = time)]
-    since: Timestamp,
-    #[command(flatten)]
-    consumer: Named,
+    DropType {
+        #[command(flatten)]
+        consumer: Named,
+        /// The type or pattern, as it was declared
+        #[arg(value_name = "TYPE")]
+        pattern: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -80,18 +71,18 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
         }
         None => print(wait(consumers.list())?, args.json, |all| list(all)),
-        Some(Command::Rewind(Rewind { since, consumer: Named { name, yes } })) => {
+        Some(Command::Rewind { since, consumer: Named { name, yes } }) => {
             print(wait(consumers.rewind(name, *since, effect(*yes)))?, args.json, rewind)
         }
         Some(Command::Remove(Named { name, yes })) => {
             print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
         }
-        Some(Command::AcceptGap(AcceptGap { replay, consumer: Named { name, yes } })) => {
+        Some(Command::AcceptGap { replay, consumer: Named { name, yes } }) => {
             print(wait(consumers.accept_gap(name, replay, effect(*yes)))?, args.json, |of| {
                 lines([("consumer", of.name.clone()), (if of.accepted { "accepted" } else { "gap" }, of.gap.clone())])
             })
         }
-        Some(Command::DropType(DropType { consumer: Named { name, yes }, pattern })) => {
+        Some(Command::DropType { consumer: Named { name, yes }, pattern }) => {
             print(wait(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
                 let dropped = (if of.dropped { "dropped" } else { "type" }, of.pattern.clone());
                 lines([("consumer", of.name.clone()), dropped, ("other types", of.types.join(", "))])
@@ -115,10 +106,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
 const NOT_RUNNING: &str = "not running";
 
 fn list(all: &[ConsumerState]) -> String {
-    if all.is_empty() {
-        return String::new();
-    }
-    table_of(["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"], all, |of| {
+    list_of(["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"], all, |of| {
         let lag = match (of.gap, of.lag_messages.zip(of.lag_seconds)) {
             (Some(code), _) => format!("events may be missing [{code}]"),
             (None, Some((0, _))) => "0".to_owned(),

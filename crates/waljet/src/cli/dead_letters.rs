@@ -14,7 +14,7 @@ use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
 use super::{Global, consumers, wait};
-use crate::render::{lines, plain_text, print, table_of, word};
+use crate::render::{lines, list_of, plain_text, print, word};
 
 /// List, show, retry, edit or discard events that cannot be published.
 #[derive(Debug, Args)]
@@ -104,11 +104,8 @@ fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
 }
 
 fn list(letters: &[Summary]) -> String {
-    if letters.is_empty() {
-        return String::new();
-    }
     let text = |value: &Option<String>| short(&word(value));
-    table_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
+    list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
         [
             of.letter.to_string(),
             word(&of.state),

@@ -13,7 +13,7 @@ use waljet_ops::targets::{
 };
 
 use super::{Global, caller, effect, time, wait};
-use crate::render::{lines, plain_text, print, table_of, word};
+use crate::render::{lines, list_of, plain_text, print, table_of, word};
 
 /// Lists targets, unless a command follows.
 #[derive(Debug, Args)]
@@ -159,10 +159,7 @@ fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
 const RESPONSE_IN_TABLE: usize = 60;
 
 fn list(targets: &[Target]) -> String {
-    if targets.is_empty() {
-        return String::new();
-    }
-    table_of(["target", "host", "state", "delivered", "waiting", "dead letters", "last failure"], targets, |target| {
+    list_of(["target", "host", "state", "delivered", "waiting", "dead letters", "last failure"], targets, |target| {
         let of = &target.status;
         let [delivered, waiting, dead] = [of.delivered, of.waiting, of.dead_letters].map(|count| count.to_string());
         let failure =
