@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::to_bytes;
 use axum::extract::{ConnectInfo, Path, Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -26,7 +26,7 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
 
 use crate::error::ADMIN_TOKEN;
-use crate::guard::{self, Refused};
+use crate::guard::{self, Refused, bad_request};
 use crate::http::{JSON, answer, parameter};
 use crate::listener::Remote;
 
@@ -73,28 +73,23 @@ pub(super) fn routes() -> Router<Arc<Process>> {
         .route("/actions/{action}", post(act))
 }
 
-async fn event(State(process): Shared, uri: Uri, headers: HeaderMap) -> Result<Response, Refused> {
-    allow(&process.config, &headers)?;
-    let id = parameter(&uri, "id").ok_or_else(|| bad_request("expected the parameter id"))?;
+async fn event(State(process): Shared, head: Parts) -> Result<Response, Refused> {
+    allow(&process.config, &head.headers)?;
+    let id = parameter(&head.uri, "id").ok_or_else(|| bad_request("expected the parameter id"))?;
     in_time(trace::trace(&process.config, &id, None)).await
 }
 
 /// Lists what waits for an operator. Rows' ids and keys are in it, so it needs the token, too.
-async fn list(State(process): Shared, uri: Uri, headers: HeaderMap) -> Result<Response, Refused> {
-    allow(&process.config, &headers)?;
-    let (whose, states) = (ActionRequest::of(&uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
+async fn list(State(process): Shared, head: Parts) -> Result<Response, Refused> {
+    allow(&process.config, &head.headers)?;
+    let (whose, states) = (ActionRequest::of(&head.uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
     let request = ListRequest { filter: Filter::default(), states, limit: LISTED };
     in_time(async { whose.dead_letters(&process.config).await?.list(request).await }).await
 }
 
-async fn show(
-    State(process): Shared,
-    Path(number): Path<u64>,
-    uri: Uri,
-    headers: HeaderMap,
-) -> Result<Response, Refused> {
-    allow(&process.config, &headers)?;
-    let (whose, request) = (ActionRequest::of(&uri), ShowRequest { number, values: true, save: None });
+async fn show(State(process): Shared, Path(number): Path<u64>, head: Parts) -> Result<Response, Refused> {
+    allow(&process.config, &head.headers)?;
+    let (whose, request) = (ActionRequest::of(&head.uri), ShowRequest { number, values: true, save: None });
     in_time(async { whose.dead_letters(&process.config).await?.show(request).await }).await
 }
 
@@ -181,24 +176,17 @@ fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
     guard::has_token(headers, token, "admin.token")
 }
 
-fn bad_request(what: impl Into<String>) -> Refused {
-    Refused::request(StatusCode::BAD_REQUEST, what)
-}
-
 /// Reads the body.
 async fn read(request: Request) -> Result<ActionRequest, Refused> {
-    let too_large =
-        |_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, format!("expected a body of {MAX_BODY} bytes at most"));
-    let body = to_bytes(request.into_body(), MAX_BODY).await.map_err(too_large)?;
+    let body = guard::body(request, MAX_BODY).await?;
     // Some actions need no body.
     let wanted: ActionRequest =
         if body.is_empty() { Ok(ActionRequest::default()) } else { serde_json::from_slice(&body) }
             .map_err(|error| bad_request(format!("the body is not valid: {error}")))?;
     for text in [&wanted.by, &wanted.reason] {
         if text.chars().count() > MAX_TEXT || text.chars().any(char::is_control) {
-            return Err(bad_request(format!(
-                "expected a name and a reason of one line and {MAX_TEXT} characters at most"
-            )));
+            let what = format!("expected a name and a reason of one line and {MAX_TEXT} characters at most");
+            return Err(bad_request(what));
         }
     }
     Ok(wanted)

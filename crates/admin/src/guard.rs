@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use axum::body::{Bytes, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::middleware::Next;
@@ -46,6 +47,17 @@ impl IntoResponse for Refused {
         let error = json!({ "code": fault.code.name(), "message": fault.summary(), "hint": fault.hint });
         answer(status, JSON, format!("{}\n", json!({ "error": error })))
     }
+}
+
+/// Refuses a request whose parameters or body are wrong.
+pub(super) fn bad_request(what: impl Into<String>) -> Refused {
+    Refused::request(StatusCode::BAD_REQUEST, what)
+}
+
+/// Reads a body of at most `limit` bytes.
+pub(super) async fn body(request: Request, limit: usize) -> Result<Bytes, Refused> {
+    let too_large = format!("expected a body of {limit} bytes at most");
+    to_bytes(request.into_body(), limit).await.map_err(|_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, too_large))
 }
 
 /// Checks the header `Host` if the listener is for this machine alone and so has a `name`: another
@@ -89,10 +101,8 @@ pub(super) fn same_site(headers: &HeaderMap) -> Result<(), Refused> {
     if site.is_some() && site == text(header::HOST) {
         return Ok(());
     }
-    Err(Refused::request(
-        StatusCode::FORBIDDEN,
-        format!("expected a request of the status page, found one of {origin:?}"),
-    ))
+    let what = format!("expected a request of the status page, found one of {origin:?}");
+    Err(Refused::request(StatusCode::FORBIDDEN, what))
 }
 
 /// The request has the token. It takes as long to refuse a token that is nearly right as any other.
@@ -102,9 +112,8 @@ pub(super) fn has_token(headers: &HeaderMap, token: &Secret, key: &str) -> Resul
     let given =
         given.and_then(|value| value.split_at_checked(7)).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
     let Some((_, given)) = given else {
-        return Err(
-            refused("the request has no token").hint(&format!("send the header \"Authorization: Bearer\" with {key}"))
-        );
+        let hint = format!("send the header \"Authorization: Bearer\" with {key}");
+        return Err(refused("the request has no token").hint(&hint));
     };
     if bool::from(token.expose().as_bytes().ct_eq(given)) {
         Ok(())

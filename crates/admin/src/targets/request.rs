@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::body::{Bytes, to_bytes};
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -11,7 +10,7 @@ use waljet_event::Timestamp;
 use waljet_job::units::parse_time;
 use waljet_ops::targets::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 
-use crate::guard::Refused;
+use crate::guard::{Refused, bad_request, body};
 
 /// The largest body: credentials of 8 KiB, escaped.
 const MAX_BODY: usize = 32 << 10;
@@ -71,18 +70,18 @@ impl TargetRequest {
         let (name, mut parameters) = (decoded(name)?, parameters(request.uri().query().unwrap_or_default())?);
         let verb = match route {
             "secret" => Verb::Secret,
-            "credentials" => match NewCredentials::from_json(&body(request).await?) {
+            "credentials" => match NewCredentials::from_json(&body(request, MAX_BODY).await?) {
                 Ok(new) => Verb::Credentials(new),
                 Err(fault) => return Err(Refused { status: StatusCode::BAD_REQUEST, fault }),
             },
             "test" => Verb::Test,
             "attempts" => Verb::Attempts(attempt_query(&mut parameters)?),
-            "resend" => resend(&body(request).await?)?,
+            "resend" => resend(&body(request, MAX_BODY).await?)?,
             _ => Verb::State,
         };
         let tenant = parameters.remove("tenant");
         match parameters.into_keys().next() {
-            Some(unknown) => Err(invalid(format!("this route has no parameter {unknown:?}"))),
+            Some(unknown) => Err(bad_request(format!("this route has no parameter {unknown:?}"))),
             None => Ok(Self { name, tenant, verb }),
         }
     }
@@ -93,7 +92,7 @@ fn parameters(query: &str) -> Result<BTreeMap<String, String>, Refused> {
     for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         if parameters.insert(decoded(name)?, decoded(value)?).is_some() {
-            return Err(invalid(format!("expected the parameter {name:?} once")));
+            return Err(bad_request(format!("expected the parameter {name:?} once")));
         }
     }
     Ok(parameters)
@@ -101,13 +100,13 @@ fn parameters(query: &str) -> Result<BTreeMap<String, String>, Refused> {
 
 fn decoded(text: &str) -> Result<String, Refused> {
     let decoded = percent_decode_str(text).decode_utf8();
-    decoded.map(Into::into).map_err(|_| invalid("expected percent-encoded UTF-8 in the URL"))
+    decoded.map(Into::into).map_err(|_| bad_request("expected percent-encoded UTF-8 in the URL"))
 }
 
 fn attempt_query(parameters: &mut BTreeMap<String, String>) -> Result<AttemptQuery, Refused> {
     let limit = parameters.remove("limit").map_or(Some(DEFAULT_LIMIT), |limit| limit.parse().ok());
-    let limit = limit.filter(|limit| *limit > 0).ok_or_else(|| invalid("expected a limit of at least 1"))?;
-    let cursor = parameters.remove("cursor").map(|cursor| cursor.parse()).transpose().map_err(invalid)?;
+    let limit = limit.filter(|limit| *limit > 0).ok_or_else(|| bad_request("expected a limit of at least 1"))?;
+    let cursor = parameters.remove("cursor").map(|cursor| cursor.parse()).transpose().map_err(bad_request)?;
     Ok(AttemptQuery { event: parameters.remove("event"), limit: limit.min(KEPT_ATTEMPTS), cursor })
 }
 
@@ -121,20 +120,10 @@ fn resend(body: &[u8]) -> Result<Verb, Refused> {
     }
     match serde_json::from_slice(body) {
         Ok(Which::Event(id)) => Ok(Verb::ResendEvent(id)),
-        Ok(Which::Since(time)) => parse_time(&time).map(Verb::ResendSince).map_err(invalid),
+        Ok(Which::Since(time)) => parse_time(&time).map(Verb::ResendSince).map_err(bad_request),
         Ok(Which::Dead(true)) => Ok(Verb::ResendDead),
-        _ => Err(invalid(r#"expected one of {"event": "ID"}, {"since": "TIME"} and {"dead": true}"#)),
+        _ => Err(bad_request(r#"expected one of {"event": "ID"}, {"since": "TIME"} and {"dead": true}"#)),
     }
-}
-
-async fn body(request: Request) -> Result<Bytes, Refused> {
-    let too_large = format!("expected a body of {MAX_BODY} bytes at most");
-    let body = to_bytes(request.into_body(), MAX_BODY).await;
-    body.map_err(|_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, too_large))
-}
-
-fn invalid(what: impl Into<String>) -> Refused {
-    Refused::request(StatusCode::BAD_REQUEST, what)
 }
 
 #[cfg(test)]
