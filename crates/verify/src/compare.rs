@@ -40,30 +40,24 @@ pub(super) fn compare(
     report: &mut Report,
     reporter: &dyn Reporter,
 ) -> Result<(), Fault> {
-    let (mut progress, mut done, all) = (reporter.begin("comparing rows and messages"), 0_u64, entries.count());
     let mut comparison = Comparison {
         limits,
         report,
         subjects,
-        order: Order::new(),
+        order: Order::default(),
         rows: Vec::new(),
         messages: Vec::new(),
         others: Vec::new(),
     };
     let mut current = None;
-    entries.drain(|key, entry| {
+    entries.drain(&mut *reporter.begin("comparing rows and messages"), |key, entry| {
         if current.replace(key) != Some(key) {
             comparison.finish_id()?;
         }
         comparison.add(entry);
-        done += 1;
-        if done.is_multiple_of(4096) {
-            progress.show(done, all);
-        }
         Ok(())
     })?;
     comparison.finish_id()?;
-    drop(progress);
     if let Some(subjects) = comparison.subjects {
         subjects.check(limits.zone_margin, comparison.report)?;
     }
@@ -211,7 +205,7 @@ mod tests {
 
     /// Compares entries of one id, each with its kind and payload, at the time 50.
     fn found(limits: &Limits, entries: &[(Kind, u64)]) -> Vec<Difference> {
-        let (mut sorter, mut report) = (Sorter::new(), Report::default());
+        let (mut sorter, mut report) = (Sorter::default(), Report::default());
         for (kind, payload) in entries {
             let content = Some(Content { payload: *payload, ..Content::default() });
             let entry = Entry { kind: (*kind).into(), sequence: Some(7), time: Some(50), content, ..Entry::default() };

@@ -8,13 +8,10 @@ use super::report::{Difference, Report};
 use super::sort::Sorter;
 
 /// The stored events, by ordering key and then by their sequence in the stream.
+#[derive(Default)]
 pub(super) struct Order(Sorter<Entry>);
 
 impl Order {
-    pub(super) fn new() -> Self {
-        Self(Sorter::new())
-    }
-
     /// Adds a row with its message.
     pub(super) fn add(&mut self, row: Entry, message: &Entry) -> Result<(), Fault> {
         let Entry { id, key, table, sequence, .. } = row;
@@ -24,9 +21,8 @@ impl Order {
 
     /// Reports each event that is stored directly after a later event of its aggregate.
     pub(super) fn check(self, report: &mut Report, reporter: &dyn Reporter) -> Result<(), Fault> {
-        let (mut progress, mut done, all) = (reporter.begin("checking the order"), 0_u64, self.0.count());
         let mut previous: Option<(u128, Entry)> = None;
-        self.0.drain(|key, event| {
+        self.0.drain(&mut *reporter.begin("checking the order"), |key, event| {
             if let Some((_, before)) = previous.as_ref().filter(|(other, _)| other >> 64 == key >> 64)
                 && is_earlier(&event, before)
             {
@@ -34,10 +30,6 @@ impl Order {
                 report.add(Difference::Reordered, &event.id, Some(key as i64), detail);
             }
             previous = Some((key, event));
-            done += 1;
-            if done.is_multiple_of(4096) {
-                progress.show(done, all);
-            }
             Ok(())
         })
     }

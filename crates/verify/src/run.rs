@@ -83,7 +83,7 @@ async fn read_and_compare(
     let structured =
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
     let collector = Collector {
-        entries: Sorter::new(),
+        entries: Sorter::default(),
         schemas,
         subjects: None,
         other_relay: report.other_relay,

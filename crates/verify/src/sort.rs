@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use waljet_fault::Fault;
-use waljet_job::halt;
+use waljet_job::{Progress, halt};
 
 use super::pace;
 use crate::error::VERIFY;
@@ -36,8 +36,8 @@ pub(super) struct Sorter<T> {
     kind: PhantomData<T>,
 }
 
-impl<T: Message + Default> Sorter<T> {
-    pub(super) fn new() -> Self {
+impl<T> Default for Sorter<T> {
+    fn default() -> Self {
         Self {
             memory: MEMORY,
             records: Vec::new(),
@@ -48,12 +48,9 @@ impl<T: Message + Default> Sorter<T> {
             kind: PhantomData,
         }
     }
+}
 
-    /// Returns the number of records.
-    pub(super) fn count(&self) -> u64 {
-        self.count
-    }
-
+impl<T: Message + Default> Sorter<T> {
     /// Adds a record.
     pub(super) fn push(&mut self, key: u128, record: &T) -> Result<(), Fault> {
         pace::step();
@@ -68,9 +65,18 @@ impl<T: Message + Default> Sorter<T> {
     }
 
     /// Passes all records to `take`, in the order of their keys.
-    pub(super) fn drain(mut self, mut take: impl FnMut(u128, T) -> Result<(), Fault>) -> Result<(), Fault> {
+    pub(super) fn drain(
+        mut self,
+        progress: &mut dyn Progress,
+        mut take: impl FnMut(u128, T) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let (mut done, all) = (0_u64, self.count);
         let mut take = |key, record: &[u8]| {
             pace::step();
+            done += 1;
+            if done.is_multiple_of(4096) {
+                progress.show(done, all);
+            }
             take(key, T::decode(record).map_err(failed)?)
         };
         if self.file.is_some() {
@@ -185,7 +191,7 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(count);
             let keys = (0..count).map(|_| random.u128(..700));
             let mut all: Vec<(u128, String)> = keys.map(|key| (key, "x".repeat(key as usize))).collect();
-            let mut sorter = Sorter { memory, ..Sorter::new() };
+            let mut sorter = Sorter { memory, ..Sorter::default() };
             for (key, record) in &all {
                 sorter.push(*key, record).unwrap();
                 assert!(sorter.records.len() < memory);
@@ -196,7 +202,7 @@ mod tests {
                 sorted.push((key, record));
                 Ok(())
             };
-            sorter.drain(take).unwrap();
+            sorter.drain(&mut waljet_job::Silent, take).unwrap();
             all.sort();
             assert!(sorted == all);
         }

@@ -2,6 +2,7 @@
 //! are newer.
 
 use waljet_fault::Fault;
+use waljet_job::Silent;
 
 use super::entry::Entry;
 use super::report::Report;
@@ -19,7 +20,7 @@ pub(super) struct Subjects {
 
 impl Subjects {
     pub(super) fn new(most: u64) -> Self {
-        Self { most, entries: Sorter::new() }
+        Self { most, entries: Sorter::default() }
     }
 
     /// Adds a message with the digest of its subject, and a time that is not before its commit.
@@ -36,7 +37,7 @@ impl Subjects {
     pub(super) fn check(self, margin: i64, report: &mut Report) -> Result<(), Fault> {
         let Self { most, entries } = self;
         let (mut subject, mut count, mut oldest) = (None, 0_u64, None);
-        entries.drain(|key, entry| {
+        entries.drain(&mut Silent, |key, entry| {
             if subject.replace(key >> 64) != Some(key >> 64) {
                 (count, oldest) = (0, entry.time);
             }
