@@ -13,6 +13,7 @@ use super::sort::Sorter;
 use super::subjects::Subjects;
 
 /// Collects the entries of all sides.
+#[derive(Default)]
 pub(super) struct Collector {
     /// The entries, by the digest of their id.
     pub(super) entries: Sorter<Entry>,

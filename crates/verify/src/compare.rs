@@ -16,7 +16,7 @@ use super::subjects::Subjects;
 const MAX_OF_KIND: usize = 100;
 
 /// The limits that decide whether something is a difference. Times are those of [`Timestamp`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Limits {
     /// Messages without a row are ignored unless they were stored in this time.
     pub(super) span: Range<i64>,

@@ -22,7 +22,6 @@ use super::dump::Dump;
 use super::pending;
 use super::report::{Report, SchemaCounts, time_text};
 use super::schemas::Schemas;
-use super::sort::Sorter;
 use super::subjects::Subjects;
 use crate::error::VERIFY;
 
@@ -82,54 +81,36 @@ async fn read_and_compare(
     report.other_relay = !matches!(against, Against::Own);
     let structured =
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
-    let collector = Collector {
-        entries: Sorter::default(),
-        schemas,
-        subjects: None,
-        other_relay: report.other_relay,
-        structured,
-        without_id: 0,
-    };
+    let collector = Collector { schemas, other_relay: report.other_relay, structured, ..Collector::default() };
     let limits = Limits {
         span: options.since.map_or(i64::MIN, |since| since.0)..options.until.map_or(i64::MAX, |until| until.0),
-        expired: None,
         overdue: before(began, options.max_lag).0,
-        rows_up_to: None,
-        cleaned: None,
-        zone_margin: 0,
+        ..Limits::default()
     };
-    let mut run =
-        Run { config, reporter, options, collector, limits, report, zone_margin: Duration::ZERO, has_subjects: true };
+    let mut run = Run { config, reporter, options, collector, limits, report, has_subjects: true };
     match against {
         Against::Own => Box::pin(run.own_stream()).await?,
         Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
         Against::File(dump) => Box::pin(run.file(dump)).await?,
     }
-    let Run { collector, limits, mut report, zone_margin, .. } = run;
-    let limits = Limits { zone_margin: micros(zone_margin), ..limits };
+    let Run { collector, limits, mut report, .. } = run;
     collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
+    let mut note = |text: &str| report.notes.push(text.to_owned());
     if report.other_relay && report.rows.dropped > 0 {
-        report.notes.push(
-            "rows that a rule drops are not compared: to check them, use a configuration without route.rules".into(),
-        );
+        note("rows that a rule drops are not compared: to check them, use a configuration without route.rules");
     }
     if report.rows.replayed > 0 {
-        report.notes.push(
-            "some events are only there as replayed copies: webhooks and the consumer crate ignore these \
-                           unless they name the run"
-                .into(),
+        note(
+            "some events are only there as replayed copies: webhooks and the consumer crate ignore these unless they \
+             name the run",
         );
     }
     if report.rows.total == 0 {
-        report.notes.push(
-            "there are no rows in this time span, so missing, changed and reordered events cannot be found".into(),
-        );
+        note("there are no rows in this time span, so missing, changed and reordered events cannot be found");
     } else if config.retention.mode.is_some() {
-        report.notes.push(
-            "rows that the clean-up has removed cannot be compared; retention.keep sets how long they stay".into(),
-        );
+        note("rows that the clean-up has removed cannot be compared; retention.keep sets how long they stay");
     }
     Ok(report)
 }
@@ -141,8 +122,6 @@ struct Run<'a> {
     collector: Collector,
     limits: Limits,
     report: Report,
-    /// How far the times in the rows may be ahead of UTC.
-    zone_margin: Duration,
     /// Whether the messages have the subjects to which they were published.
     has_subjects: bool,
 }
@@ -228,7 +207,7 @@ impl Run<'_> {
             match scan.time() {
                 RowTime::Exact => {}
                 RowTime::Local => {
-                    self.zone_margin = ZONE_MARGIN;
+                    self.limits.zone_margin = micros(ZONE_MARGIN);
                     self.report.notes.push(format!(
                         "the times in {name} have no time zone and are read as UTC: if they are local times, begin \
                          --since earlier by the difference"
@@ -254,7 +233,7 @@ impl Run<'_> {
                 progress.show(done, pages);
             }
         }
-        Ok(start.map(|start| before(start, self.zone_margin)))
+        Ok(start.map(|start| Timestamp(start.0.saturating_sub(self.limits.zone_margin))))
     }
 
     /// Reads the stream up to its present end.
@@ -299,7 +278,7 @@ impl Run<'_> {
             self.report.notes.push(format!("the stream keeps only the last {most} messages of each subject: {then}"));
         }
         if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
-            let limit = Timestamp(limit.0.saturating_add(micros(self.zone_margin)));
+            let limit = Timestamp(limit.0.saturating_add(self.limits.zone_margin));
             self.limits.expired = Some(limit.0);
             if self.options.since <= Some(limit) {
                 self.report.notes.push(format!(
