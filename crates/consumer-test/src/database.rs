@@ -23,14 +23,15 @@ const VERIFYING: [&str; 3] = ["require", "verify-ca", "verify-full"];
 /// The characters that need no encoding in a part of a URL.
 const PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// The variables of libpq, by name.
-type Variables = BTreeMap<&'static str, String>;
+/// Environment variables, by name.
+pub(crate) type Variables = BTreeMap<&'static str, String>;
 
 /// The consumer's way to its database.
 #[derive(Debug)]
 pub(crate) struct DatabaseProxy {
-    environment: Vec<(String, String)>,
-    faults: Arc<DatabaseFaults>,
+    /// The variables by which the consumer finds its database.
+    pub(crate) environment: Variables,
+    pub(crate) faults: Arc<DatabaseFaults>,
     /// `None` if the consumer has to connect directly.
     _listener: Option<Listener>,
 }
@@ -45,29 +46,20 @@ impl DatabaseProxy {
         if !VERIFYING.contains(&&*variable("PGSSLMODE")) {
             let (host, port, faults) = (variable("PGHOST"), variable("PGPORT"), faults.clone());
             let serve = move |client| serve(client, (host.clone(), port.clone()), faults.clone());
-            let port = listener.insert(Listener::start(serve).await?).port();
+            let port = listener.insert(Listener::start(serve).await?).port;
             variables.extend([("PGHOST", "127.0.0.1".to_owned()), ("PGPORT", port.to_string())]);
         }
         Ok(Self { environment: with_url(variables), faults, _listener: listener })
     }
-
-    /// Returns the variables by which the consumer finds its database.
-    pub(crate) fn environment(&self) -> &[(String, String)] {
-        &self.environment
-    }
-
-    pub(crate) fn faults(&self) -> &Arc<DatabaseFaults> {
-        &self.faults
-    }
 }
 
 /// Adds `DATABASE_URL`, for clients that take a URL.
-pub(crate) fn with_url(mut variables: Variables) -> Vec<(String, String)> {
+pub(crate) fn with_url(mut variables: Variables) -> Variables {
     let part = |name| utf8_percent_encode(variables.get(name).map_or("", String::as_str), PART).to_string();
     let [user, password, host, port, database] = ["PGUSER", "PGPASSWORD", "PGHOST", "PGPORT", "PGDATABASE"].map(part);
     let password = if password.is_empty() { password } else { format!(":{password}") };
     variables.insert("DATABASE_URL", format!("postgres://{user}{password}@{host}:{port}/{database}"));
-    variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    variables
 }
 
 /// The switches of the proxy.
@@ -191,15 +183,11 @@ fn contains(bytes: &[u8], text: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn variable<'a>(environment: &'a [(String, String)], name: &str) -> &'a str {
-        &environment.iter().find(|(known, _)| known == name).unwrap().1
-    }
-
     #[tokio::test]
     async fn a_client_that_may_verify_the_certificate_connects_directly() {
         let url = "postgres://us%40er:p%2Fw@db.example:5433/my%20shop";
         let proxy = DatabaseProxy::start(&ConnectOptions::parse(&format!("{url}?sslmode=verify-full")).unwrap()).await;
-        assert_eq!(variable(proxy.unwrap().environment(), "DATABASE_URL"), url);
+        assert_eq!(proxy.unwrap().environment["DATABASE_URL"], url);
     }
 
     /// Returns whether the text comes back.
@@ -215,11 +203,11 @@ mod tests {
             tokio::io::copy(&mut from, &mut to).await.map(drop)
         };
         let server = Listener::start(echo).await.unwrap();
-        let database = ConnectOptions::parse(&format!("postgres://a:b@127.0.0.1:{}/c", server.port())).unwrap();
+        let database = ConnectOptions::parse(&format!("postgres://a:b@127.0.0.1:{}/c", server.port)).unwrap();
         let proxy = DatabaseProxy::start(&database).await.unwrap();
-        let address = format!("127.0.0.1:{}", variable(proxy.environment(), "PGPORT"));
+        let address = format!("127.0.0.1:{}", proxy.environment["PGPORT"]);
         let connect = async || TcpStream::connect(&address).await.unwrap();
-        let (mut marking, mut other, faults) = (connect().await, connect().await, proxy.faults());
+        let (mut marking, mut other, faults) = (connect().await, connect().await, &proxy.faults);
 
         faults.fail_next_commit();
         assert!(echoes(&mut other, "COMMIT\0").await);

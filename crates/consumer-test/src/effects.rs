@@ -12,7 +12,7 @@ use crate::Test;
 pub(crate) struct Effects<'a> {
     test: &'a Test<'a>,
     /// The event id of each.
-    ids: Vec<String>,
+    pub(crate) ids: Vec<String>,
     pub(crate) progress: Box<dyn Progress>,
 }
 
@@ -28,10 +28,6 @@ impl<'a> Effects<'a> {
         let count = given.iter().filter(|event| ids.contains(&event.id)).count();
         self.progress.show(count as u64, given.len() as u64);
         Ok(count)
-    }
-
-    pub(crate) fn ids(&self) -> &[String] {
-        &self.ids
     }
 }
 

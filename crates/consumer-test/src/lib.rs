@@ -37,7 +37,7 @@ use waljet_job::{Failure, Job, Reporter, Shutdown, halt};
 use waljet_postgres::{ConnectOptions, SqlSession};
 use waljet_relay::RelayOptions;
 
-use self::database::DatabaseProxy;
+use self::database::{DatabaseProxy, Variables};
 use self::error::CONSUMER_TEST;
 use self::events::Events;
 use self::run::Outcome;
@@ -140,10 +140,9 @@ impl Test<'_> {
     }
 
     /// Returns the variables of a process that reaches the broker through the proxy at this port.
-    fn environment(&self, port: u16) -> Vec<(String, String)> {
+    fn environment(&self, port: u16) -> Variables {
         let nats = [("NATS_URL", self.stream.url_at(port)), ("NATS_STREAM", self.stream.name().to_owned())];
-        let nats = nats.map(|(name, value)| (name.to_owned(), value));
-        self.database.environment().iter().cloned().chain(nats).collect()
+        self.database.environment.clone().into_iter().chain(nats).collect()
     }
 }
 

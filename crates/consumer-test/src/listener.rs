@@ -12,7 +12,8 @@ use crate::error::CONSUMER_TEST;
 /// A port that is served. When it is dropped, the port and all connections are closed.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    port: u16,
+    /// The port to connect to.
+    pub(crate) port: u16,
     _accepting: JoinSet<()>,
 }
 
@@ -41,10 +42,5 @@ impl Listener {
             }
         });
         Ok(Self { port, _accepting: accepting })
-    }
-
-    /// Returns the port to connect to.
-    pub(crate) fn port(&self) -> u16 {
-        self.port
     }
 }

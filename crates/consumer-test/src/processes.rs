@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
+use crate::database::Variables;
 use crate::error::CONSUMER_TEST;
 
 /// How often the consumer may end by itself without any event in between.
@@ -55,14 +56,14 @@ pub(super) struct Processes {
 
 impl Processes {
     /// Starts one more. What it prints goes to standard error.
-    pub(super) fn start(&mut self, command: &[OsString], environment: &[(String, String)]) -> Result<Group, Fault> {
+    pub(super) fn start(&mut self, command: &[OsString], environment: &Variables) -> Result<Group, Fault> {
         let (program, arguments) = command.split_first().ok_or_else(|| halt(CONSUMER_TEST, "no command was given"))?;
         let mut command = Command::new(program);
         // These variables could lead it to another database.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PG")) {
             command.env_remove(name);
         }
-        command.args(arguments).envs(environment.iter().map(|(name, value)| (name, value)));
+        command.args(arguments).envs(environment);
         // In its own process group, all processes that it starts can be killed with it, and Ctrl-C only reaches this
         // process.
         command.stdin(Stdio::null()).stdout(io::stderr()).process_group(0).kill_on_drop(true);

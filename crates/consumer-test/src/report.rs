@@ -51,7 +51,7 @@ impl Report {
             events: test.request.events,
             keys: test.request.keys,
             replicas: None,
-            faults: FaultCounts { database_failures: test.database.faults().count(), ..faults },
+            faults: FaultCounts { database_failures: test.database.faults.count(), ..faults },
             seed: test.seed,
             differences,
             unprocessed: 0,

@@ -11,6 +11,7 @@ use tokio::time::{interval, sleep, sleep_until};
 use waljet_fault::Fault;
 use waljet_job::halt;
 
+use crate::database::Variables;
 use crate::effects::{Differences, Effects};
 use crate::error::CONSUMER_TEST;
 use crate::findings::findings;
@@ -44,7 +45,7 @@ pub(crate) enum Outcome {
 /// A test under way.
 struct Run<'a> {
     test: &'a Test<'a>,
-    environment: Vec<(String, String)>,
+    environment: Variables,
     injector: Arc<Injector>,
     processes: Processes,
     /// The process that is stopped, and when it continues.
@@ -61,11 +62,11 @@ struct Run<'a> {
 pub(crate) async fn test(test: &Test<'_>) -> Result<Outcome, Fault> {
     let mut random = fastrand::Rng::with_seed(test.seed);
     let schedule = Schedule::new(test.request.events.into(), test.request.kills, &mut random);
-    let injector = Arc::new(Injector::new(schedule, random.f64(), test.stream.name(), test.database.faults().clone()));
+    let injector = Arc::new(Injector::new(schedule, random.f64(), test.stream.name(), test.database.faults.clone()));
     let proxy = proxy::start(test.stream.address(), injector.clone()).await?;
     let mut run = Run {
         test,
-        environment: test.environment(proxy.port()),
+        environment: test.environment(proxy.port),
         injector,
         processes: Processes::default(),
         sleeper: None,
@@ -83,7 +84,7 @@ pub(crate) async fn test(test: &Test<'_>) -> Result<Outcome, Fault> {
     } else {
         (&test.events.given[..run.in_parts().await?], 0)
     };
-    let differences = Differences::between(given, run.effects.ids());
+    let differences = Differences::between(given, &run.effects.ids);
     let state = run.injector.state();
     let findings = findings(&differences, given, &state.injected, unprocessed);
     let stopped_seconds = run.stopped.map(|time| time.as_secs());
@@ -201,7 +202,7 @@ impl Run<'_> {
             return Ok(());
         }
         // To end is a right answer to an outage. The next process must be able to start.
-        self.test.database.faults().end_outage();
+        self.test.database.faults.end_outage();
         self.injector.state().abandon();
         self.release().await?;
         self.start()
@@ -241,9 +242,9 @@ impl Run<'_> {
             self.since = Instant::now();
             return Ok(None);
         }
-        let before = self.effects.ids().len();
+        let before = self.effects.ids.len();
         self.effects.read().await?;
-        if self.effects.ids().len() != before {
+        if self.effects.ids.len() != before {
             self.since = Instant::now();
         }
         Ok((self.since.elapsed() >= SETTLED).then_some(progress.open))

@@ -59,7 +59,7 @@ impl<'a> Run<'a> {
         let mut run = Self {
             test,
             dispatcher,
-            replicas: Arc::new(Replicas::new(count, test.database.faults().clone())),
+            replicas: Arc::new(Replicas::new(count, test.database.faults.clone())),
             proxies: Vec::new(),
             processes: Processes::default(),
             effects: Effects::new(test),
@@ -74,7 +74,7 @@ impl<'a> Run<'a> {
     }
 
     fn start_replica(&mut self, number: usize) -> Result<(), Fault> {
-        let environment = self.test.environment(self.proxies[number].port());
+        let environment = self.test.environment(self.proxies[number].port);
         self.replicas.state().started(number, self.processes.start(&self.test.request.command, &environment)?);
         Ok(())
     }
@@ -104,7 +104,7 @@ impl<'a> Run<'a> {
     /// Waits until each replica asks for events.
     async fn await_replicas(&mut self) -> Result<(), Fault> {
         let end = Instant::now() + PATIENCE;
-        while !self.replicas.state().all_ask() || self.test.database.faults().is_down() {
+        while !self.replicas.state().all_ask() || self.test.database.faults.is_down() {
             if Instant::now() > end {
                 let what = format!("a replica of the worker has not asked for events within {PATIENCE:?}");
                 let hint = "read what it printed; several replicas have to run on this machine at once";
@@ -173,7 +173,7 @@ impl<'a> Run<'a> {
             let what = format!("the worker has got no event of type {kind:?} within {PATIENCE:?}");
             return Err(halt(CONSUMER_TEST, what).hint("name a type that it handles: --aggregate-type, --event-type"));
         }
-        let differences = Differences::between(&self.test.events.given[..self.published], self.effects.ids());
+        let differences = Differences::between(&self.test.events.given[..self.published], &self.effects.ids);
         let findings = findings_for_workers(&differences, &state.done);
         let unprocessed = differences.lost.iter().filter(|id| !state.done.contains(*id)).count() as u64;
         let faults = FaultCounts { stopped_seconds: self.stopped.map(|time| time.as_secs()), ..state.counts };

@@ -70,7 +70,7 @@ impl Run<'_> {
 
     /// Waits until the killed processes have ended, a new one is started, and the database is back.
     async fn await_restart(&mut self) -> Result<(), Fault> {
-        while self.injector.state().groups.is_empty() || self.test.database.faults().is_down() {
+        while self.injector.state().groups.is_empty() || self.test.database.faults.is_down() {
             self.supervise(POLL).await?;
         }
         Ok(())

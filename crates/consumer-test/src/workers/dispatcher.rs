@@ -29,15 +29,13 @@ impl Dispatcher {
 
         let database = test.request.database.clone();
         let mut environment = with_url(database.environment()?.into_iter().collect());
-        let url = environment.iter().find(|(name, _)| name == "DATABASE_URL").map(|(_, url)| url.clone());
-        let settings = [
-            ("WALJET_DISPATCH__DATABASES", url.unwrap_or_default()),
+        environment.extend([
+            ("WALJET_DISPATCH__DATABASES", environment["DATABASE_URL"].clone()),
             ("WALJET_DISPATCH__LISTEN", "off".to_owned()),
             ("WALJET_NATS__STREAM", test.stream.name().to_owned()),
             // It would warn of each fault.
             ("WALJET_LOG__LEVEL", "error".to_owned()),
-        ];
-        environment.extend(settings.map(|(name, value)| (name.to_owned(), value)));
+        ]);
         let mut process = Processes::default();
         process.start(&test.request.dispatcher, &environment)?;
         Ok(Self { process, database, new_consumers })
