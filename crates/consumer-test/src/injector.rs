@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use super::database::DatabaseFaults;
 use super::processes::Group;
 use super::proxy::{Answer, Delivery, Interference, TaskAnswer};
+use super::report::FaultCounts;
 use super::schedule::{Ack, Injection, Schedule};
 
 /// The fractional parts of its multiples are spread evenly between 0 and 1, for any number of multiples.
@@ -65,10 +66,7 @@ pub(super) struct State {
     pub(super) injected: HashMap<u64, Injection>,
     /// How long the consumer usually processes an event at its first delivery.
     work: WorkTime,
-    /// How many messages were delivered.
-    pub(super) delivered: u64,
-    /// How many times it was killed.
-    pub(super) killed: u64,
+    pub(super) counts: FaultCounts,
     /// When the last message or acknowledgement passed.
     pub(super) last: Instant,
     /// Another stream that it wanted to read.
@@ -88,8 +86,7 @@ impl Injector {
             abandoned: Vec::new(),
             injected: HashMap::new(),
             work: WorkTime { part, ..WorkTime::default() },
-            delivered: 0,
-            killed: 0,
+            counts: FaultCounts::default(),
             last: Instant::now(),
             refused: None,
             work_subject: None,
@@ -133,7 +130,7 @@ impl State {
     /// Kills all processes at once.
     pub(super) fn kill(&mut self, how: Injection) {
         self.groups.drain(..).for_each(Group::kill);
-        self.killed += 1;
+        self.counts.killed += 1;
         self.hit(how);
         self.abandon();
         // Data that it had already sent may still arrive. It must not cause a fault for the next process.
@@ -158,7 +155,7 @@ impl Interference for Injector {
     fn delivered(&self, delivery: &Delivery) {
         let mut state = self.state();
         let now = Instant::now();
-        state.delivered += 1;
+        state.counts.delivered += 1;
         state.last = now;
         state.open.insert(delivery.clone(), now);
         if self.database.is_down() {

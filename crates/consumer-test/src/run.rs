@@ -87,9 +87,7 @@ pub(crate) async fn test(test: &Test<'_>) -> Result<Outcome, Fault> {
     let differences = Differences::between(given, &run.effects.ids);
     let state = run.injector.state();
     let findings = findings(&differences, given, &state.injected, unprocessed);
-    let stopped_seconds = run.stopped.map(|time| time.as_secs());
-    let faults =
-        FaultCounts { delivered: state.delivered, killed: state.killed, stopped_seconds, database_failures: 0 };
+    let faults = FaultCounts { stopped_seconds: run.stopped.map(|time| time.as_secs()), ..state.counts };
     Ok(Outcome::Report(Report { unprocessed, ..Report::new(test, faults, differences, findings) }))
 }
 
@@ -193,7 +191,7 @@ impl Run<'_> {
             let mut state = self.injector.state();
             let before = state.groups.len();
             state.groups.retain(|other| *other != group);
-            (before > state.groups.len(), state.delivered)
+            (before > state.groups.len(), state.counts.delivered)
         };
         if own {
             self.processes.pause_after_own_end(delivered, &how).await?;
