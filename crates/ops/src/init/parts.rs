@@ -6,12 +6,12 @@ use waljet_fault::Fault;
 use waljet_job::Job;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{
-    ConnectOptions, DELIVER_SQL, Grant, Grantee, RoleKind, consumer_grants, deliverer_grants, dispatcher_grants,
-    init_consumer, init_deliver, ownership_warning, signal_grant, target_grants,
+    ConnectOptions, DELIVER_SQL, Grantee, consumer_grants, deliverer_grants, dispatcher_grants, init_consumer,
+    init_deliver, ownership_warning, signal_grant, target_grants,
 };
 
 use super::StepReporter;
-use super::roles::{Roles, grant_missing, statements};
+use super::roles::{Roles, grant_missing, service, statements};
 
 /// Creates what a service needs in its own database, so that each event takes effect once.
 pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
@@ -21,7 +21,7 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
             reporter.step((&done).into());
         }
         grant(database, &grantees, roles.grant_to.as_deref(), reporter).await?;
-        let Some(dispatcher) = signalling(roles) else { return Ok(()) };
+        let Some(dispatcher) = service(&roles.dispatcher, vec![signal_grant()]) else { return Ok(()) };
         match grant_missing(database, &dispatcher, reporter).await {
             // The owner of a database cannot grant it, and a dispatcher works without it.
             Err(fault) if fault.code == PRIVILEGE => {
@@ -37,10 +37,8 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
 /// Writes the same as SQL.
 pub fn consumer_sql(roles: &Roles) -> String {
     // None of these grants names the database.
-    let grants = consumer_grantees(roles)
-        .into_iter()
-        .chain(signalling(roles))
-        .map(|grantee| format!("\n{}", statements(&grantee, "")));
+    let grantees = consumer_grantees(roles).into_iter().chain(service(&roles.dispatcher, vec![signal_grant()]));
+    let grants = grantees.map(|grantee| format!("\n{}", statements(&grantee, "")));
     crate::schema::of_consumer() + &grants.collect::<String>()
 }
 
@@ -62,36 +60,26 @@ pub fn webhooks_sql(config: &Config, roles: &Roles) -> String {
 }
 
 fn consumer_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
-    grantees([(&roles.grant_to, consumer_grants()), (&roles.dispatcher, dispatcher_grants())])
-}
-
-fn signalling(roles: &Roles) -> Option<Grantee<'_>> {
-    grantees([(&roles.dispatcher, vec![signal_grant()])]).pop()
+    let named = [service(&roles.grant_to, consumer_grants()), service(&roles.dispatcher, dispatcher_grants())];
+    named.into_iter().flatten().collect()
 }
 
 fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
-    grantees([(&roles.grant_to, deliverer_grants()), (&roles.producer, target_grants())])
-}
-
-/// Returns the roles that were named.
-fn grantees<'a>(wanted: impl IntoIterator<Item = (&'a Option<String>, Vec<Grant>)>) -> Vec<Grantee<'a>> {
-    let named = |(role, grants): (&'a Option<String>, _)| {
-        Some(Grantee { role: role.as_deref()?, kind: RoleKind::Service, grants })
-    };
-    wanted.into_iter().filter_map(named).collect()
+    let named = [service(&roles.grant_to, deliverer_grants()), service(&roles.producer, target_grants())];
+    named.into_iter().flatten().collect()
 }
 
 /// Grants what is missing. It warns if the service's role owns the schema: then nothing can limit that role.
 async fn grant(
     database: &ConnectOptions,
     grantees: &[Grantee<'_>],
-    service: Option<&str>,
+    of_service: Option<&str>,
     reporter: &dyn StepReporter,
 ) -> Result<(), Fault> {
     for grantee in grantees {
         grant_missing(database, grantee, reporter).await?;
     }
-    if let Some(role) = service
+    if let Some(role) = of_service
         && let Some(warning) = ownership_warning(database, role).await?
     {
         reporter.remark(&warning);

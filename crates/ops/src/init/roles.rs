@@ -3,8 +3,8 @@
 use waljet_fault::{Fault, Finding};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::{
-    CleansUp, ConnectOptions, Grantee, ProvisionOptions, RoleKind, TableName, check_clean_up, grant, let_replicate,
-    producer_grants, relay_grants,
+    CleansUp, ConnectOptions, Grant, Grantee, ProvisionOptions, RoleKind, TableName, check_clean_up, grant,
+    let_replicate, producer_grants, relay_grants,
 };
 use waljet_relay::RelayOptions;
 use waljet_relay::retention::cleans_up;
@@ -27,17 +27,10 @@ impl Roles {
     pub(super) fn grantees(&self, relay: &RelayOptions, options: &ProvisionOptions) -> Vec<Grantee<'_>> {
         let ids: Vec<(TableName, String)> =
             relay.tables().map(|(table, name)| (name.clone(), table.columns.id.clone())).collect();
-        let relay = self.grant_to.as_deref().map(|role| Grantee {
-            role,
-            kind: if relay.polls() { RoleKind::PollingRelay } else { RoleKind::WalRelay },
-            grants: relay_grants(options, cleans_up(relay)),
-        });
-        let producer = self.producer.as_deref().map(|role| Grantee {
-            role,
-            kind: RoleKind::Service,
-            grants: producer_grants(options, &ids),
-        });
-        relay.into_iter().chain(producer).collect()
+        let kind = if relay.polls() { RoleKind::PollingRelay } else { RoleKind::WalRelay };
+        let grants = relay_grants(options, cleans_up(relay));
+        let relay = self.grant_to.as_deref().map(|role| Grantee { role, kind, grants });
+        relay.into_iter().chain(service(&self.producer, producer_grants(options, &ids))).collect()
     }
 
     /// Writes all grants as SQL.
@@ -71,6 +64,11 @@ impl Roles {
         }
         Ok(())
     }
+}
+
+/// Returns a role that needs only these grants, if it was named.
+pub(super) fn service(role: &Option<String>, grants: Vec<Grant>) -> Option<Grantee<'_>> {
+    Some(Grantee { role: role.as_deref()?, kind: RoleKind::Service, grants })
 }
 
 /// Writes the grants of one role as SQL.
