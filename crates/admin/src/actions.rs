@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use waljet_config::Config;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::Consumers;
-use waljet_ops::dead_letters::{DeadLetters, Filter, ListRequest, Owner, Selection, ShowRequest};
+use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
 use waljet_ops::process::{self, Process};
 use waljet_ops::targets::Targets;
 use waljet_ops::{Caller, Outcome, trace};
@@ -83,8 +83,7 @@ async fn event(State(process): Shared, head: Parts) -> Result<Response, Refused>
 async fn list(State(process): Shared, head: Parts) -> Result<Response, Refused> {
     allow(&process.config, &head.headers)?;
     let (whose, states) = (ActionRequest::of(&head.uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
-    let request = ListRequest { filter: Filter::default(), states, limit: LISTED };
-    in_time(async { whose.dead_letters(&process.config).await?.list(request).await }).await
+    in_time(async { whose.dead_letters(&process.config).await?.list(Filter::default(), states, LISTED).await }).await
 }
 
 async fn show(State(process): Shared, Path(number): Path<u64>, head: Parts) -> Result<Response, Refused> {

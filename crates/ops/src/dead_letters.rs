@@ -45,17 +45,6 @@ pub struct DeadLetters<'a> {
     store: Store,
 }
 
-/// Which dead letters are listed.
-#[derive(Debug)]
-pub struct ListRequest {
-    /// What they have to match.
-    pub filter: Filter,
-    /// Only those in these states.
-    pub states: Vec<DeadLetterState>,
-    /// At most this many.
-    pub limit: usize,
-}
-
 /// Some dead letters, in the order of their numbers.
 #[derive(Debug, Serialize)]
 pub struct Listing {
@@ -110,10 +99,9 @@ impl<'a> DeadLetters<'a> {
         })
     }
 
-    /// Lists dead letters and the events that wait for them, without payloads.
-    pub fn list(&self, request: ListRequest) -> Operation<'_, Listing> {
+    /// Lists at most `limit` dead letters and events that wait for them, without payloads.
+    pub fn list(&self, filter: Filter, states: Vec<DeadLetterState>, limit: usize) -> Operation<'_, Listing> {
         Box::pin(async move {
-            let ListRequest { filter, states, limit } = request;
             let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
             let (mut letters, mut more) = (Vec::new(), 0);
             let each = |record: DeadLetterRecord| match filter.takes(&record) && states.contains(&record.letter.state) {

@@ -66,7 +66,8 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
         let letters = dead_letters::DeadLetters::of(&config, owner).await?.report;
         match &args.command {
             Command::List(args) => {
-                let mut listed = letters.list(args.request()).await?.map(|listing| listing.letters);
+                let filter = args.which.filter(args.code.as_ref());
+                let mut listed = letters.list(filter, args.states(), args.limit).await?.map(|listing| listing.letters);
                 if matches!(owner, Owner::Relay) {
                     // Nobody must overlook the failed events of consumers and targets.
                     let problems = overview::problems(&config).await?.report;

@@ -7,7 +7,7 @@ use clap::Args;
 use waljet_event::Timestamp;
 use waljet_job::{Failure, halt};
 use waljet_ops::Caller;
-use waljet_ops::dead_letters::{self, EditRequest, Filter, ListRequest, NewPayload, is_open};
+use waljet_ops::dead_letters::{self, EditRequest, Filter, NewPayload, is_open};
 use waljet_ops::error::DEAD_LETTER;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::TEXT_FIELDS;
@@ -169,18 +169,17 @@ impl Who {
 }
 
 impl Selection {
-    fn filter(&self, code: Option<&String>) -> Filter {
+    pub(super) fn filter(&self, code: Option<&String>) -> Filter {
         let Self { id, aggregate, event_type, tenant, since, until } = self.clone();
         Filter { id, aggregate, event_type, tenant, code: code.cloned(), since, until }
     }
 }
 
 impl List {
-    pub(super) fn request(&self) -> ListRequest {
+    pub(super) fn states(&self) -> Vec<DeadLetterState> {
         use DeadLetterState::{Dead, Discarded, Parked, Retry, Stored};
         let is_wanted = |state: &_| self.state.map_or(self.all || is_open(*state), |wanted| wanted == *state);
-        let states = [Dead, Parked, Retry, Stored, Discarded].into_iter().filter(is_wanted).collect();
-        ListRequest { filter: self.which.filter(self.code.as_ref()), states, limit: self.limit }
+        [Dead, Parked, Retry, Stored, Discarded].into_iter().filter(is_wanted).collect()
     }
 }
 
