@@ -22,6 +22,13 @@ fn pattern(path: &str) -> String {
     path.split('.').map(part).collect::<Vec<_>>().join(".")
 }
 
+/// Returns the header line of a table. TOML does not number the tables of an array, or the tables inside them.
+pub(crate) fn header(table: &str) -> String {
+    let table = pattern(table);
+    let name = table.replace(".*", "");
+    if table.ends_with(".*") { format!("[[{name}]]") } else { format!("[{name}]") }
+}
+
 /// Returns whether `path` is an array of tables that keys are in: `route.rules`.
 pub(crate) fn is_list(path: &str) -> bool {
     static LISTS: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYS.iter().filter_map(Key::list).collect());

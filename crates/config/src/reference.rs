@@ -3,6 +3,7 @@
 use super::key::{Key, Kind};
 use super::keys::KEYS;
 use super::libpq::OPTIONS;
+use super::lookup::header;
 
 /// The text before the tables.
 const INTRODUCTION: &str = "# Configuration
@@ -27,6 +28,8 @@ is the one that `--config` names, or `waljet.toml` if it exists. Every key is al
 waljet refuses keys and variables that it does not know, and reports all errors at once.
 ";
 
+const HEAD: &str = "| key | value | default | meaning |\n| --- | --- | --- | --- |\n";
+
 /// Writes the reference as Markdown.
 pub fn reference() -> String {
     let mut text = INTRODUCTION.to_owned();
@@ -34,13 +37,7 @@ pub fn reference() -> String {
     for key in KEYS {
         let (table, name) = key.path.rsplit_once('.').unwrap_or(("", key.path));
         if table != section {
-            let header = match table.strip_suffix(".*") {
-                Some(list) => format!("[[{list}]]"),
-                None => format!("[{}]", table.replace(".*", "")),
-            };
-            text.push_str(&format!(
-                "\n## `{header}`\n\n| key | value | default | meaning |\n| --- | --- | --- | --- |\n"
-            ));
+            text.push_str(&format!("\n## `{}`\n\n{HEAD}", header(table)));
             section = table;
         }
         let takes = format!("{}{}", key.kind.expects(), if key.has_file_twin() { ", *or file*" } else { "" });

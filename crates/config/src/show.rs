@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::lookup::header;
 use super::resolve::{Effective, Entry};
 
 /// Writes the configuration as TOML, each line with its origin as a comment; unset keys as comments.
@@ -24,13 +25,6 @@ pub fn show(effective: &Effective) -> String {
         text.push('\n');
     }
     text
-}
-
-/// Returns the header line of a table. TOML does not number the tables of an array, or the tables inside them.
-fn header(table: &str) -> String {
-    let is_number = |part: &&str| part.parse::<usize>().is_ok();
-    let name = table.split('.').filter(|part| !is_number(part)).collect::<Vec<_>>().join(".");
-    if table.rsplit('.').next().as_ref().is_some_and(is_number) { format!("[[{name}]]") } else { format!("[{name}]") }
 }
 
 /// Writes the configuration as an object: path to value and origin.
