@@ -77,15 +77,12 @@ pub(super) fn header<'a>(message: &'a Arrived, name: &str) -> Option<&'a str> {
 
 /// Splits a template at its dots; those in braces belong to a name.
 fn tokens(template: &str) -> Vec<String> {
-    let (mut tokens, mut in_braces) = (vec![String::new()], false);
-    for character in template.chars() {
+    let mut in_braces = false;
+    let separates = |character| {
         in_braces = character == '{' || in_braces && character != '}';
-        match tokens.last_mut() {
-            Some(last) if character != '.' || in_braces => last.push(character),
-            _ => tokens.push(String::new()),
-        }
-    }
-    tokens
+        character == '.' && !in_braces
+    };
+    template.split(separates).map(str::to_owned).collect()
 }
 
 #[cfg(test)]
