@@ -16,7 +16,7 @@ use super::subjects::Subjects;
 #[derive(Default)]
 pub(super) struct Collector {
     /// The entries, by the digest of their id.
-    pub(super) entries: Sorter<Entry>,
+    pub(super) entries: Sorter,
     pub(super) schemas: Option<Schemas>,
     /// The messages by subject, if the stream has a limit for each subject.
     pub(super) subjects: Option<Subjects>,

@@ -34,7 +34,7 @@ pub(super) struct Limits {
 
 /// Compares all entries, and writes the result to the report.
 pub(super) fn compare(
-    entries: Sorter<Entry>,
+    entries: Sorter,
     subjects: Option<Subjects>,
     limits: &Limits,
     report: &mut Report,

@@ -9,7 +9,7 @@ use super::sort::Sorter;
 
 /// The stored events, by ordering key and then by their sequence in the stream.
 #[derive(Default)]
-pub(super) struct Order(Sorter<Entry>);
+pub(super) struct Order(Sorter);
 
 impl Order {
     /// Adds a row with its message.

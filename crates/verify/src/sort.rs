@@ -5,7 +5,6 @@ use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
-use std::marker::PhantomData;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use prost::Message;
 use waljet_fault::Fault;
 use waljet_job::{Progress, halt};
 
+use super::entry::Entry;
 use super::pace;
 use crate::error::VERIFY;
 
@@ -24,7 +24,7 @@ const BUFFER: usize = 64 * 1024;
 
 /// Takes records in any order, and returns them in the order of their keys.
 #[derive(Debug)]
-pub(super) struct Sorter<T> {
+pub(super) struct Sorter {
     memory: usize,
     /// The encoded records of the current run, and their keys.
     records: Vec<u8>,
@@ -33,26 +33,17 @@ pub(super) struct Sorter<T> {
     file: Option<File>,
     runs: Vec<Range<u64>>,
     count: u64,
-    kind: PhantomData<T>,
 }
 
-impl<T> Default for Sorter<T> {
+impl Default for Sorter {
     fn default() -> Self {
-        Self {
-            memory: MEMORY,
-            records: Vec::new(),
-            index: Vec::new(),
-            file: None,
-            runs: Vec::new(),
-            count: 0,
-            kind: PhantomData,
-        }
+        Self { memory: MEMORY, records: Vec::new(), index: Vec::new(), file: None, runs: Vec::new(), count: 0 }
     }
 }
 
-impl<T: Message + Default> Sorter<T> {
+impl Sorter {
     /// Adds a record.
-    pub(super) fn push(&mut self, key: u128, record: &T) -> Result<(), Fault> {
+    pub(super) fn push(&mut self, key: u128, record: &Entry) -> Result<(), Fault> {
         pace::step();
         let start = self.records.len();
         record.encode(&mut self.records).map_err(failed)?;
@@ -68,7 +59,7 @@ impl<T: Message + Default> Sorter<T> {
     pub(super) fn drain(
         mut self,
         progress: &mut dyn Progress,
-        mut take: impl FnMut(u128, T) -> Result<(), Fault>,
+        mut take: impl FnMut(u128, Entry) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         let (mut done, all) = (0_u64, self.count);
         let mut take = |key, record: &[u8]| {
@@ -77,7 +68,7 @@ impl<T: Message + Default> Sorter<T> {
             if done.is_multiple_of(4096) {
                 progress.show(done, all);
             }
-            take(key, T::decode(record).map_err(failed)?)
+            take(key, Entry::decode(record).map_err(failed)?)
         };
         if self.file.is_some() {
             self.write_run().map_err(failed)?;
@@ -193,13 +184,13 @@ mod tests {
             let mut all: Vec<(u128, String)> = keys.map(|key| (key, "x".repeat(key as usize))).collect();
             let mut sorter = Sorter { memory, ..Sorter::default() };
             for (key, record) in &all {
-                sorter.push(*key, record).unwrap();
+                sorter.push(*key, &Entry { id: record.clone(), ..Entry::default() }).unwrap();
                 assert!(sorter.records.len() < memory);
             }
             assert_eq!(sorter.file.is_some(), memory < MEMORY);
             let mut sorted = Vec::new();
-            let take = |key, record| {
-                sorted.push((key, record));
+            let take = |key, record: Entry| {
+                sorted.push((key, record.id));
                 Ok(())
             };
             sorter.drain(&mut waljet_job::Silent, take).unwrap();

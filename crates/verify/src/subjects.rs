@@ -15,7 +15,7 @@ const AFTER_MESSAGES: u64 = u64::MAX;
 pub(super) struct Subjects {
     /// How many messages the stream keeps of a subject.
     most: u64,
-    entries: Sorter<Entry>,
+    entries: Sorter,
 }
 
 impl Subjects {
