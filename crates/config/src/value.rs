@@ -8,9 +8,10 @@ use http::HeaderName;
 use serde_json::json;
 use waljet_deliver::{HeaderSource, IpNet, Rate, check_header};
 use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
+use waljet_postgres::TableName;
 
 use super::key::Kind;
-use super::otlp::{headers, is_endpoint, pair};
+use super::otlp::{endpoint, headers, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
 
 /// A value as it is written.
@@ -98,20 +99,11 @@ pub enum Value {
     /// URLs, whose passwords are not printed.
     Urls(Vec<String>),
     /// A table.
-    Table(Table),
+    Table(TableName),
     /// A text that is not printed.
     Secret(Secret),
     /// Headers, which are not printed.
     Headers(Vec<(HeaderName, HeaderSource)>),
-}
-
-/// A table by schema and name, exactly as the catalog has them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
-    /// The schema.
-    pub schema: String,
-    /// The table.
-    pub name: String,
 }
 
 impl Value {
@@ -162,17 +154,17 @@ impl Value {
                 };
                 (parse_bytes(min)? <= value && value <= parse_bytes(max)?).then_some(Self::Bytes(value))
             }
-            Kind::Choice { values } => text_if(&|text| values.contains(&text)),
+            Kind::Choice(values) => text_if(&|text| values.contains(&text)),
             Kind::List => raw.items().map(Self::List),
             Kind::Ports => list_if(&|item| item.parse::<u16>().is_ok_and(|port| port > 0)),
-            Kind::Numbers { allowed } => {
+            Kind::Numbers(allowed) => {
                 let is_allowed = |number| allowed.iter().any(|(min, max)| (*min..=*max).contains(&number));
                 list_if(&|item| item.parse().is_ok_and(is_allowed))
             }
             Kind::Urls => raw.items().map(Self::Urls),
             Kind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
             Kind::Listen => text_if(&|text| text == "off" || is_address(text)),
-            Kind::Endpoint => text_if(&|text| text == "off" || is_endpoint(text)),
+            Kind::Endpoint => text_if(&|text| text == "off" || endpoint(text).is_some()),
             Kind::Share => {
                 let share = match raw {
                     Raw::Decimal(value) => *value,
@@ -206,7 +198,7 @@ impl Value {
             Self::Duration(duration) => json!(format_duration(*duration)),
             Self::Bytes(bytes) => json!(format_bytes(*bytes)),
             Self::Share(millionths) => json!(f64::from(*millionths) / 1e6),
-            Self::Table(table) => json!(table.to_string()),
+            Self::Table(table) => json!(table_text(table)),
         }
     }
 }
@@ -214,21 +206,11 @@ impl Value {
 impl fmt::Display for Value {
     /// Prints the value as TOML, without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |items: &[String]| match items {
-            [item] => format!("{item:?}"),
-            items => format!("[{}]", items.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(", ")),
-        };
-        match self {
-            Self::Bool(value) => write!(f, "{value}"),
-            Self::Integer(value) => write!(f, "{value}"),
-            Self::Text(text) => write!(f, "{:?}", plain(text)),
-            Self::Duration(duration) => write!(f, "\"{}\"", format_duration(*duration)),
-            Self::Bytes(bytes) => write!(f, "\"{}\"", format_bytes(*bytes)),
-            Self::Share(millionths) => write!(f, "{}", f64::from(*millionths) / 1e6),
-            Self::Table(table) => write!(f, "{:?}", table.to_string()),
-            Self::Secret(_) | Self::Headers(_) => f.write_str(HIDDEN),
-            Self::Urls(urls) => f.write_str(&list(&shown(urls))),
-            Self::List(items) => f.write_str(&list(&items.iter().map(|item| plain(item)).collect::<Vec<_>>())),
+        match (self, self.to_json()) {
+            (Self::Secret(_) | Self::Headers(_), _) => f.write_str(HIDDEN),
+            // JSON would write 0 as 0.0.
+            (Self::Share(millionths), _) => write!(f, "{}", f64::from(*millionths) / 1e6),
+            (_, json) => f.write_str(&toml_text(&json)),
         }
     }
 }
@@ -239,13 +221,21 @@ impl fmt::Debug for Value {
     }
 }
 
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let part = |text: &str| {
-            if text.contains(['.', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
-        };
-        write!(f, "{}.{}", part(&self.schema), part(&self.name))
+/// Writes the JSON form of a value as TOML. A list of one item needs no brackets.
+fn toml_text(json: &serde_json::Value) -> String {
+    match json.as_array().map(Vec::as_slice) {
+        Some([item]) => toml_text(item),
+        Some(items) => format!("[{}]", items.iter().map(toml_text).collect::<Vec<_>>().join(", ")),
+        None => json.as_str().map_or_else(|| json.to_string(), |text| format!("{text:?}")),
     }
+}
+
+/// Writes a table as it is typed in the configuration.
+pub(super) fn table_text(table: &TableName) -> String {
+    let part = |text: &str| {
+        if text.contains(['.', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
+    };
+    format!("{}.{}", part(&table.schema), part(&table.name))
 }
 
 /// Reads a table of headers. In the environment, it is written `name=value,other=value`.
@@ -299,17 +289,16 @@ fn is_address(text: &str) -> bool {
 }
 
 /// Reads `name`, `schema.name` or `"schema"."name"`; the schema is `public` where none is named.
-fn parse_table(text: &str) -> Option<Table> {
+fn parse_table(text: &str) -> Option<TableName> {
     let (first, rest) = parse_identifier(text)?;
-    let table = match rest.strip_prefix('.') {
-        None => Table { schema: "public".to_owned(), name: first },
-        Some(rest) => {
-            let (name, rest) = parse_identifier(rest)?;
-            rest.is_empty().then_some(Table { schema: first, name })?
-        }
+    let table = if rest.is_empty() {
+        TableName::new("public", first)
+    } else {
+        let (name, "") = parse_identifier(rest.strip_prefix('.')?)? else { return None };
+        TableName::new(first, name)
     };
     let fits = |text: &str| (1..=63).contains(&text.len());
-    (fits(&table.schema) && fits(&table.name) && (rest.is_empty() || rest.starts_with('.'))).then_some(table)
+    (fits(&table.schema) && fits(&table.name)).then_some(table)
 }
 
 /// Splits off one identifier, quoted or up to the next dot, case as it is.
@@ -346,7 +335,7 @@ mod tests {
         assert_eq!(read("app.OutBox").as_deref(), Some("\"app.OutBox\""));
         assert_eq!(
             Value::parse(Kind::Table, &Raw::Text("\"a.b\".\"c\"\"d\"".into())),
-            Some(Value::Table(Table { schema: "a.b".into(), name: "c\"d".into() }))
+            Some(Value::Table(TableName { schema: "a.b".into(), name: "c\"d".into() }))
         );
         for text in ["", ".", "a.", ".b", "a.b.c", "\"a", "a b.c", "\"a\"x.b"] {
             assert_eq!(read(text), None, "{text}");

@@ -10,7 +10,6 @@ mod show;
 mod store;
 mod waiting;
 
-use bytes::Bytes;
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::Targets;
@@ -20,14 +19,13 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry, Scope};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-pub use self::decide::{DecideRequest, Decisions, LetterResult, Selection};
+pub use self::decide::{Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
 pub(crate) use self::show::redacted;
 pub use self::show::{Details, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, reading};
-use crate::overview::{self, Problem};
 use crate::{Caller, Operation, Outcome};
 
 /// Whose dead letters are meant.
@@ -45,17 +43,6 @@ pub enum Owner<'a> {
 pub struct DeadLetters<'a> {
     config: &'a Config,
     store: Store,
-}
-
-/// Which dead letters are listed.
-#[derive(Debug)]
-pub struct ListRequest {
-    /// What they have to match.
-    pub filter: Filter,
-    /// Only those in these states.
-    pub states: Vec<DeadLetterState>,
-    /// At most this many.
-    pub limit: usize,
 }
 
 /// Some dead letters, in the order of their numbers.
@@ -112,20 +99,9 @@ impl<'a> DeadLetters<'a> {
         })
     }
 
-    /// Says which consumers and targets have failed events, and how to list them.
-    pub fn elsewhere(&self) -> Operation<'_, Vec<String>> {
+    /// Lists at most `limit` dead letters and events that wait for them, without payloads.
+    pub fn list(&self, filter: Filter, states: Vec<DeadLetterState>, limit: usize) -> Operation<'_, Listing> {
         Box::pin(async move {
-            let failed = |problems: Vec<Problem>| {
-                problems.iter().filter(|problem| problem.has_events).map(Problem::to_string).collect()
-            };
-            Ok(overview::problems(self.config).await?.map(failed))
-        })
-    }
-
-    /// Lists dead letters and the events that wait for them, without payloads.
-    pub fn list(&self, request: ListRequest) -> Operation<'_, Listing> {
-        Box::pin(async move {
-            let ListRequest { filter, states, limit } = request;
             let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
             let (mut letters, mut more) = (Vec::new(), 0);
             let each = |record: DeadLetterRecord| match filter.takes(&record) && states.contains(&record.letter.state) {
@@ -145,32 +121,6 @@ impl<'a> DeadLetters<'a> {
 /// Returns whether a dead letter is neither stored nor discarded.
 pub fn is_open(state: DeadLetterState) -> bool {
     !matches!(state, DeadLetterState::Stored | DeadLetterState::Discarded)
-}
-
-impl Summary {
-    fn of(record: &DeadLetterRecord) -> Self {
-        let (letter, event) = (&record.letter, &record.letter.event);
-        let text = |value: &Option<Bytes>| value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-        Self {
-            letter: record.number,
-            state: letter.state,
-            reason: letter.reason.clone(),
-            error: letter.error.clone(),
-            id: text(&event.id),
-            aggregate_type: text(&event.aggregate_type),
-            aggregate_id: text(&event.aggregate_id),
-            event_type: text(&event.event_type),
-            tenant_id: text(&event.tenant_id),
-            schema_version: text(&event.schema_version),
-            position: letter.position.to_string(),
-            commit_time: time_text(letter.commit_time),
-            set_aside_at: time_text(letter.at),
-            last_at: time_text(record.last_at),
-            attempts: letter.attempts,
-            payload_bytes: record.payload_bytes,
-            sequence: record.sequence,
-        }
-    }
 }
 
 /// Creates the history entry for something that is done now.

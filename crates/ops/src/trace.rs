@@ -2,8 +2,6 @@
 
 mod effects;
 
-use std::time::Duration;
-
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::{Timestamp, headers};
@@ -24,11 +22,7 @@ use crate::dead_letters::is_open;
 use crate::deliverer::source;
 use crate::overview::durable_consumers;
 use crate::status::running_relay;
-use crate::{Operation, Outcome};
-
-/// How much earlier than the row's time the search starts: that time is not the commit time, and clocks can be
-/// adjusted.
-const MARGIN: Duration = Duration::from_secs(60);
+use crate::{Operation, Outcome, earlier};
 
 /// The way of one event.
 #[derive(Debug, Serialize)]
@@ -187,10 +181,9 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         let (id, meaning, dead_letter) = (id.to_owned(), state.meaning(), letter);
         let (consumers, targets, unread) = Default::default();
         let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets, unread };
-        let unread = Box::pin(trace.follow(config)).await;
-        trace.unread.clone_from(&unread);
-        let unread =
-            unread.into_iter().map(|why| format!("warning: not every consumer and target could be read: {why}"));
+        trace.unread = Box::pin(trace.follow(config)).await;
+        let warn = |why| format!("warning: not every consumer and target could be read: {why}");
+        let unread: Vec<_> = trace.unread.iter().map(warn).collect();
         Ok(Outcome::of(trace).remarks(unread).shows_fault(!matches!(state, State::Stored | State::Pending)))
     })
 }
@@ -229,10 +222,6 @@ impl InStream {
         let position = position.map(|position| position.to_string());
         Self { name: String::new(), sequence, subject, stored_at, position, commit_time }
     }
-}
-
-fn earlier(time: Timestamp) -> Timestamp {
-    Timestamp(time.0.saturating_sub(i64::try_from(MARGIN.as_micros()).unwrap_or(0)))
 }
 
 /// A row, and the id of its event.

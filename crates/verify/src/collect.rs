@@ -13,9 +13,10 @@ use super::sort::Sorter;
 use super::subjects::Subjects;
 
 /// Collects the entries of all sides.
+#[derive(Default)]
 pub(super) struct Collector {
     /// The entries, by the digest of their id.
-    pub(super) entries: Sorter<Entry>,
+    pub(super) entries: Sorter,
     pub(super) schemas: Option<Schemas>,
     /// The messages by subject, if the stream has a limit for each subject.
     pub(super) subjects: Option<Subjects>,

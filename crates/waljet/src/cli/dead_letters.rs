@@ -7,13 +7,14 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
-use waljet_ops::dead_letters::{self, DecideRequest, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
+use waljet_ops::dead_letters::{self, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
 use waljet_ops::error::DEAD_LETTER;
+use waljet_ops::overview;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
 use super::{Global, consumers, wait};
-use crate::render::{lines, plain_text, print, table_of, word};
+use crate::render::{lines, list_of, plain_text, print, word};
 
 /// List, show, retry, edit or discard events that cannot be published.
 #[derive(Debug, Args)]
@@ -65,9 +66,13 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
         let letters = dead_letters::DeadLetters::of(&config, owner).await?.report;
         match &args.command {
             Command::List(args) => {
-                let mut listed = letters.list(args.request()).await?.map(|listing| listing.letters);
+                let filter = args.which.filter(args.code.as_ref());
+                let mut listed = letters.list(filter, args.states(), args.limit).await?.map(|listing| listing.letters);
                 if matches!(owner, Owner::Relay) {
-                    listed.remarks.extend(letters.elsewhere().await?.report);
+                    // Nobody must overlook the failed events of consumers and targets.
+                    let problems = overview::problems(&config).await?.report;
+                    let failed = problems.iter().filter(|problem| problem.has_events);
+                    listed.remarks.extend(failed.map(ToString::to_string));
                 }
                 print(listed, args.json, |all| list(all))
             }
@@ -76,8 +81,7 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                 print(letters.show(request).await?, *json, details)
             }
             Command::Retry(Retry { which, reason, who, wait }) => {
-                let (selection, caller) = (which.selection()?, who.caller(reason.as_ref()));
-                let decided = letters.decide(DecideRequest { decision: Decision::Retry, selection, caller }).await?;
+                let decided = letters.decide(Decision::Retry, which.selection()?, who.caller(reason.as_ref())).await?;
                 let pending = decided.report.pending.clone();
                 let exit = print(decided, false, results)?;
                 let Some(limit) = wait else { return Ok(exit) };
@@ -85,9 +89,8 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
             }
             Command::Edit(args) => print(letters.edit(args.request()).await?, false, result),
             Command::Discard(Discard { which, reason, who }) => {
-                let (selection, caller) = (which.selection()?, who.caller(Some(reason)));
-                let request = DecideRequest { decision: Decision::Discard, selection, caller };
-                print(letters.decide(request).await?, false, results)
+                let decided = letters.decide(Decision::Discard, which.selection()?, who.caller(Some(reason))).await?;
+                print(decided, false, results)
             }
         }
     })
@@ -102,11 +105,8 @@ fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
 }
 
 fn list(letters: &[Summary]) -> String {
-    if letters.is_empty() {
-        return String::new();
-    }
     let text = |value: &Option<String>| short(&word(value));
-    table_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
+    list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
         [
             of.letter.to_string(),
             word(&of.state),
