@@ -1,16 +1,13 @@
 //! An event, as the handler gets it.
 
-mod packed;
-
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use waljet_event::headers;
-use waljet_stream::{Message, StreamPosition};
+use waljet_stream::{Message, PackedHeaders};
 
-use self::packed::PackedHeaders;
 use crate::protocol::EventHead;
 
 /// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for
@@ -52,18 +49,17 @@ struct Head<'a> {
 impl Event {
     /// Takes a message. One without an id gets the stream's name and its sequence.
     pub(crate) fn new(message: Message, stream: &str) -> Self {
-        let id = message.header(headers::MSG_ID).map(|id| headers::decoded(id).into());
+        let id = message.headers.get(headers::MSG_ID).map(|id| headers::decoded(id).into());
         let id = id.unwrap_or_else(|| format!("{stream}:{}", message.position.sequence).into());
-        // The payload is a part of the connection's buffer, all of which would stay in memory with it.
-        let is_small = message.payload.len() <= LARGEST_COPY;
-        let payload = if is_small { Bytes::copy_from_slice(&message.payload) } else { message.payload };
-        Self { id, subject: message.subject, headers: PackedHeaders::new(&message.headers), payload }
+        Self { id, subject: message.subject, headers: message.headers, payload: message.payload }
     }
 
-    /// Returns what turns the messages of a stream into events.
-    pub(crate) fn of_stream(stream: &str) -> impl Fn(Message) -> (StreamPosition, Self) + use<> {
-        let stream = stream.to_owned();
-        move |message| (message.position, Self::new(message, &stream))
+    /// Copies a small payload. It is a part of the connection's buffer, all of which would stay in memory with it.
+    pub(crate) fn detached(mut self) -> Self {
+        if self.payload.len() <= LARGEST_COPY {
+            self.payload = Bytes::copy_from_slice(&self.payload);
+        }
+        self
     }
 
     /// Takes the event of a worker's task.
@@ -80,10 +76,6 @@ impl Event {
     /// Returns the headers with their values as they were sent.
     pub(crate) fn sent_headers(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
         self.headers.iter()
-    }
-
-    fn sent_header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(found, _)| *found == name).map(|(_, value)| value)
     }
 
     /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has
@@ -140,10 +132,18 @@ impl Event {
         self.header(headers::TENANT_ID)
     }
 
+    /// Returns the tenant for workers and targets. A row's headers may come from anybody, so its column decides.
+    pub(crate) fn own_tenant_id(&self) -> Option<Cow<'_, str>> {
+        match self.header(headers::OWN_TENANT_ID) {
+            Some(column) => Some(column).filter(|tenant| !tenant.is_empty()),
+            None => self.tenant_id(),
+        }
+    }
+
     /// Returns a header's value, decoded if waljet had to encode it.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<Cow<'_, str>> {
-        self.sent_header(name).map(headers::decoded)
+        self.headers.get(name).map(headers::decoded)
     }
 
     /// Returns the payload as it was inserted into the outbox.
@@ -169,7 +169,7 @@ impl Event {
 
     /// Returns when its transaction was committed, in microseconds since 2000.
     pub(crate) fn commit_time(&self) -> Option<i64> {
-        self.sent_header(headers::COMMIT_TIME).and_then(headers::parse_commit_time).map(|time| time.0)
+        self.headers.get(headers::COMMIT_TIME).and_then(headers::parse_commit_time).map(|time| time.0)
     }
 
     pub(crate) fn shared_id(&self) -> Arc<str> {
@@ -183,11 +183,11 @@ impl Event {
 
     /// Returns what keeps its order, and the same without the aggregate's type if the message states it.
     pub(crate) fn keys(&self) -> (Arc<str>, Option<Arc<str>>) {
-        let Some(id) = self.sent_header(headers::AGGREGATE_ID) else {
+        let Some(id) = self.headers.get(headers::AGGREGATE_ID) else {
             return (key(&headers::encoded(&self.subject)), None);
         };
         let short = key(&["/", &headers::encoded(id)].concat());
-        match self.sent_header(headers::AGGREGATE_TYPE) {
+        match self.headers.get(headers::AGGREGATE_TYPE) {
             Some(of) => (key(&[&*headers::encoded(of), &short].concat()), Some(short)),
             None => (short, None),
         }
@@ -216,13 +216,15 @@ fn key(text: &str) -> Arc<str> {
 
 #[cfg(test)]
 mod tests {
+    use waljet_stream::StreamPosition;
+
     use super::*;
 
     fn event(headers: &[(&str, &str)]) -> Event {
         let message = Message {
             position: StreamPosition { sequence: 7, stored_at: 0 },
             subject: "outbox.order.created".into(),
-            headers: headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+            headers: PackedHeaders::new(headers),
             payload: "{\"total\": 1.5}".into(),
         };
         Event::new(message, "OUTBOX")

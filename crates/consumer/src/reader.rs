@@ -1,5 +1,6 @@
 //! The reader of this crate, for `waljet deliver`. Not for services: it may change in any version.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
 pub use waljet_stream::Requests;
-use waljet_stream::{Broker, Part, Refused};
+use waljet_stream::{Broker, Message, Part, Refused};
 
 use crate::event::Event;
 pub use crate::rules::Position;
@@ -90,14 +91,10 @@ impl Stream {
     pub async fn pages(&self, after: Position, idle: Duration) -> Pages {
         let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE);
         let (sender, messages) = mpsc::channel(size as usize);
+        let stream = self.broker.stream.clone();
+        let convert = move |message: Message| (message.position, Event::new(message, &stream));
         // It ends when nobody takes its messages any more.
-        tokio::spawn(self.broker.clone().read(
-            self.created,
-            after,
-            after.sequence,
-            sender,
-            Event::of_stream(&self.broker.stream),
-        ));
+        tokio::spawn(self.broker.clone().read(self.created, after, after.sequence, sender, convert));
         Pages {
             stream: self.clone(),
             messages,
@@ -213,6 +210,12 @@ impl Pages {
 #[must_use]
 pub fn key(event: &Event) -> Arc<str> {
     event.keys().0
+}
+
+/// Returns the tenant by which targets select an event.
+#[must_use]
+pub fn tenant_of(event: &Event) -> Option<Cow<'_, str>> {
+    event.own_tenant_id()
 }
 
 /// Returns all of an event but its payload, to be stored.

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::Refused;
+use waljet_stream::{Message, Refused};
 
 use crate::database::{DUE_AT_ONCE, Takeover, WAKE};
 use crate::delivery::Ownership;
@@ -75,7 +75,8 @@ impl<O: Outlet> Session<O> {
         // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any
         // more.
         let (broker, after) = (service.broker.clone(), takeover.position.sequence.saturating_sub(REMEMBERED));
-        let convert = Event::of_stream(&broker.stream);
+        let stream = broker.stream.clone();
+        let convert = move |message: Message| (message.position, Event::new(message, &stream).detached());
         tokio::spawn(broker.read(takeover.created, takeover.position, after, sender, convert));
         Self {
             flow,

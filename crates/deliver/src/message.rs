@@ -52,27 +52,6 @@ pub(crate) struct Message {
     memory: (Memory, usize),
 }
 
-/// Returns the type by which targets select an event: `order.created`.
-pub(crate) fn type_of(event: &Event) -> Cow<'_, str> {
-    match (event.aggregate_type(), event.event_type()) {
-        (Some(of), Some(what)) => {
-            let has_prefix = what
-                .split_at_checked(of.len())
-                .is_some_and(|(first, rest)| first.eq_ignore_ascii_case(&of) && rest.starts_with('.'));
-            if has_prefix { what } else { [&*of, ".", &*what].concat().into() }
-        }
-        _ => event.subject().split_once('.').map_or(event.subject(), |(_, rest)| rest).into(),
-    }
-}
-
-/// Returns the tenant by which targets select an event. A row's headers may come from anybody, so its column decides.
-pub(crate) fn tenant_of(event: &Event) -> Option<Cow<'_, str>> {
-    match event.header(headers::OWN_TENANT_ID) {
-        Some(column) => Some(column).filter(|tenant| !tenant.is_empty()),
-        None => event.header(headers::TENANT_ID),
-    }
-}
-
 /// Returns the version of an event's schema.
 pub(crate) fn version_of(event: &Event) -> Cow<'_, str> {
     event.header(headers::SCHEMA_VERSION).unwrap_or(Cow::Borrowed("1"))
@@ -81,7 +60,7 @@ pub(crate) fn version_of(event: &Event) -> Cow<'_, str> {
 impl Message {
     pub(crate) fn new(event: &Event, (sequence, stored_at): (Sequence, Time), memory: &Memory) -> Self {
         let id = event.original_id();
-        let event_type = type_of(event);
+        let event_type = event.full_type();
         let time = event.header(headers::COMMIT_TIME).unwrap_or_else(|| stored_at.to_string().into());
         let (envelope, payload, found_type) = envelope(&event_type, &time, event.payload());
         let header = |name| HeaderValue::from_str(&event.header(name)?).ok();
@@ -105,7 +84,7 @@ impl Message {
             traceparent,
             tracestate,
             aggregate_id: event.aggregate_id().and_then(|id| header_value(&id)),
-            tenant_id: tenant_of(event).and_then(|id| header_value(&id)),
+            tenant_id: reader::tenant_of(event).and_then(|id| header_value(&id)),
             schema_version: header_value(&version_of(event)),
             envelope,
             payload,
@@ -216,12 +195,12 @@ mod tests {
 
     #[test]
     fn the_type_names_the_aggregate_once() {
-        let of = |what| type_of(&event("1", &[("Aggregate-Type", "order"), ("Event-Type", what)])).into_owned();
+        let of = |what| event("1", &[("Aggregate-Type", "order"), ("Event-Type", what)]).full_type().into_owned();
         assert_eq!(
             ["paid", "order.paid", "ordered", "item.added"].map(of),
             ["order.paid", "order.paid", "order.ordered", "order.item.added"]
         );
-        assert_eq!(type_of(&event("1", &[])), "user.left");
+        assert_eq!(event("1", &[]).full_type(), "user.left");
     }
 
     #[test]

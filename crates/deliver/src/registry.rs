@@ -10,6 +10,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde_json::json;
 use waljet_consumer::Event;
+use waljet_consumer::reader::tenant_of;
 use waljet_event::headers;
 use waljet_fault::Fault;
 
@@ -19,7 +20,6 @@ use crate::credentials::{CredentialStatus, Credentials, NewCredentials, SealedCr
 use crate::endpoint::Endpoint;
 use crate::error::CREDENTIALS;
 use crate::http::{Client, Resolver, TlsSettings};
-use crate::message::{tenant_of, type_of};
 use crate::options::{Options, Rate};
 use crate::rules::{Policy, TargetId, Time};
 use crate::signing::MasterKey;
@@ -181,7 +181,7 @@ impl Registry {
             self.by_tenant.values_mut().chain([&mut self.of_all_tenants]).for_each(Audience::forget_types);
             self.remembered_bytes = 0;
         }
-        let (event_type, commit) = (type_of(event), LazyCell::new(|| Commit::of(event, stored_at)));
+        let (event_type, commit) = (event.full_type(), LazyCell::new(|| Commit::of(event, stored_at)));
         let of_tenant = tenant_of(event).and_then(|tenant| self.by_tenant.get_mut(&*tenant));
         let mut targets = Vec::new();
         for audience in [&mut self.of_all_tenants].into_iter().chain(of_tenant) {

@@ -10,13 +10,15 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use waljet_event::filter::covers;
 
-use crate::{Message, Receipt, Refused, Requests, Selection};
+use crate::{Message, PackedHeaders, Receipt, Refused, Requests, Selection};
 
 /// How long the server keeps a request for messages, and how much later its answer may come.
 const EXPIRES: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(3);
 /// How often the connection is checked while nothing arrives.
 const CHECK: Duration = Duration::from_millis(250);
+/// A message of the relay has no more headers, unless its row adds many.
+const USUAL_HEADERS: usize = 16;
 /// The answers to a request that found nothing in its time.
 const NOTHING_YET: [u16; 2] = [404, 408];
 /// How a request ends that limits its bytes.
@@ -149,11 +151,11 @@ impl Cursor {
             if self.filters.len() > 1 && !self.filters.iter().any(|filter| covers(filter, &answer.subject)) {
                 continue;
             }
-            let mut headers = Vec::new();
+            let mut pairs = Vec::with_capacity(USUAL_HEADERS);
             for (name, values) in answer.headers.iter().flat_map(async_nats::HeaderMap::iter) {
-                headers.extend(values.iter().map(|value| (name.to_string(), value.as_str().to_owned())));
+                pairs.extend(values.iter().map(|value| (name, value)));
             }
-            let subject = answer.subject.as_str().to_owned();
+            let (subject, headers) = (answer.subject.as_str().to_owned(), PackedHeaders::new(&pairs));
             return Ok(Some(Message { position: receipt.position, subject, headers, payload: answer.payload }));
         }
     }

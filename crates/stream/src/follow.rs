@@ -153,8 +153,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
     async fn send(&mut self, message: Message) -> ControlFlow<()> {
         let position = message.position;
         self.obstacle = None;
-        let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let may_wait = CHANNEL_BYTES / (1 + headers + message.payload.len());
+        let may_wait = CHANNEL_BYTES / (1 + message.headers.bytes() + message.payload.len());
         let free = self.messages.max_capacity().saturating_sub(may_wait).max(1);
         let Some(place) = self.messages.reserve_many(free).await.ok().and_then(|mut places| places.next()) else {
             return Break(());

@@ -20,11 +20,13 @@ mod follow;
 pub mod gap;
 pub mod headers;
 mod message;
+mod packed;
 mod requests;
 mod selection;
 
 pub use broker::Broker;
 pub use cursor::Cursor;
 pub use message::{Message, Receipt, StreamPosition};
+pub use packed::PackedHeaders;
 pub use requests::{BROKER, Refused, Requests, STREAM};
 pub use selection::{Part, Selection};

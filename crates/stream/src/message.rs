@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use waljet_event::Timestamp;
 
+use crate::PackedHeaders;
+
 /// A position in the stream: everything up to this message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamPosition {
@@ -20,18 +22,10 @@ pub struct Message {
     pub position: StreamPosition,
     /// The subject under which it is stored.
     pub subject: String,
-    /// Its headers.
-    pub headers: Vec<(String, String)>,
+    /// Its headers, as they were sent.
+    pub headers: PackedHeaders,
     /// Its payload. It may be empty if only the headers were asked for.
     pub payload: Bytes,
-}
-
-impl Message {
-    /// Returns the first value of a header, as it was sent.
-    #[must_use]
-    pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
-    }
 }
 
 /// What the reply subject of a delivered message says.

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::{Code, Fault};
 
-use crate::{Message, Selection, StreamPosition, headers};
+use crate::{Message, PackedHeaders, Selection, StreamPosition, headers};
 
 /// The NATS server could not be reached at the start, or gave an unexpected answer.
 pub const BROKER: Code = Code::halt("consumer-nats");
@@ -145,7 +145,7 @@ impl Requests {
         let decoded = |text: &str| STANDARD.decode(text).map_err(Refused::failed);
         Ok(Some(Message {
             position: StreamPosition { sequence: found.seq, stored_at: micros(&found.time) },
-            headers: headers::parse(&decoded(&found.hdrs)?),
+            headers: PackedHeaders::new(&headers::parse(&decoded(&found.hdrs)?)),
             payload: decoded(&found.data)?.into(),
             subject: found.subject,
         }))

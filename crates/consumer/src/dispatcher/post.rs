@@ -179,11 +179,7 @@ fn head(work: &Work<Event>) -> EventHead<'_> {
         kind: (&*work.kind).into(),
         aggregate_type: event.aggregate_type(),
         aggregate_id: event.aggregate_id(),
-        // A row's own headers may come from anybody, so its column decides.
-        tenant_id: match event.header(headers::OWN_TENANT_ID) {
-            Some(column) => Some(column).filter(|tenant| !tenant.is_empty()),
-            None => event.tenant_id(),
-        },
+        tenant_id: event.own_tenant_id(),
         schema_version: event.header(headers::SCHEMA_VERSION).and_then(|version| version.parse().ok()),
         committed_at: event.header(headers::COMMIT_TIME),
         attempt: work.attempt,

@@ -30,7 +30,7 @@ use crate::rules::Reason;
 /// How long a body is read whose end cannot be reached or cannot be recognised. Its beginning may say what is wrong.
 const GLANCE: Duration = Duration::from_millis(250);
 /// The buffer of each request in flight.
-const READ_AT_ONCE: usize = 2048;
+const READ_AT_ONCE: usize = 1024;
 
 const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 

@@ -5,9 +5,10 @@ use std::cell::OnceCell;
 use std::time::Duration;
 
 use waljet_consumer::Event;
+use waljet_consumer::reader::tenant_of;
 use waljet_event::{Position, headers};
 
-use crate::message::{tenant_of, type_of, version_of};
+use crate::message::version_of;
 use crate::rules::Time;
 use crate::store::TargetRow;
 
@@ -22,7 +23,7 @@ impl TargetRow {
         let tenant = self.options.tenant_id.as_deref();
         (tenant.is_none() || tenant == tenant_of(event).as_deref())
             && self.wants_version(event)
-            && self.wants_type(&type_of(event))
+            && self.wants_type(&event.full_type())
     }
 
     /// Returns whether it wants an event, and is older.

@@ -86,13 +86,11 @@ pub(crate) struct Message {
 impl Message {
     /// Takes the headers of a message that a consumer has sent.
     pub(crate) fn without_body(message: waljet_stream::Message) -> Self {
-        let lines = message.headers.iter().flat_map(|(name, value)| [name.as_str(), ": ", value.as_str(), "\r\n"]);
-        let block: String = std::iter::once("NATS/1.0\r\n").chain(lines).collect();
         Self {
             seq: message.position.sequence,
             subject: message.subject,
             time: headers::commit_time(Timestamp(message.position.stored_at)).unwrap_or_default(),
-            hdrs: Some(STANDARD.encode(block)),
+            hdrs: Some(STANDARD.encode(message.headers.block())),
             data: String::new(),
         }
     }

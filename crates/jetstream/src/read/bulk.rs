@@ -286,8 +286,7 @@ impl BulkReader {
                 Selection { stream: &self.stream, filters: &self.filters, from: self.next, part: Part::Whole };
             let found = Box::pin(requests.first(selection)).await.map_err(|refused| failed(refused, &self.stream))?;
             let Some(found) = found.filter(|found| found.position.sequence <= end) else { break };
-            let lines = found.headers.iter().flat_map(|(name, value)| [name.as_str(), ": ", value.as_str(), "\r\n"]);
-            let block: String = std::iter::once("NATS/1.0\r\n").chain(lines).chain(["\r\n"]).collect();
+            let block = found.headers.block() + "\r\n";
             take(&StreamMessage {
                 sequence: found.position.sequence,
                 stored_at: Some(Timestamp(found.position.stored_at)),

@@ -133,7 +133,8 @@ impl Follower {
             let Some(message) = Box::pin(self.take_next()).await? else { continue };
             let Message { position, subject, headers, payload } = message;
             self.next = position.sequence + 1;
-            if headers.iter().all(|(name, _)| name != MARKER_REASON) {
+            if headers.get(MARKER_REASON).is_none() {
+                let headers = headers.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
                 return Ok(Arrived { sequence: position.sequence, subject, headers, payload });
             }
         }

@@ -207,7 +207,7 @@ impl<'a> Scan<'a> {
             }
             (*from, self.messages) = (sequence + 1, self.messages + 1);
             self.log_progress(sequence, end);
-            take(&StoredHeaders::new(sequence, |name| message.header(name)))?;
+            take(&StoredHeaders::new(sequence, |name| message.headers.get(name)))?;
             if sequence == end {
                 return ControlFlow::Break(());
             }

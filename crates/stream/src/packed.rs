@@ -1,21 +1,22 @@
-//! The headers of an event in memory. A dispatcher holds thousands of events for each consumer, and a string for each
-//! name and value would take three times the space.
+//! The headers of a message in memory. A reader holds thousands of messages, and a string for each name and value would
+//! take three times the space, and twenty allocations.
 
 use std::fmt;
 
 /// Names and values in one string, in their order.
-#[derive(Clone, PartialEq, Eq)]
-pub(super) struct PackedHeaders {
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct PackedHeaders {
     text: Box<str>,
     /// For each header, where its name begins, where its value begins, and where that ends.
     bounds: Box<[[u32; 3]]>,
 }
 
 impl PackedHeaders {
-    /// A message of NATS has at most 64 MiB, so each offset fits.
-    pub(super) fn new(headers: &[(impl AsRef<str>, impl AsRef<str>)]) -> Self {
+    /// Copies names and values.
+    pub fn new(headers: &[(impl AsRef<str>, impl AsRef<str>)]) -> Self {
         let pairs = headers.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
         let mut text = String::with_capacity(pairs.clone().map(|(name, value)| name.len() + value.len()).sum());
+        // A message of NATS has at most 64 MiB, so each offset fits.
         let mut append = |part: &str| {
             text.push_str(part);
             text.len() as u32
@@ -24,7 +25,25 @@ impl PackedHeaders {
         Self { text: text.into(), bounds }
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+    /// Returns the first value of a header.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.iter().find(|(found, _)| *found == name).map(|(_, value)| value)
+    }
+
+    /// Returns them as the server stores them, without the empty line at the end.
+    #[must_use]
+    pub fn block(&self) -> String {
+        let lines = self.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);
+        std::iter::once("NATS/1.0\r\n").chain(lines).collect()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.text.len()
+    }
+
+    /// Returns names and values.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
         let part = |from: u32, to: u32| self.text.get(from as usize..to as usize).unwrap_or_default();
         self.bounds.iter().map(move |&[name, value, end]| (part(name, value), part(value, end)))
     }
