@@ -17,7 +17,7 @@ pub(super) const IDLE: Duration = Duration::from_secs(4);
 const SWEEP: Duration = Duration::from_millis(500);
 /// The memory of the idle connections of all pools. Beyond it, a new one is closed, not an old one: if more hosts take
 /// turns than there are places, the oldest connection is the one that is needed next.
-const IDLE_BYTES: usize = 32 << 20;
+const IDLE_BYTES: usize = 24 << 20;
 static PLACES: Semaphore = Semaphore::const_new(IDLE_BYTES);
 
 /// Scheme, host and port.

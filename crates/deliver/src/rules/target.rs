@@ -26,6 +26,8 @@ const SHARED_LANES: usize = 8;
 const QUICK: Duration = Duration::from_millis(250);
 /// What each target may have in memory, however much the others have.
 const LEAST: usize = 8;
+/// Beyond its equal part of the requests, a target gets one for so many of its events.
+const WAITING_FOR_EACH: usize = 8;
 /// A target whose last success is at most this old gets the second half of the memory, which stuck ones cannot take.
 const RECENT: Duration = Duration::from_secs(2);
 /// A target that has had no answer for this long keeps no bodies of later events.
@@ -236,11 +238,21 @@ impl<B: Clone> Target<B> {
     fn next_turn(&self, shared: &Shared) -> Option<Time> {
         let is_ready = self.lanes.has_ready() || self.can_admit(shared);
         let due = if is_ready { Time::default() } else { self.lanes.next_retry()? };
-        if self.in_flight < self.concurrency.allowed() {
+        if self.in_flight < self.concurrency.allowed().min(self.share(shared)) {
             return Some(due);
         }
         let may_add = self.in_flight == 1 && self.health.failures_in_a_row == 0;
         may_add.then(|| due.max(self.pace.last_start() + self.concurrency.second_request_after()))
+    }
+
+    /// Returns how many requests it gets while many targets are busy: an equal part, or more for a long backlog.
+    ///
+    /// Each request needs a connection. If each of a thousand targets opened some for every small burst, they could not
+    /// all be kept, and the next burst would need new handshakes.
+    fn share(&self, shared: &Shared) -> u32 {
+        let (equal, waiting) =
+            (shared.limits.requests / shared.busy.max(1), self.backlog.ahead.len() + self.lanes.len());
+        equal.max(waiting.div_ceil(WAITING_FOR_EACH)).max(1) as u32
     }
 
     /// Returns when an unhealthy target gets an untried event, or a probe.

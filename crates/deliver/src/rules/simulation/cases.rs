@@ -169,6 +169,27 @@ fn a_backlog_of_many_busy_targets_is_read_as_fast_as_it_is_sent() {
 }
 
 #[test]
+fn among_many_busy_targets_a_long_backlog_gets_more_requests_and_a_burst_does_not() {
+    let at_once = |events: u32| {
+        let mut world = World::new(1, Limits { requests: 64, ..Limits::default() });
+        (0..30).for_each(|id| world.add_target(id, POLICY));
+        world.endpoint = Box::new(|_, _, _| Answer::After(Duration::from_millis(200)));
+        (0..20).for_each(|key| world.publish(key, &[0]));
+        world.run(5);
+        let others: Vec<_> = (1..30).collect();
+        (0..10).for_each(|_| world.publish(0, &others));
+        (0..10).for_each(|_| world.step());
+        (0..events).for_each(|key| world.publish(key, &[0]));
+        while world.seen.iter().all(|seen| seen.sequence <= 30) {
+            world.step();
+        }
+        world.step();
+        world.seen.iter().filter(|seen| seen.sequence > 30).count()
+    };
+    assert_eq!([at_once(10), at_once(200)], [2, 10]);
+}
+
+#[test]
 fn a_rate_is_used_and_not_exceeded() {
     let mut world = world(1000, |_| Answer::Status(200));
     *world.policy(0) = Policy { interval: Duration::from_millis(200), ..POLICY };
