@@ -15,13 +15,13 @@ use crate::plot;
 const USAGE: &str = "\
 usage: ./bench --webhooks [OPTION]...
 
-  --only PART  throughput, memory, latency or takeover; may be given several times
+  --only PART  throughput, memory, large, latency or takeover; may be given several times
   --rounds N   how often throughput is measured; 3
   --plot FILE  write a picture of the throughput (SVG) there
 
 It needs Linux and `openssl`. For WALJET_OTHER_BUILD, see ./bench --help";
 
-const PARTS: [&str; 4] = ["throughput", "memory", "latency", "takeover"];
+const PARTS: [&str; 5] = ["throughput", "memory", "large", "latency", "takeover"];
 
 pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
     let (mut only, mut rounds, mut picture) = (Vec::new(), 3, None);
@@ -48,12 +48,13 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
         match part {
             "throughput" => beside_wrk(&setup, rounds, picture.as_deref()).await.context(part)?,
             "memory" => rows.push(memory::measure(&setup).await.context(part)?),
+            "large" => rows.push(throughput::memory_with_large_messages(&setup).await.context(part)?),
             "latency" => rows.push(latency::from_commit(&setup).await.context(part)?),
             _ => rows.push(latency::of_takeover(&setup).await.context(part)?),
         }
     }
     if !rows.is_empty() {
-        println!("\n| single runs, without TLS | |\n| --- | --- |");
+        println!("\n| single runs | |\n| --- | --- |");
     }
     for (what, found) in rows {
         println!("| {what} | {found} |");

@@ -60,7 +60,7 @@ fn address(host: u32) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 1 + (host / 250) as u8, 1 + (host % 250) as u8)
 }
 
-/// It listens until it is dropped. The path `/silent` gets no answer.
+/// It listens until it is dropped. The path `/silent` gets no answer, and `/long` one with a large body.
 pub(super) struct Endpoint {
     pub(super) hosts: Vec<SocketAddr>,
     pub(super) counts: Arc<Counts>,
@@ -95,16 +95,22 @@ async fn serve(socket: TcpStream, acceptor: TlsAcceptor, counts: Arc<Counts>) ->
     counts.handshakes.fetch_add(1, Relaxed);
     counts.resumed.fetch_add((socket.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed)).into(), Relaxed);
     let (mut socket, mut line, mut body) = (BufReader::with_capacity(2048, socket), String::new(), Vec::new());
-    let mut is_silent = false;
+    let (mut is_silent, mut is_long) = (false, false);
     while socket.read_line(&mut line).await? > 0 {
         is_silent |= line.starts_with("POST /silent");
+        is_long |= line.starts_with("POST /long");
         if let Some((_, length)) = line.split_once(':').filter(|(name, _)| name.eq_ignore_ascii_case("content-length"))
         {
             body.resize(length.trim().parse().map_err(io::Error::other)?, 0);
         }
         if line == "\r\n" && socket.read_exact(&mut body).await.map(|_| !is_silent)? {
             tokio::time::sleep(ANSWER_AFTER).await;
-            socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await?;
+            if is_long {
+                let body = "x".repeat(100_000);
+                socket.write_all(format!("HTTP/1.1 200 OK\r\ncontent-length: 100000\r\n\r\n{body}").as_bytes()).await?;
+            } else {
+                socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await?;
+            }
             socket.flush().await?;
             counts.answers.fetch_add(1, Relaxed);
             counts.body_bytes.store(body.len() as u64, Relaxed);

@@ -9,7 +9,7 @@ use waljet_integration::options;
 use waljet_testbed::{Durability, Pair, Receiver, Reply, Rig, connect, wait_for};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(300);
-const PAYLOAD_BYTES: usize = 1024;
+const PAYLOAD_BYTES: &str = "1024";
 
 /// What was measured, and the result.
 pub(super) type Row = (String, String);
@@ -57,9 +57,14 @@ impl Setup {
 
     /// Stores events in the stream. `tenant` and `key` are expressions of their number `n`.
     pub(super) async fn store(&self, count: usize, tenant: &str, key: &str) -> Result<()> {
+        self.store_sized(count, tenant, key, PAYLOAD_BYTES).await
+    }
+
+    /// The same, with an expression for the bytes of the payload.
+    pub(super) async fn store_sized(&self, count: usize, tenant: &str, key: &str, bytes: &str) -> Result<()> {
         let sql = format!(
             "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, tenant_id, payload)
-             SELECT 'order', {key}, 'created', {tenant}, jsonb_build_object('text', repeat('x', {PAYLOAD_BYTES} - 12)) FROM generate_series(1, {count}) n"
+             SELECT 'order', {key}, 'created', {tenant}, jsonb_build_object('text', repeat('x', {bytes} - 12)) FROM generate_series(1, {count}) n"
         );
         self.client.batch_execute(&sql).await?;
         self.client.batch_execute("VACUUM ANALYZE outbox").await?;

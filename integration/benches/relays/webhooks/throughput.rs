@@ -9,7 +9,7 @@ use async_nats::jetstream::stream::Config;
 use waljet_testbed::{Program, ProgramOptions, wait_for};
 
 use super::endpoint::{Certificate, Endpoint, HOSTS, THREAD};
-use super::setup::Setup;
+use super::setup::{Row, Setup};
 use crate::meter::{Cpu, peak_memory, thread_ran};
 use crate::report::Spread;
 
@@ -31,6 +31,8 @@ pub(super) enum Case {
     /// The deliverer still writes its log, since that has no switch. So this shows only what the log costs NATS.
     AttemptsDropped,
     OtherBuild,
+    /// Only its memory is of interest.
+    LongAnswers,
 }
 
 impl Case {
@@ -42,6 +44,7 @@ impl Case {
             Self::SomeSilent => "waljet, 100 targets silent",
             Self::AttemptsDropped => "waljet, attempts not stored",
             Self::OtherBuild => "other build, one host",
+            Self::LongAnswers => "waljet, long answers",
         }
     }
 }
@@ -78,6 +81,16 @@ pub(super) async fn measure(setup: &Setup, rounds: usize) -> Result<Runs> {
     Ok(Runs(runs))
 }
 
+/// Most payloads are as large as they can be without counting against the limit for bodies.
+pub(super) async fn memory_with_large_messages(setup: &Setup) -> Result<Row> {
+    setup.add_targets(TARGETS, "''").await?;
+    let (tenant, bytes) = (format!("floor(random() * {TARGETS})"), "CASE n % 200 WHEN 0 THEN 900000 ELSE 3300 END");
+    setup.store_sized(EVENTS / 3, &tenant, "n", bytes).await?;
+    let run = Race { setup, certificate: Certificate::issue()?, body_bytes: 0 }.run(Case::LongAnswers).await?;
+    let what = "peak memory with 1,000 hosts with TLS, payloads of up to 900 KB, and answers of 100 KB";
+    Ok((what.to_owned(), format!("{:.0} MiB", run.memory)))
+}
+
 fn other_build() -> Option<PathBuf> {
     std::env::var_os("WALJET_OTHER_BUILD").map(PathBuf::from)
 }
@@ -91,7 +104,8 @@ struct Race<'a> {
 
 impl Race<'_> {
     async fn run(&mut self, case: Case) -> Result<Run> {
-        let endpoint = Endpoint::start(&self.certificate, if case == Case::ManyHosts { HOSTS } else { 1 })?;
+        let hosts = if matches!(case, Case::ManyHosts | Case::LongAnswers) { HOSTS } else { 1 };
+        let endpoint = Endpoint::start(&self.certificate, hosts)?;
         let options = if case == Case::Wrk { self.wrk(&endpoint)? } else { self.deliverer(case, &endpoint).await? };
         let (mut sender, counts, rig) = (Program::start(options)?, &endpoint.counts, &self.setup.rig);
         let pids = [Some(sender.pid()), rig.nats.pid(), rig.postgres.pid()];
@@ -130,8 +144,10 @@ impl Race<'_> {
     /// Lets a new deliverer begin with the first event. Only what it needs to reach the endpoint is set.
     async fn deliverer(&self, case: Case, endpoint: &Endpoint) -> Result<ProgramOptions> {
         let Setup { rig, client, .. } = self.setup;
-        let url = |(target, host)| {
-            format!("https://{host}/{}", if case == Case::SomeSilent && target < TARGETS / 10 { "silent" } else { "" })
+        let url = |(target, host)| match case {
+            Case::SomeSilent if target < TARGETS / 10 => format!("https://{host}/silent"),
+            Case::LongAnswers => format!("https://{host}/long"),
+            _ => format!("https://{host}/"),
         };
         let urls: Vec<_> = (0..TARGETS).zip(endpoint.hosts.iter().cycle()).map(url).collect();
         client.execute("UPDATE waljet.target SET url = ($1::text[])[name::int + 1]", &[&urls]).await?;
