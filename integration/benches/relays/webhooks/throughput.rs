@@ -85,9 +85,9 @@ pub(super) async fn measure(setup: &Setup, rounds: usize) -> Result<Runs> {
 pub(super) async fn memory_with_large_messages(setup: &Setup) -> Result<Row> {
     setup.add_targets(TARGETS, "''").await?;
     let (tenant, bytes) = (format!("floor(random() * {TARGETS})"), "CASE n % 200 WHEN 0 THEN 900000 ELSE 3300 END");
-    setup.store_sized(EVENTS / 3, &tenant, "n", bytes).await?;
+    setup.store_sized(EVENTS / 2, &tenant, "n", bytes).await?;
     let run = Race { setup, certificate: Certificate::issue()?, body_bytes: 0 }.run(Case::LongAnswers).await?;
-    let what = "peak memory with 1,000 hosts with TLS, payloads of up to 900 KB, and answers of 100 KB";
+    let what = "peak memory with 1,000 hosts with TLS, payloads of up to 900 KB, and answers of up to 100 KB";
     Ok((what.to_owned(), format!("{:.0} MiB", run.memory)))
 }
 
@@ -146,7 +146,7 @@ impl Race<'_> {
         let Setup { rig, client, .. } = self.setup;
         let url = |(target, host)| match case {
             Case::SomeSilent if target < TARGETS / 10 => format!("https://{host}/silent"),
-            Case::LongAnswers => format!("https://{host}/long"),
+            Case::LongAnswers if target < TARGETS / 10 => format!("https://{host}/long"),
             _ => format!("https://{host}/"),
         };
         let urls: Vec<_> = (0..TARGETS).zip(endpoint.hosts.iter().cycle()).map(url).collect();
