@@ -110,7 +110,7 @@ impl Client {
                 Err(_) => return Reason::Timeout.into(),
             },
         };
-        let (answer, keep_alive) = self.exchange(&mut connection, &request, deadline).await;
+        let (answer, keep_alive) = self.exchange(&mut connection, request, deadline).await;
         if let Some(pool) = pool.filter(|_| !keep_alive.is_zero()) {
             pool.put(origin, connection, keep_alive);
         }
@@ -120,7 +120,7 @@ impl Client {
     /// Returns the answer, and for how long the connection can be used again.
     ///
     /// It reads while it writes: a server may refuse a large request before it has read it.
-    async fn exchange(&self, over: &mut Connection, request: &Request<Bytes>, deadline: Instant) -> (Answer, Duration) {
+    async fn exchange(&self, over: &mut Connection, request: Request<Bytes>, deadline: Instant) -> (Answer, Duration) {
         let spelling = if self.access.title_case_headers { Spelling::Title } else { Spelling::Lower };
         let (reader, mut writer) = tokio::io::split(over.socket());
         let mut writing = pin!(wire::write(&mut writer, request, spelling).fuse());

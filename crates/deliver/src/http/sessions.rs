@@ -12,7 +12,7 @@ use rustls::pki_types::ServerName;
 use super::room::USUAL;
 
 /// The most bytes. Beyond half of them, a new session replaces one of its own host.
-const SESSION_BYTES: usize = 12 << 20;
+const SESSION_BYTES: usize = 10 << 20;
 const OF_A_HOST: usize = 8;
 /// The memory of an entry besides certificates and ticket, roughly.
 const OVERHEAD: usize = 256;

@@ -28,9 +28,10 @@ pub(super) enum Spelling {
     Title,
 }
 
+/// Takes the request, so that its memory is free while the answer is awaited.
 pub(super) async fn write(
     socket: &mut (impl AsyncWrite + Unpin),
-    request: &Request<Bytes>,
+    request: Request<Bytes>,
     spelling: Spelling,
 ) -> io::Result<()> {
     let (body, uri) = (request.body(), request.uri());
