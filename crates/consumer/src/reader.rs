@@ -87,10 +87,11 @@ impl Stream {
         self.broker.obstacle()
     }
 
-    /// Begins to read after a position. When nothing arrives for `idle`, the stream is looked at.
-    pub async fn pages(&self, after: Position, idle: Duration) -> Pages {
-        let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE);
-        let (sender, messages) = mpsc::channel(size as usize);
+    /// Begins to read after a position, and up to `ahead` pages in advance. When nothing arrives for `idle`, the stream
+    /// is looked at.
+    pub async fn pages(&self, after: Position, ahead: usize, idle: Duration) -> Pages {
+        let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE) as usize;
+        let (sender, messages) = mpsc::channel(ahead * size);
         let stream = self.broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream));
         // It ends when nobody takes its messages any more.
@@ -98,6 +99,7 @@ impl Stream {
         Pages {
             stream: self.clone(),
             messages,
+            size,
             reading: Reading::new(after),
             last: after,
             idle,
@@ -129,6 +131,7 @@ pub struct Page {
 pub struct Pages {
     stream: Stream,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
+    size: usize,
     reading: Reading,
     last: Position,
     idle: Duration,
@@ -152,7 +155,7 @@ impl Pages {
         if let Some(page) = self.after_gap.take() {
             return Ok(page);
         }
-        let (after, size) = (self.last.sequence, self.messages.max_capacity());
+        let (after, size) = (self.last.sequence, self.size);
         loop {
             let mut arrived = Vec::new();
             // If the time is over, nothing has arrived.

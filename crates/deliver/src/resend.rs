@@ -19,7 +19,7 @@ use crate::message::{Memory, Message, short};
 use crate::registry::{Prepared, Registry};
 use crate::rules::{Sequence, Summary, Time};
 use crate::store::{TargetRow, Targets};
-use crate::stream::{Source, stream_fault};
+use crate::stream::{SCAN_AHEAD, Source, stream_fault};
 
 /// For how long the stream is searched.
 const SEARCH_TIME: Duration = Duration::from_secs(8);
@@ -125,7 +125,7 @@ impl Search<'_> {
 
     async fn among(&mut self, sequences: Range<u64>) -> Result<Option<Arc<Summary>>, Fault> {
         let mut read = sequences.start - 1;
-        let mut pages = self.stream.pages(Position { sequence: read, stored_at: 0 }, IDLE).await;
+        let mut pages = self.stream.pages(Position { sequence: read, stored_at: 0 }, SCAN_AHEAD, IDLE).await;
         while read + 1 < sequences.end {
             read = match pages.next().await {
                 Ok(page) => {

@@ -17,6 +17,10 @@ use crate::error::{EXPIRED, GAP, STREAM};
 const IDLE: Duration = Duration::from_secs(2);
 /// The same for a scan. It waits only if the last messages have other subjects, and other scans wait for it.
 const SCAN_IDLE: Duration = Duration::from_millis(100);
+/// How many pages are read in advance. The main reader shares its thread with thousands of requests, so it seldom has a
+/// turn. If it did not stay ahead, connections would become idle, and be closed and opened again.
+const AHEAD: usize = 16;
+pub(crate) const SCAN_AHEAD: usize = 4;
 /// How many scans stay open, and for how long. Each has a consumer on the server.
 const OPEN_SCANS: usize = 4;
 const SCAN_LIFE: Duration = Duration::from_secs(5);
@@ -123,7 +127,8 @@ pub(crate) fn stream_fault(fault: Fault) -> Fault {
 
 /// Returns the pages of the main reader. Waiting for the next one is cancel safe.
 pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'static, Result<Page, Gap>> {
-    unfold(stream.pages(after, IDLE).await, |mut pages| async move { Some((next(&mut pages).await, pages)) }).boxed()
+    unfold(stream.pages(after, AHEAD, IDLE).await, |mut pages| async move { Some((next(&mut pages).await, pages)) })
+        .boxed()
 }
 
 /// Reads a page, and reports the messages that were removed from it. One erased message must not stop all targets.
@@ -161,7 +166,7 @@ impl Scans {
             None => {
                 self.0.drain(..self.0.len().saturating_sub(OPEN_SCANS - 1));
                 let page = empty_page(after);
-                Scan { pages: stream.pages(page.to, SCAN_IDLE).await, page, used: Instant::now() }
+                Scan { pages: stream.pages(page.to, SCAN_AHEAD, SCAN_IDLE).await, page, used: Instant::now() }
             }
         };
         let mut page = Ok(scan.page.clone());

@@ -4,15 +4,17 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
+use tokio::task::unconstrained;
 use tokio::time::sleep;
 use waljet_fault::Repeats;
 
 use crate::gap::{Gap, same_stream};
 use crate::{Broker, Cursor, Message, Part, Refused, StreamPosition};
 
-/// Messages that are asked for at once, and their bytes.
-const BATCH: u64 = 250;
-const BATCH_BYTES: u64 = 4 << 20;
+/// The most bytes that are asked for at once. The number of messages is half of what the channel takes.
+const BATCH_BYTES: u64 = 2 << 20;
+/// The most messages that are requested singly before a consumer is tried again.
+const SINGLY: u64 = 500;
 /// A message waits until the channel has fewer messages than it would take of its size to fill these bytes.
 const CHANNEL_BYTES: usize = 2 << 20;
 /// The pauses between two tries to read.
@@ -81,10 +83,11 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             return Ok(Break(()));
         }
         let selection = self.broker.selection(self.after + 1, Part::Whole);
-        match Cursor::open(&self.broker.requests, selection, BATCH).await {
+        match Cursor::open(&self.broker.requests, selection, self.batch() as u64).await {
             Ok(mut cursor) => {
                 cursor.limit_bytes(BATCH_BYTES);
-                let followed = self.follow(&mut cursor).await;
+                // Otherwise it gets a few dozen messages in each turn, among thousands of tasks. The channel limits it.
+                let followed = unconstrained(self.follow(&mut cursor)).await;
                 cursor.close().await;
                 if let Err(refused) = followed {
                     tracing::debug!(error = refused.fault("read with a consumer").summary(), "asking the leader");
@@ -94,7 +97,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
                     return Ok(Break(()));
                 }
             }
-            Err(Refused::Answered(..)) => self.singly = BATCH,
+            Err(Refused::Answered(..)) => self.singly = SINGLY,
             Err(refused) => return Err(refused),
         }
         for _ in 0..self.singly {
@@ -103,8 +106,12 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
                 return Ok(Break(()));
             }
         }
-        self.singly = (self.singly * 2).min(BATCH);
+        self.singly = (self.singly * 2).min(SINGLY);
         Ok(Continue(()))
+    }
+
+    fn batch(&self) -> usize {
+        self.messages.max_capacity() / 2
     }
 
     /// Ends with a gap if the stream is not the one that was read.
@@ -129,8 +136,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
         loop {
             // Messages that arrive while the channel is full wait in the client, where they take several times the
             // memory.
-            let places = (self.messages.max_capacity() / 2).min(BATCH as usize);
-            if cursor.will_ask() && self.messages.reserve_many(places).await.is_err() {
+            if cursor.will_ask() && self.messages.reserve_many(self.batch()).await.is_err() {
                 return Ok(());
             }
             let message = tokio::select! {

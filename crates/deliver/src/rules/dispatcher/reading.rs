@@ -21,7 +21,7 @@ const PAGES_IN_A_ROW: u32 = 32;
 /// A scan begins up to this many messages earlier, if other targets can then share it.
 const NEAR: Sequence = 2000;
 /// The targets of a reader have plenty with as many events in memory as this many windows take.
-const PLENTY: usize = 4;
+const PLENTY: usize = 3;
 
 /// What a target needs from the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use crate::rules::{Arrival, Matched, Time};
 use crate::stream::Scans;
 
 /// The most events, and the most bytes of their payloads, that wait for the changes of targets.
-const HELD: (usize, usize) = (1024, 2 << 20);
+const HELD: (usize, usize) = (2048, 2 << 20);
 
 /// The pages of the main reader that wait for the changes of targets, each with the time of its arrival. One question
 /// serves all of them.
