@@ -7,8 +7,8 @@ use crate::report::{Report, Spread};
 
 const WIDTH: f64 = 720.0;
 /// Where the bars begin, and how long the longest is.
-const LEFT: f64 = 190.0;
-const LONGEST: f64 = 460.0;
+const LEFT: f64 = 210.0;
+const LONGEST: f64 = 440.0;
 const ROW: f64 = 22.0;
 
 /// A name, whether it is `ours`, a `limit` or an `other`, and a rate.
@@ -29,6 +29,13 @@ pub(crate) fn svg(report: &Report) -> String {
     bars("Events per second by backlog and relay", groups.collect())
 }
 
+/// Keeps two digits, since rounds vary by more: 12,518 becomes "13,000".
+fn rounded(rate: f64) -> String {
+    let unit = 10f64.powf((rate.log10().floor() - 1.0).max(0.0));
+    let rate = ((rate / unit).round() * unit) as u64;
+    if rate < 1000 { rate.to_string() } else { format!("{},{:03}", rate / 1000, rate % 1000) }
+}
+
 /// Draws groups of bars, each with a title and a scale of its own.
 pub(crate) fn bars(label: &str, groups: Vec<(String, Vec<Bar<'_>>)>) -> String {
     let (mut body, mut y) = (String::new(), 0.0);
@@ -46,13 +53,13 @@ pub(crate) fn bars(label: &str, groups: Vec<(String, Vec<Bar<'_>>)>) -> String {
                 body,
                 "<text x=\"{:.0}\" y=\"{y}\" text-anchor=\"end\">{name}</text>\
                  <rect class=\"{class}\" x=\"{LEFT}\" y=\"{:.0}\" width=\"{length:.1}\" height=\"14\"/>\
-                 <path d=\"M{:.1} {middle}H{:.1}\"/><text x=\"{:.0}\" y=\"{y}\">{:.0}</text>",
+                 <path d=\"M{:.1} {middle}H{:.1}\"/><text x=\"{:.0}\" y=\"{y}\">{}</text>",
                 LEFT - 8.0,
                 y - 12.0,
                 LEFT + least,
                 LEFT + most,
                 LEFT + length.max(most) + 8.0,
-                rate.median,
+                rounded(rate.median),
             );
         }
     }
