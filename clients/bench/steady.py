@@ -22,13 +22,13 @@ SELECT percentile_cont(ARRAY[0.5, 0.99]) WITHIN GROUP (ORDER BY
 FROM effect JOIN outbox ON (payload -> 'number')::integer = number WHERE number >= %s"""
 
 
-def produce(stages: Sequence[Stage], seconds: float) -> None:
-    """Commits one event at a time, and waits for their effects."""
+def produce(stages: Sequence[Stage], seconds: float, together: int = 1) -> None:
+    """Commits `together` events at a time, and waits for their effects."""
     began = time.monotonic()
-    for number in range(int(seconds * RATE)):
+    for number in range(0, int(seconds * RATE), together):
         time.sleep(max(0, began + number / RATE - time.monotonic()))
         for each in stages:
-            each.publish(1)
+            each.publish(together)
     wait_for("the effects", lambda: all(each.effects() >= each.published for each in stages))
 
 
@@ -72,7 +72,8 @@ def open_transaction(options: argparse.Namespace) -> None:
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_snapshot()")
         workers = [each.start("Node", "single", "bench") for each in stages.values()]
         progress(f"{RATE} events a second for {options.minutes:g} minutes")
-        produce(list(stages.values()), options.minutes * 60)
+        # Only the number of dead rows matters, and bursts leave the machine to others meanwhile.
+        produce(list(stages.values()), options.minutes * 60, together=1000)
         for worker in workers:
             worker.stop()
         samples: dict[str, list[Sample]] = {name: [] for name in names}
