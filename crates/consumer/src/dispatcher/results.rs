@@ -39,14 +39,35 @@ impl ResultLog {
     }
 
     pub(super) fn answered(&mut self, task: u64, answer: &Answer) {
-        for (event, attempt) in self.tasks.remove(&task).unwrap_or_default() {
-            let result = match answer {
-                Answer::Done => "done".to_owned(),
-                Answer::Failed(Failure::Rejected, reason) => format!("rejected: {reason}"),
-                Answer::Failed(_, reason) => format!("attempt {attempt} failed: {reason}"),
-                Answer::Returned | Answer::Silence => continue,
-            };
-            debug!(target: TARGET, "worker   {}  {event}  {result}", self.consumer);
+        for line in lines(&self.tasks.remove(&task).unwrap_or_default(), answer) {
+            debug!(target: TARGET, "worker   {}  {line}", self.consumer);
         }
+    }
+}
+
+fn lines(events: &[(String, u32)], answer: &Answer) -> Vec<String> {
+    match (events, answer) {
+        ([], _) | (_, Answer::Returned | Answer::Silence) => Vec::new(),
+        (_, Answer::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
+        ([(event, _)], Answer::Failed(Failure::Rejected, reason)) => vec![format!("{event}  rejected: {reason}")],
+        ([(event, attempt)], Answer::Failed(_, reason)) => vec![format!("{event}  attempt {attempt} failed: {reason}")],
+        // It is not known yet which event is to blame.
+        (_, Answer::Failed(_, reason)) => {
+            vec![format!("a batch of {} events failed, which counts against none of them: {reason}", events.len())]
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_failure_of_a_batch_blames_none_of_its_events() {
+        let (events, rejected) =
+            ([("a".to_owned(), 1), ("b".to_owned(), 1)], Answer::Failed(Failure::Rejected, "no".into()));
+        assert_eq!(lines(&events, &rejected), ["a batch of 2 events failed, which counts against none of them: no"]);
+        assert_eq!(lines(&events[..1], &rejected), ["a  rejected: no"]);
+        assert_eq!(lines(&events, &Answer::Done), ["a  done", "b  done"]);
     }
 }
