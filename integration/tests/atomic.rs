@@ -58,7 +58,8 @@ async fn read(url: &str, from: u64) -> Result<Vec<Message>> {
                 split: header("Waljet-Atomic") == Some("split"),
             });
         }
-        if all.len() - before < 5_000 {
+        // On a busy machine, a fetch can end before the stream does.
+        if all[before..].last().is_none_or(|last| last.sequence >= stream.cached_info().state.last_sequence) {
             return Ok(all);
         }
     }
