@@ -27,6 +27,7 @@ mod permits;
 mod policy;
 #[cfg(test)]
 mod simulation;
+mod tail;
 mod target;
 mod time;
 mod tries;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::tail::Tail;
 use super::{Sequence, TargetId, Time};
 
 /// A message of the stream, and the targets that want it.
@@ -40,6 +41,12 @@ pub(crate) struct Summary {
     pub(crate) bytes: u32,
 }
 
+impl Summary {
+    pub(super) fn position(&self) -> (Sequence, Time) {
+        (self.sequence, self.stored_at)
+    }
+}
+
 /// The position of a target that does not follow the main reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Behind {
@@ -63,31 +70,39 @@ pub(super) struct Visit {
 /// The first events in memory, and the position of the others.
 #[derive(Debug)]
 pub(super) struct Backlog<B> {
+    pub(super) tail: Tail,
     pub(super) ahead: VecDeque<Arrival<B>>,
     pub(super) behind: Option<Behind>,
 }
 
 impl<B> Backlog<B> {
+    pub(super) fn new(behind: Option<Behind>) -> Self {
+        Self { tail: Tail::default(), ahead: VecDeque::new(), behind }
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.ahead.len() as u64 + self.behind.map_or(0, |behind| behind.events)
     }
 
     /// Returns the position for a process that has nothing in memory.
     pub(super) fn position(&self) -> Option<Behind> {
-        let Some(Arrival { summary, .. }) = self.ahead.front() else { return self.behind };
-        let counted_to = self.behind.and_then(|behind| behind.counted_to);
-        Some(Behind { after: summary.sequence - 1, since: Some(summary.stored_at), events: self.len(), counted_to })
+        let next = self.ahead.front().map(|next| next.summary.position());
+        let Some((first, stored_at)) = self.tail.first().or(next) else { return self.behind };
+        let (events, counted_to) =
+            (self.tail.len() as u64 + self.len(), self.behind.and_then(|behind| behind.counted_to));
+        Some(Behind { after: first - 1, since: Some(stored_at), events, counted_to })
     }
 
     /// Leaves all but the first events to the stream.
     pub(super) fn keep_only(&mut self, count: usize) {
-        let rest = Self { ahead: self.ahead.split_off(count.min(self.ahead.len())), behind: self.behind };
+        let rest = Self { ahead: self.ahead.split_off(count.min(self.ahead.len())), ..Self::new(self.behind) };
         self.behind = rest.position();
         self.ahead.shrink_to_fit();
     }
 
     /// Selects and counts the events again, at least those after a sequence.
     pub(super) fn rewind(&mut self, after: Sequence, head: Sequence) {
+        self.tail.clear();
         self.keep_only(0);
         let after = self.behind.map_or(after, |behind| behind.after.min(after));
         self.behind = (after < head).then_some(Behind { after, since: None, events: 0, counted_to: Some(after) });

@@ -128,7 +128,10 @@ impl<B: Clone> Dispatcher<B> {
         self.update(id, |target, _| match instruction {
             Instruction::Resume => target.resume(),
             Instruction::Resend(after) => target.backlog.rewind(after, head),
-            Instruction::Discard(sequence) => target.lanes.remove(sequence),
+            Instruction::Discard(sequence) => {
+                target.backlog.tail.cut_after(sequence);
+                target.lanes.remove(sequence);
+            }
             Instruction::Retry(sequence) => {
                 if let Some(entry) = target.lanes.get_mut(sequence).filter(|entry| entry.stage != Stage::Sending) {
                     entry.tries.crashes = 0;

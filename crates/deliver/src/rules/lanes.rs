@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backlog::{Arrival, Summary};
 use super::policy::{AfterDeadLetter, Ordering};
+use super::tail::Tail;
 use super::tries::Tries;
 use super::{Sequence, TargetId, Time};
 
@@ -137,17 +138,20 @@ impl<B> Lanes<B> {
     }
 
     /// Adds an event, unless it is here already because the target reads the stream again.
-    pub(super) fn add(&mut self, Arrival { summary, body }: Arrival<B>) {
+    ///
+    /// Returns whether it can do without a row: it has none, and does not wait for a failed event.
+    pub(super) fn add(&mut self, Arrival { summary, body }: Arrival<B>) -> bool {
         let (sequence, stored_at, bytes) = (summary.sequence, summary.stored_at, Some(summary.bytes));
         if self.entries.contains_key(&sequence) {
-            return;
+            return false;
         }
         let (key, parked) = (digest(&summary.key), self.is_blocked(&summary.key));
         // An event that is sent again may still have the row of its first delivery.
         let summary = self.changed.insert(sequence).then_some(summary);
         let (body, tries) = (body.filter(|_| !parked), Tries::default());
-        let (stage, due) = (Stage::Waiting, Time::default());
+        let (stage, due, needs_no_row) = (Stage::Waiting, Time::default(), summary.is_some() && !parked);
         self.insert(sequence, Entry { key, stored_at, stage, due, tries, body, bytes, summary, parked });
+        needs_no_row
     }
 
     /// Adds an event from its row.
@@ -305,11 +309,15 @@ impl<B> Lanes<B> {
     /// Collects the rows to write and those to delete.
     pub(super) fn take_changes(
         &mut self,
-        target: TargetId,
+        (target, tail): (TargetId, &Tail),
         written: &mut Vec<EventRecord>,
         deleted: &mut Vec<(TargetId, Sequence)>,
     ) {
         for sequence in std::mem::take(&mut self.changed) {
+            if tail.contains(sequence) {
+                self.changed.insert(sequence);
+                continue;
+            }
             let Some(entry) = self.entries.get_mut(&sequence) else {
                 deleted.push((target, sequence));
                 continue;

@@ -123,7 +123,7 @@ impl<B: Clone> Target<B> {
         Self {
             id,
             policy,
-            backlog: Backlog { ahead: [].into(), behind: record.and_then(|record| record.behind) },
+            backlog: Backlog::new(record.and_then(|record| record.behind)),
             lanes: Lanes::new(policy.ordering),
             health: record.map(|record| record.health.restored()).unwrap_or_default(),
             expired: record.map_or(0, |record| record.expired),
@@ -216,7 +216,14 @@ impl<B: Clone> Target<B> {
     /// Moves the next event from the backlog to its lane. Returns false if that is not possible.
     fn admit(&mut self, shared: &Shared) -> bool {
         let next = if self.can_admit(shared) { self.backlog.ahead.pop_front() } else { None };
-        next.map(|arrival| self.lanes.add(arrival)).is_some()
+        let Some(arrival) = next else { return false };
+        let position = arrival.summary.position();
+        if self.lanes.add(arrival) {
+            self.backlog.tail.push(position)
+        } else {
+            self.backlog.tail.clear()
+        }
+        true
     }
 
     /// Returns when its next request can start, unless something else has to happen first.

@@ -80,13 +80,20 @@ impl<B: Clone> Dispatcher<B> {
         for id in take(&mut self.saving.changed) {
             let Some(slot) = self.targets.get_mut(&id).filter(|slot| slot.is_changed) else { continue };
             let target = &mut slot.target;
+            // Requests that wait for this save need their rows.
+            if self.saving.unsaved.is_empty() {
+                target.backlog.tail.begin_save()
+            } else {
+                target.backlog.tail.clear()
+            }
             changes.targets.push(target.record(&self.shared));
-            target.lanes.take_changes(id, &mut changes.events, &mut changes.finished);
+            target.lanes.take_changes((id, &target.backlog.tail), &mut changes.events, &mut changes.finished);
             target.backlog.ahead.shrink_to(2 * target.backlog.ahead.len());
             // The row may be locked, so this is repeated until the row says it.
-            slot.is_changed = target.is_paused() && !target.policy.paused;
+            let must_pause = target.is_paused() && !target.policy.paused;
+            changes.paused.extend(must_pause.then_some(id));
+            slot.is_changed = must_pause || target.backlog.tail.first().is_some();
             if slot.is_changed {
-                changes.paused.push(id);
                 self.saving.changed.push(id);
             }
         }

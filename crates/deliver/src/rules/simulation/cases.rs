@@ -221,3 +221,23 @@ fn events_that_leave_the_stream_are_counted_and_the_others_arrive() {
     world.run(120);
     assert_eq!((world.database.targets[&0].expired, world.arrived.len()), (2000, 1000));
 }
+
+#[test]
+fn a_request_gets_a_row_only_if_it_lasts_for_two_saves_or_is_overtaken() {
+    let rows = |answer: fn(Sequence) -> Answer| {
+        let (mut world, mut rows) = (World::of(Limits::default(), 0, move |event, _| answer(event)), Vec::new());
+        (0..300).for_each(|key| world.publish(key, &[0]));
+        world.step = Duration::from_millis(10);
+        while !world.missing().is_empty() {
+            world.step();
+            rows.extend(world.database.events.keys().map(|(_, sequence)| *sequence));
+        }
+        rows.dedup();
+        rows
+    };
+    const QUICK: Answer = Answer::After(Duration::from_millis(100));
+    const SLOW: Answer = Answer::After(Duration::from_millis(450));
+    assert_eq!(rows(|_| QUICK), [0; 0]);
+    assert_eq!(rows(|event| if event == 1 { SLOW } else { QUICK }), [1]);
+    assert_eq!(rows(|event| if event == 100 { SLOW } else { QUICK }), [100]);
+}

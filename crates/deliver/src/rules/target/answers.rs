@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{LEAST, Request, Shared, Target};
+use crate::rules::Sequence;
 use crate::rules::concurrency::{Concurrency, Sample};
 use crate::rules::health::{Condition, FailedTry};
 use crate::rules::outcome::{Failure, Notice, Outcome, Reason};
@@ -17,6 +18,8 @@ impl<B: Clone> Target<B> {
         let sequence = request.sequence;
         self.latency = shared.now.since(request.start.at);
         self.in_flight = self.in_flight.saturating_sub(1);
+        // Later events may now wait for one that has failed, and their rows show that.
+        self.backlog.tail.cut_after(if outcome == Outcome::Delivered { sequence } else { Sequence::MAX });
         match outcome {
             Outcome::Delivered => self.delivered(request, shared),
             Outcome::Failed(failure) => self.failed(request, failure, shared),

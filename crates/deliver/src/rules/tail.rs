@@ -1,0 +1,59 @@
+//! The last events that a target has taken from its backlog. They need no rows.
+//!
+//! Most requests are answered before the second save. A row for each would be inserted by one save and deleted by the
+//! next, which is most of what a busy deliverer costs the database. So the saved position stays before these events, and
+//! after a crash they are read from the stream again:
+//!
+//! ```text
+//! events    delivered  sending  delivered | sending  sending | backlog ...
+//! saved as  nothing    a row    nothing   | the position is before them
+//! ```
+//!
+//! The tail never contains a delivered event, since that would be repeated after every crash.
+
+use std::collections::VecDeque;
+
+use super::{Sequence, Time};
+
+/// Events without a result, in order. Only the backlog comes after them.
+#[derive(Debug, Default)]
+pub(super) struct Tail {
+    /// Each with the time at which it was stored.
+    events: VecDeque<(Sequence, Time)>,
+    /// The last event that the previous save has left without a row.
+    spared_to: Sequence,
+}
+
+impl Tail {
+    pub(super) fn push(&mut self, event: (Sequence, Time)) {
+        self.events.push_back(event);
+    }
+
+    pub(super) fn first(&self) -> Option<(Sequence, Time)> {
+        self.events.front().copied()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.events.len()
+    }
+
+    pub(super) fn contains(&self, sequence: Sequence) -> bool {
+        self.events.binary_search_by_key(&sequence, |(event, _)| *event).is_ok()
+    }
+
+    /// Lets the tail begin after an event. The next save gives rows to the unfinished ones before it.
+    pub(super) fn cut_after(&mut self, sequence: Sequence) {
+        self.events.drain(..self.events.partition_point(|(event, _)| *event <= sequence));
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// An event is spared by only one save, so that operators see a slow request, and a crash makes it a suspect.
+    pub(super) fn begin_save(&mut self) {
+        self.cut_after(self.spared_to);
+        self.spared_to = self.events.back().map_or(0, |(event, _)| *event);
+        self.events.shrink_to(2 * self.events.len());
+    }
+}
