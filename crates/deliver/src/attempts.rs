@@ -39,6 +39,8 @@ pub const KEPT_ATTEMPTS: usize = 1000;
 const SUBJECTS: &str = "_WALJET_ATTEMPTS";
 const MESSAGES_OF_A_SUBJECT: i64 = 100;
 const GROUP: usize = 11;
+/// The bytes of an attempt without a response.
+const USUAL_JSON: usize = 224;
 /// The stream's first limit. It is doubled before the attempts of one target would displace those of another.
 const FIRST_BYTES: i64 = 256 << 20;
 const MOST_BYTES: i64 = 4 << 30;
@@ -173,7 +175,8 @@ impl AttemptLog {
         for (target, attempts) in attempts.by_target {
             let attempts = Vec::from(attempts);
             for (place, part) in messages(self.places.entry(target).or_default(), attempts.len()) {
-                let json = serde_json::to_vec(&attempts[part]).unwrap_or_default();
+                let mut json = Vec::with_capacity(part.len() * USUAL_JSON);
+                serde_json::to_writer(&mut json, &attempts[part]).expect("attempts have only numbers and texts");
                 // It fails if the message is too large for the server. Then these attempts are not logged.
                 let _ = client.publish(self.subject(target, place), json.into()).await;
             }

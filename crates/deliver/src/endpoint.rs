@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
-use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
+use http::uri::Authority;
+use http::{HeaderMap, HeaderValue, Uri};
 use serde_json::json;
 use url::Url;
 use waljet_consumer::reader;
@@ -15,7 +14,7 @@ use waljet_consumer::reader;
 use crate::attempts::Attempt;
 use crate::credentials::Credentials;
 use crate::error::CLOCK;
-use crate::http::{Answer, Client, check_url, without_blanks};
+use crate::http::{Answer, Client, Header, Request, check_url, replaced, without_blanks};
 use crate::mask::masked;
 use crate::message::{Memory, Message};
 use crate::rules::{Failure, Reason, Time};
@@ -30,8 +29,8 @@ const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
 /// A target that can get requests.
 pub struct Endpoint {
     pub(crate) row: TargetRow,
-    /// The URL and the header `Host`, or what was expected of the URL.
-    address: Result<(Uri, HeaderValue), &'static str>,
+    /// The URL, or what was expected of it.
+    address: Result<Uri, &'static str>,
     client: Arc<Client>,
     /// The customer's headers; `None` while it waits for new credentials.
     headers: Option<HeaderMap>,
@@ -61,10 +60,7 @@ pub(crate) struct Try {
 impl Endpoint {
     pub(crate) fn new(row: TargetRow, key: &MasterKey, client: Arc<Client>) -> Self {
         let url = row.options.url.as_deref().ok_or("expected this target in [[targets]] of the configuration");
-        let address = url.and_then(|url| check_url(url, &client.access)).and_then(|uri| {
-            let host = uri.authority().and_then(|host| host.as_str().parse().ok()).ok_or("expected a host")?;
-            Ok((uri, host))
-        });
+        let address = url.and_then(|url| check_url(url, &client.access));
         let credentials = Credentials::of(&row, key);
         let headers = credentials.as_ref().and_then(|credentials| credentials.headers_for(&row));
         let credentials = credentials.unwrap_or_default();
@@ -88,11 +84,11 @@ impl Endpoint {
 
     pub(crate) async fn send(&self, message: &Message, this: Try) -> (Attempt, Option<Failure>) {
         let (now, started) = (SystemTime::now(), Instant::now());
-        let answer = match &self.address {
-            Err(expected) => Answer::explained(Reason::UrlNotAllowed, *expected),
-            Ok(_) if self.headers.is_none() => Reason::Credentials.into(),
-            Ok(address) => {
-                let request = self.request(address, message, this.traceparent, now);
+        let answer = match (&self.address, &self.headers) {
+            (Err(expected), _) => Answer::explained(Reason::UrlNotAllowed, *expected),
+            (Ok(_), None) => Reason::Credentials.into(),
+            (Ok(uri), Some(further)) => {
+                let request = self.request((uri, further), message, this.traceparent.as_ref(), now);
                 if this.is_test { self.client.send_alone(request).await } else { self.client.send(request).await }
             }
         };
@@ -117,54 +113,38 @@ impl Endpoint {
     }
 
     /// Each try is signed anew: receivers refuse an old timestamp.
-    fn request(
+    fn request<'a>(
         &self,
-        (uri, host): &(Uri, HeaderValue),
-        message: &Message,
-        traceparent: Option<HeaderValue>,
+        (uri, further): (&'a Uri, &HeaderMap),
+        message: &'a Message,
+        traceparent: Option<&HeaderValue>,
         now: SystemTime,
-    ) -> Request<Bytes> {
+    ) -> Request<'a> {
         let (body, content_type) = message.body(self.row.options.body);
-        let timestamp = HeaderValue::from(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
+        let (mut seconds, mut length) = (itoa::Buffer::new(), itoa::Buffer::new());
+        let timestamp = seconds.format(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
         let previous = self.previous.as_deref().filter(|(_, until)| Time::from(now) < *until).map(|(signer, _)| signer);
         let mut signature = String::with_capacity(47);
         for signer in [&self.signer].into_iter().chain(previous) {
-            signer.sign([message.id.as_bytes(), timestamp.as_bytes(), &body], &mut signature);
+            signer.sign([message.id.as_bytes(), timestamp.as_bytes(), body], &mut signature);
         }
-        let mut headers = HeaderMap::with_capacity(14);
-        headers.insert(HOST, host.clone());
-        headers.insert(USER_AGENT, const { HeaderValue::from_static(concat!("waljet/", env!("CARGO_PKG_VERSION"))) });
-        // Some firewalls refuse a request without it.
-        headers.insert(ACCEPT, const { HeaderValue::from_static("*/*") });
-        headers.insert(CONTENT_TYPE, content_type);
-        headers.insert(CONTENT_LENGTH, body.len().into());
-        headers.insert(const { HeaderName::from_static("webhook-id") }, message.id.clone());
-        headers.insert(const { HeaderName::from_static("webhook-timestamp") }, timestamp);
-        headers.insert(
-            const { HeaderName::from_static("webhook-signature") },
-            signature.try_into().expect("it is visible ASCII"),
-        );
-        headers.insert(const { HeaderName::from_static("idempotency-key") }, message.id.clone());
-        for (name, value) in message.headers() {
-            headers.insert(name, value);
-        }
-        for (name, value) in [
-            ("traceparent", traceparent.or_else(|| message.traceparent.clone())),
-            ("tracestate", message.tracestate.clone()),
-        ] {
-            if let Some(value) = value {
-                headers.insert(name, value);
-            }
-        }
-        headers.extend(self.headers.iter().flatten().map(|(name, value)| (Some(name.clone()), value.clone())));
-        let mut request = Request::new(body);
-        (*request.method_mut(), *request.headers_mut()) = (Method::POST, headers);
-        *request.uri_mut() = uri.clone();
-        request
+        let always: [Header<'_>; 9] = [
+            ("host", uri.authority().map_or("", Authority::as_str).as_bytes()),
+            ("user-agent", concat!("waljet/", env!("CARGO_PKG_VERSION")).as_bytes()),
+            // Some firewalls refuse a request without it.
+            ("accept", b"*/*"),
+            ("content-type", content_type),
+            ("content-length", length.format(body.len()).as_bytes()),
+            ("webhook-id", message.id.as_bytes()),
+            ("webhook-timestamp", timestamp.as_bytes()),
+            ("webhook-signature", signature.as_bytes()),
+            ("idempotency-key", message.id.as_bytes()),
+        ];
+        self.client.request(uri, replaced(always.into_iter().chain(message.headers(traceparent)), further), body)
     }
 
     fn without_secrets(&self, body: &[u8]) -> Option<Box<str>> {
-        let path = self.address.iter().filter_map(|(uri, _)| uri.path_and_query()).map(|path| path.as_str().as_bytes());
+        let path = self.address.iter().filter_map(Uri::path_and_query).map(|path| path.as_str().as_bytes());
         let values = self.headers.iter().chain([&self.client.headers]).flat_map(HeaderMap::values);
         let secrets =
             path.chain(values.map(HeaderValue::as_bytes)).chain(self.imported_secrets.iter().map(String::as_bytes));

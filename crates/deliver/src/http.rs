@@ -28,8 +28,9 @@ mod tests;
 mod wire;
 
 pub(crate) use answer::Answer;
-pub(crate) use client::{Client, TlsSettings};
+pub(crate) use client::{Client, TlsSettings, replaced};
 pub(crate) use files::most_requests;
 pub(crate) use names::Resolver;
 pub(crate) use syntax::without_blanks;
 pub use syntax::{check_header, check_proxy, check_url};
+pub(crate) use wire::{Header, Request};

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue};
+use http::HeaderValue;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
 use waljet_consumer::{Event, reader};
 use waljet_event::headers;
 
+use crate::http::Header;
 use crate::options::BodyForm;
 use crate::rules::{Sequence, Summary, Time};
 
@@ -42,7 +43,7 @@ pub(crate) struct Message {
     pub(crate) summary: Arc<Summary>,
     pub(crate) id: HeaderValue,
     pub(crate) traceparent: Option<HeaderValue>,
-    pub(crate) tracestate: Option<HeaderValue>,
+    tracestate: Option<HeaderValue>,
     aggregate_id: Option<HeaderValue>,
     tenant_id: Option<HeaderValue>,
     schema_version: Option<HeaderValue>,
@@ -93,21 +94,23 @@ impl Message {
         }
     }
 
-    /// Returns the headers that say what the event is about.
-    pub(crate) fn headers(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+    /// Returns the headers that not every event has. A request may have its own `traceparent`.
+    pub(crate) fn headers<'a>(&'a self, traceparent: Option<&'a HeaderValue>) -> impl Iterator<Item = Header<'a>> {
         let all = [
-            (const { HeaderName::from_static("waljet-aggregate-id") }, &self.aggregate_id),
-            (const { HeaderName::from_static("waljet-tenant-id") }, &self.tenant_id),
-            (const { HeaderName::from_static("waljet-schema-version") }, &self.schema_version),
+            ("waljet-aggregate-id", self.aggregate_id.as_ref()),
+            ("waljet-tenant-id", self.tenant_id.as_ref()),
+            ("waljet-schema-version", self.schema_version.as_ref()),
+            ("traceparent", traceparent.or(self.traceparent.as_ref())),
+            ("tracestate", self.tracestate.as_ref()),
         ];
-        all.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)))
+        all.into_iter().filter_map(|(name, value)| Some((name, value?.as_bytes())))
     }
 
     /// Returns the body with its media type.
-    pub(crate) fn body(&self, form: BodyForm) -> (Bytes, HeaderValue) {
+    pub(crate) fn body(&self, form: BodyForm) -> (&[u8], &[u8]) {
         match form {
-            BodyForm::Envelope => (self.envelope.clone(), HeaderValue::from_static(JSON)),
-            BodyForm::Raw => (self.payload.clone(), self.payload_type.clone()),
+            BodyForm::Envelope => (&self.envelope, JSON.as_bytes()),
+            BodyForm::Raw => (&self.payload, self.payload_type.as_bytes()),
         }
     }
 }
@@ -207,7 +210,7 @@ mod tests {
     fn headers_name_aggregate_tenant_and_version_unless_a_value_is_too_long() {
         let sent = |headers: &[(&str, &str)]| -> Vec<String> {
             let message = Message::new(&event("1", headers), (1, Time(0)), &Memory::default());
-            message.headers().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect()
+            message.headers(None).map(|(name, value)| format!("{name}: {}", str::from_utf8(value).unwrap())).collect()
         };
         assert_eq!(
             sent(&[("Aggregate-Id", "Zo\u{eb}"), ("Waljet-Tenant-Id", "acme"), ("Schema-Version", "2")]),

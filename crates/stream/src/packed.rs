@@ -28,7 +28,11 @@ impl PackedHeaders {
     /// Returns the first value of a header.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.iter().find(|(found, _)| *found == name).map(|(_, value)| value)
+        // As bytes, so that most names are passed over by their length, without a look at the text.
+        let has_name =
+            |[from, to, _]: &&[u32; 3]| self.text.as_bytes().get(*from as usize..*to as usize) == Some(name.as_bytes());
+        let &[_, value, end] = self.bounds.iter().find(has_name)?;
+        self.text.get(value as usize..end as usize)
     }
 
     /// Returns them as the server stores them, without the empty line at the end.

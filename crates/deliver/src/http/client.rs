@@ -6,10 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::FusedFuture;
-use http::{HeaderMap, HeaderName, HeaderValue, Request};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use tokio::io::{AsyncRead, BufReader};
 use tokio::time::{Instant, timeout_at};
 use waljet_fault::Fault;
@@ -22,7 +21,7 @@ use super::names::Resolver;
 use super::pool::Pool;
 use super::sessions::Sessions;
 use super::syntax::check_proxy;
-use super::wire::{self, Framing, Head, Spelling};
+use super::wire::{self, Framing, Head, Header, Request, Spelling};
 use crate::error::SETTINGS;
 use crate::options::{Access, HeaderSource};
 use crate::rules::Reason;
@@ -83,22 +82,30 @@ impl Client {
         Ok(Self { connector, pool: Pool::default(), access: access.clone(), headers })
     }
 
+    /// Makes a request with these headers and the client's own.
+    pub(crate) fn request<'a, 'h>(
+        &'h self,
+        uri: &'a Uri,
+        headers: impl Iterator<Item = Header<'h>>,
+        body: &'a [u8],
+    ) -> Request<'a> {
+        let spelling = if self.access.title_case_headers { Spelling::Title } else { Spelling::Lower };
+        Request::new(uri, replaced(headers, &self.headers), spelling, body)
+    }
+
     /// Sends a request once, over an idle connection if there is one.
-    pub(crate) async fn send(&self, request: Request<Bytes>) -> Answer {
+    pub(crate) async fn send(&self, request: Request<'_>) -> Answer {
         self.send_with(Some(&self.pool), request).await
     }
 
     /// Sends a request over a connection of its own. This tests all steps, and works on any thread.
-    pub(crate) async fn send_alone(&self, request: Request<Bytes>) -> Answer {
+    pub(crate) async fn send_alone(&self, request: Request<'_>) -> Answer {
         self.send_with(None, request).await
     }
 
-    async fn send_with(&self, pool: Option<&Pool>, mut request: Request<Bytes>) -> Answer {
+    async fn send_with(&self, pool: Option<&Pool>, request: Request<'_>) -> Answer {
         let deadline = Instant::now() + self.access.timeout;
-        for (name, value) in &self.headers {
-            request.headers_mut().insert(name, value.clone());
-        }
-        let Some(origin) = request.uri().scheme().cloned().zip(request.uri().authority().cloned()) else {
+        let Some(origin) = request.uri.scheme().cloned().zip(request.uri.authority().cloned()) else {
             return Reason::UrlNotAllowed.into();
         };
         let mut connection = match pool.and_then(|pool| pool.take(&origin)) {
@@ -110,34 +117,42 @@ impl Client {
                 Err(_) => return Reason::Timeout.into(),
             },
         };
-        let (answer, keep_alive) = self.exchange(&mut connection, request, deadline).await;
+        let (answer, keep_alive) = exchange(&mut connection, request, deadline).await;
         if let Some(pool) = pool.filter(|_| !keep_alive.is_zero()) {
             pool.put(origin, connection, keep_alive);
         }
         answer
     }
+}
 
-    /// Returns the answer, and for how long the connection can be used again.
-    ///
-    /// It reads while it writes: a server may refuse a large request before it has read it.
-    async fn exchange(&self, over: &mut Connection, request: Request<Bytes>, deadline: Instant) -> (Answer, Duration) {
-        let spelling = if self.access.title_case_headers { Spelling::Title } else { Spelling::Lower };
-        let (reader, mut writer) = tokio::io::split(over.socket());
-        let mut writing = pin!(wire::write(&mut writer, request, spelling).fuse());
-        let (mut reading, mut is_written) = (pin!(read(reader, deadline)), false);
-        let (answer, keep_alive) = loop {
-            tokio::select! {
-                biased;
-                written = &mut writing => is_written = written.is_ok(),
-                read = &mut reading => break read,
-            }
-        };
-        // A server may also accept it before it has read it.
-        if answer.failure.is_none() && !writing.is_terminated() {
-            is_written = matches!(timeout_at(deadline, writing).await, Ok(Ok(())));
+/// Adds further headers. Each replaces an earlier one of its name.
+pub(crate) fn replaced<'a>(
+    headers: impl Iterator<Item = Header<'a>>,
+    by: &'a HeaderMap,
+) -> impl Iterator<Item = Header<'a>> {
+    let further = by.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+    headers.filter(|(name, _)| by.is_empty() || !by.contains_key(*name)).chain(further)
+}
+
+/// Returns the answer, and for how long the connection can be used again.
+///
+/// It reads while it writes: a server may refuse a large request before it has read it.
+async fn exchange(over: &mut Connection, request: Request<'_>, deadline: Instant) -> (Answer, Duration) {
+    let (reader, mut writer) = tokio::io::split(over.socket());
+    let mut writing = pin!(request.write(&mut writer).fuse());
+    let (mut reading, mut is_written) = (pin!(read(reader, deadline)), false);
+    let (answer, keep_alive) = loop {
+        tokio::select! {
+            biased;
+            written = &mut writing => is_written = written.is_ok(),
+            read = &mut reading => break read,
         }
-        (answer, if is_written { keep_alive } else { Duration::ZERO })
+    };
+    // A server may also accept it before it has read it.
+    if answer.failure.is_none() && !writing.is_terminated() {
+        is_written = matches!(timeout_at(deadline, writing).await, Ok(Ok(())));
     }
+    (answer, if is_written { keep_alive } else { Duration::ZERO })
 }
 
 /// The status decides. The body is read anyway, because frameworks cancel a handler whose client has gone.

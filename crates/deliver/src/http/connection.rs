@@ -118,7 +118,10 @@ impl AsyncWrite for Metered {
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
-    /// TLS writes several records at once with this.
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use http::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -63,7 +62,7 @@ impl Hosts {
 
     async fn failure(&self, host: &str) -> Option<Reason> {
         let uri = check_url(&format!("http://{host}:{}/", self.port), &self.client.access).unwrap();
-        self.client.send(Request::post(uri).body("".into()).unwrap()).await.failure.map(|failure| failure.reason)
+        self.client.send(self.client.request(&uri, [].into_iter(), b"")).await.failure.map(|failure| failure.reason)
     }
 
     fn accepted(&self) -> [usize; 2] {

@@ -7,15 +7,15 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::Request;
+use bytes::Buf;
+use http::Uri;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::pool::IDLE;
 use crate::mask::READ_OF_ANSWER;
 
-/// A body up to this size goes out together with the headers. A larger one is not copied.
-const SMALL_BODY: usize = 8 << 10;
+/// The bytes of a request before its body, unless the target adds long headers.
+const USUAL_HEAD: usize = 768;
 /// The most lines before the body, with those of interim answers.
 const HEAD_LINES: usize = 2000;
 /// The rest of a longer line is skipped.
@@ -28,34 +28,48 @@ pub(super) enum Spelling {
     Title,
 }
 
-/// Takes the request, so that its memory is free while the answer is awaited.
-pub(super) async fn write(
-    socket: &mut (impl AsyncWrite + Unpin),
-    request: Request<Bytes>,
-    spelling: Spelling,
-) -> io::Result<()> {
-    let (body, uri) = (request.body(), request.uri());
-    let (with_head, rest) = body.split_at(if body.len() <= SMALL_BODY { body.len() } else { 0 });
-    let mut head = Vec::with_capacity(768 + with_head.len());
-    let query = uri.query().map_or([""; 2], |query| ["?", query]);
-    for part in ["POST ", uri.path(), query[0], query[1], " HTTP/1.1\r\n"] {
-        head.extend_from_slice(part.as_bytes());
-    }
-    for (name, value) in request.headers() {
-        let begin = head.len();
-        head.extend_from_slice(name.as_ref());
-        if spelling == Spelling::Title {
-            let words = head[begin..].split_mut(|byte| *byte == b'-');
-            words.filter_map(<[u8]>::first_mut).for_each(u8::make_ascii_uppercase);
+/// The name and the value of a header. The name is in lower case, and the value has no line break.
+pub(crate) type Header<'a> = (&'a str, &'a [u8]);
+
+/// A `POST` that is ready to be sent.
+#[derive(Debug)]
+pub(crate) struct Request<'a> {
+    pub(super) uri: &'a Uri,
+    head: Vec<u8>,
+    body: &'a [u8],
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new<'h>(
+        uri: &'a Uri,
+        headers: impl Iterator<Item = Header<'h>>,
+        spelling: Spelling,
+        body: &'a [u8],
+    ) -> Self {
+        let mut head = Vec::with_capacity(USUAL_HEAD);
+        let query = uri.query().map_or([""; 2], |query| ["?", query]);
+        for part in ["POST ", uri.path(), query[0], query[1], " HTTP/1.1\r\n"] {
+            head.extend_from_slice(part.as_bytes());
         }
-        [b": ", value.as_bytes(), b"\r\n"].into_iter().for_each(|part| head.extend_from_slice(part));
+        for (name, value) in headers {
+            let begin = head.len();
+            head.extend_from_slice(name.as_bytes());
+            if spelling == Spelling::Title {
+                let words = head[begin..].split_mut(|byte| *byte == b'-');
+                words.filter_map(<[u8]>::first_mut).for_each(u8::make_ascii_uppercase);
+            }
+            [b": ", value, b"\r\n"].into_iter().for_each(|part| head.extend_from_slice(part));
+        }
+        head.extend_from_slice(b"\r\n");
+        Self { uri, head, body }
     }
-    head.extend_from_slice(b"\r\n");
-    head.extend_from_slice(with_head);
-    socket.write_all(&head).await?;
-    drop(head);
-    socket.write_all(rest).await?;
-    socket.flush().await
+
+    /// Writes head and body together, so that a small request is one packet. Takes the request, so that its memory is
+    /// free while the answer is awaited.
+    pub(super) async fn write(self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        socket.write_all_buf(&mut Buf::chain(self.head.as_slice(), self.body)).await?;
+        socket.flush().await
+    }
 }
 
 /// Where a body ends.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -85,7 +84,7 @@ async fn no_answer_is_a_success_without_its_status_line() {
 /// Sends a request to a server that has read its first bytes. Returns the answer, and the result of the server.
 async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (Answer, T) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let request = Request::post(format!("http://{}/", listener.local_addr().unwrap())).body(body).unwrap();
+    let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
     let allow_networks = vec!["127.0.0.1/32".parse().unwrap()];
     let access = Access { allow_networks, timeout: Duration::from_secs(3600), ..Access::default() };
     let client = Client::new(&access, Resolver::SYSTEM).unwrap();
@@ -94,7 +93,7 @@ async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (A
         assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
         serve(socket).await
     };
-    tokio::join!(client.send_alone(request), server)
+    tokio::join!(client.send_alone(client.request(&uri, [].into_iter(), &body)), server)
 }
 
 #[tokio::test]

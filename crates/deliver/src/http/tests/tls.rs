@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use http::Request;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::ServerSessionMemoryCache;
@@ -71,7 +70,8 @@ impl Server {
     }
 
     async fn send(&self, client: &Client, host: &str, path: &str) -> Answer {
-        client.send(Request::post(format!("https://{host}:{}/{path}", self.port)).body("".into()).unwrap()).await
+        let uri = format!("https://{host}:{}/{path}", self.port).parse().unwrap();
+        client.send(client.request(&uri, [].into_iter(), b"")).await
     }
 
     async fn send_all(&self, client: &Client, hosts: &[String], path: &str) {
