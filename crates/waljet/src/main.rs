@@ -20,6 +20,11 @@ use waljet_job::{Exit, halt};
 
 use crate::render::{note, outcome, plain_text};
 
+/// Thousands of events wait in memory, and are freed in another order than they came. With the allocator of glibc, that
+/// is a quarter of the deliverer's work.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let cli = match cli::Cli::try_parse() {
         Ok(cli) => cli,
