@@ -10,6 +10,8 @@ import { type Answer, decodeReply, type Reply, type Request, type Task } from ".
 // Times are in milliseconds.
 /** Half of what the protocol allows between two requests, since timers are late in a busy process. */
 const REQUEST_INTERVAL = 1000;
+/** A timer may fire this much before the clock has reached its time. */
+const EARLY_TIMER = 10;
 /** A task that has waited for so long goes back, so that another worker can run it. */
 const QUEUE_LIMIT = 1000;
 /** While more tasks wait than are answered, answers are collected for so long, and share a request. */
@@ -44,6 +46,7 @@ export class Session {
   #repliedAt = performance.now();
   #nextDeclaration = 0;
   #pendingRequest: NodeJS.Immediate | undefined;
+  #ticker: NodeJS.Timeout | undefined;
   #collection: NodeJS.Timeout | undefined;
   #onEmptyReply: (() => void) | undefined;
 
@@ -66,11 +69,11 @@ export class Session {
         if (!error) this.#receive(message.data);
       },
     });
-    const ticker = setInterval(() => this.#tick(), REQUEST_INTERVAL);
+    this.#scheduleTick();
     this.#request();
     const failure = await Promise.race([stopped.then(() => undefined), subscription.closed, nats.closed()]);
     await this.#finish();
-    clearInterval(ticker);
+    clearTimeout(this.#ticker);
     if (failure) throw new Error(`could not receive events from NATS: ${reason(failure)}`, { cause: failure });
   }
 
@@ -123,7 +126,14 @@ export class Session {
     }
   }
 
+  /** At whole seconds of the clock, so that the dispatcher wakes up once for all its idle workers. */
+  #scheduleTick(): void {
+    const delay = REQUEST_INTERVAL + EARLY_TIMER - ((Date.now() + EARLY_TIMER) % REQUEST_INTERVAL);
+    this.#ticker = setTimeout(() => this.#tick(), delay);
+  }
+
   #tick(): void {
+    this.#scheduleTick();
     const now = performance.now();
     this.#returnTasks(now - QUEUE_LIMIT);
     this.#request();

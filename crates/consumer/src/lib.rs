@@ -200,6 +200,7 @@ mod service;
 mod session;
 mod sql;
 mod task;
+mod ticks;
 mod tls;
 mod worker;
 

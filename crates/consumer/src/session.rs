@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Message, Refused};
 
@@ -17,6 +17,7 @@ use crate::outlet::{End, Outlet};
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
 use crate::rules::{Arrived, Flow, Position, REMEMBERED, Read, Time};
 use crate::service::{Service, stopped};
+use crate::ticks::ticks;
 
 /// How often the position moves on.
 const TICK: Duration = Duration::from_secs(1);
@@ -105,8 +106,7 @@ impl<O: Outlet> Session<O> {
 
     /// Runs until the service stops, another process takes over, or events may be missing.
     pub(crate) async fn run(mut self, service: &mut Service) -> Result<End, Fault> {
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = ticks(TICK);
         loop {
             if self.stopping && self.flow.running() == 0 && self.job.is_none() {
                 return Ok(self.finish(service).await);

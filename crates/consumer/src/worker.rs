@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, timeout};
 use waljet_fault::Fault;
 
 use crate::delivery::Delivery;
@@ -21,6 +21,7 @@ use crate::service::{process_name, stopped};
 use crate::session::ready;
 use crate::sql::{Pool, SqlError};
 use crate::task::Task;
+use crate::ticks::ticks;
 
 /// The longest pause between two requests.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -113,8 +114,7 @@ impl Worker {
         let mut concurrency = deliveries.max_capacity();
         let (answering, mut answers) = mpsc::channel(concurrency);
         let mut declaring: Option<BoxFuture<'static, Result<String, SqlError>>> = None;
-        let mut heartbeat = interval(HEARTBEAT);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heartbeat = ticks(HEARTBEAT);
         while concurrency > 0 || !self.running.is_empty() {
             let mut is_due = false;
             tokio::select! {

@@ -115,7 +115,8 @@ class Session:
             self._due.set()
         if self._settings.alive_file and self.alive():
             self._settings.alive_file.touch()
-        await asyncio.sleep(TICK)
+        # By the clock, so that the dispatcher wakes up once for many idle workers.
+        await asyncio.sleep(TICK - time.time() % TICK)
 
     async def _send_when_due(self) -> None:
         while True:

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::watch;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, Interval, sleep_until};
 use waljet_stream::Broker;
 
 use super::Role;
@@ -17,6 +17,7 @@ use crate::keeper::{Job, Reply};
 use crate::outlet::{End, Outlet};
 use crate::rules::dispatch::{Answer, Beat, Census, Declaration, Dispatch};
 use crate::rules::{Arrived, Failure, Flow, Position, Read};
+use crate::ticks::ticks;
 
 /// The time between two beats.
 const BEAT: Duration = Duration::from_secs(1);
@@ -50,8 +51,6 @@ impl RemoteWorkers {
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
-        let mut ticks = interval(BEAT);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (rules, last_beat) = (Dispatch::new(flow, declaration), ownership.since - BEAT);
         let (reported, to_report) = (None, None);
         Self {
@@ -61,7 +60,7 @@ impl RemoteWorkers {
             broker,
             role,
             results,
-            ticks,
+            ticks: ticks(BEAT),
             last_beat,
             declaration_age: 0,
             reported,
