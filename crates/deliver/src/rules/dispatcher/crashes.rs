@@ -5,12 +5,14 @@
 //!
 //! An event that was being sent at a crash is a suspect. Most crashes have another reason, so the first one changes
 //! nothing else. After the next one, one suspect is sent alone, and the others at different times, so that fewer are
-//! left each time. Only a crash at which an event was alone counts against it.
+//! left each time. Only a crash at which an event was alone counts against it. The first one may count wrongly, since
+//! quick requests have rows only while there are suspects.
 
 use std::mem::take;
 use std::time::Duration;
 
 use super::Dispatcher;
+use crate::rules::lanes::Stage;
 use crate::rules::outcome::{Notice, Reason};
 use crate::rules::target::Request;
 use crate::rules::tries::Tries;
@@ -45,6 +47,7 @@ pub(super) struct Interruption {
 #[derive(Debug)]
 pub(super) struct Crashes {
     handover: Handover,
+    /// Those at the end are removed when they are no suspects any more.
     pub(super) interruptions: Vec<Interruption>,
     /// The suspect that is sent first, and until when it is alone.
     first: Option<Interruption>,
@@ -84,7 +87,7 @@ impl<B: Clone> Dispatcher<B> {
         let spread = APART.0.saturating_mul(repeated as u32).min(APART.1);
         self.shared.random.shuffle(&mut all);
         all.sort_by_key(|event| std::cmp::Reverse(event.tries.crashes));
-        for event @ Interruption { target: id, sequence, tries } in all {
+        for event @ Interruption { target: id, sequence, tries } in all.iter().copied() {
             let crashes = if is_crash { tries.crashes.saturating_add(was_alone.into()) } else { 0 };
             let is_first = is_repeated(&tries) && crashes < CRASHES && self.crashes.first.is_none();
             if is_first {
@@ -104,6 +107,19 @@ impl<B: Clone> Dispatcher<B> {
                 }
             });
         }
+        self.crashes.interruptions = all;
+    }
+
+    /// Returns whether an event of the last crash has had no answer since.
+    pub(super) fn has_suspects(&mut self) -> bool {
+        while let Some(Interruption { target, sequence, .. }) = self.crashes.interruptions.last() {
+            let entry = self.targets.get_mut(target).and_then(|slot| slot.target.lanes.get_mut(*sequence));
+            if entry.is_some_and(|entry| entry.tries.suspect && entry.stage != Stage::Dead) {
+                return true;
+            }
+            self.crashes.interruptions.pop();
+        }
+        false
     }
 
     /// Starts the suspect that is sent alone, if there is one and its target takes a request.

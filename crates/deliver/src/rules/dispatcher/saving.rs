@@ -77,15 +77,15 @@ impl<B: Clone> Dispatcher<B> {
     /// Begins a save. It has to succeed before the next one begins.
     pub(crate) fn take_changes(&mut self) -> Changes {
         let mut changes = Changes { removed: take(&mut self.saving.removed), ..Changes::default() };
+        // After a crash, the rows have to show whether a suspect is alone.
+        let needs_all_rows = !self.saving.unsaved.is_empty() || self.has_suspects();
         for id in take(&mut self.saving.changed) {
             let Some(slot) = self.targets.get_mut(&id).filter(|slot| slot.is_changed) else { continue };
             let target = &mut slot.target;
-            // Requests that wait for this save need their rows.
-            if self.saving.unsaved.is_empty() {
-                target.backlog.tail.begin_save()
-            } else {
-                target.backlog.tail.clear()
+            if needs_all_rows {
+                target.backlog.tail.clear();
             }
+            target.backlog.tail.begin_save();
             changes.targets.push(target.record(&self.shared));
             target.lanes.take_changes((id, &target.backlog.tail), &mut changes.events, &mut changes.finished);
             target.backlog.ahead.shrink_to(2 * target.backlog.ahead.len());

@@ -107,6 +107,21 @@ fn an_event_that_crashes_the_process_becomes_a_dead_letter_and_takes_no_other_wi
 }
 
 #[test]
+fn crashes_do_not_count_against_a_slow_event_beside_quick_ones() {
+    let mut world = World::new(1, Limits::default());
+    (0..2).for_each(|id| world.add_target(id, POLICY));
+    world.publish(0, &[0]);
+    (0..5000).for_each(|key| world.publish(key, &[1]));
+    world.endpoint = Box::new(|id, _, _| Answer::After(Duration::from_millis(if id == 0 { 10_000 } else { 100 })));
+    for _ in 0..6 {
+        world.run(7);
+        world.crash();
+    }
+    world.finish();
+    assert_eq!(world.dead_letters(), []);
+}
+
+#[test]
 fn crashes_do_not_count_against_events_that_are_in_flight_together() {
     let mut world = World::new(1, Limits::default());
     for id in 0..40 {
