@@ -21,8 +21,10 @@ use crate::ticks::ticks;
 
 /// How often the position moves on.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the database hears of the owner while nothing happens.
-const HEARTBEAT: Duration = Duration::from_secs(3);
+/// A pause that is over at the next tick. It begins just after one, and an idle owner wakes up only for ticks.
+const UNTIL_TICK: Duration = Duration::from_millis(900);
+/// How often the database hears of the owner while nothing happens: at every third tick.
+const HEARTBEAT: Duration = Duration::from_secs(2).saturating_add(UNTIL_TICK);
 /// How often the stream is looked at while nothing happens.
 const IDLE: Duration = Duration::from_secs(5);
 /// Messages between the reader and the rules.
@@ -225,7 +227,7 @@ impl<O: Outlet> Session<O> {
             self.locked.take_if(|(at, _)| *at <= now).map(|(_, job)| *job)
         } else if self.flow.has_stored() && self.due.0 <= now {
             let wake = self.due.1.elapsed() >= WAKE;
-            self.due = (now + TICK, if wake { now } else { self.due.1 });
+            self.due = (now + UNTIL_TICK, if wake { now } else { self.due.1 });
             Some(Job::Due(owned, wake))
         } else {
             self.flow.command().map(|command| Job::Command(owned, command))
@@ -248,7 +250,7 @@ impl<O: Outlet> Session<O> {
                 }
                 keys.iter().for_each(|key| self.flow.due(key));
             }
-            Reply::Locked(job) => self.locked = job.map(|job| (Instant::now() + TICK, job)),
+            Reply::Locked(job) => self.locked = job.map(|job| (Instant::now() + UNTIL_TICK, job)),
             Reply::NotOwner => return false,
             reply => self.outlet.answered(&mut self.flow, reply),
         }

@@ -24,6 +24,7 @@ log = logging.getLogger("waljet")
 
 # All in seconds. The dispatcher gives a worker up after six without a request.
 TICK = 0.2
+EARLY_TIMER = 0.02
 REQUEST_EVERY = 1.0
 DECLARE_EVERY = 2.0
 SILENCE = 5.0
@@ -116,7 +117,7 @@ class Session:
         if self._settings.alive_file and self.alive():
             self._settings.alive_file.touch()
         # By the clock, so that the dispatcher wakes up once for many idle workers.
-        await asyncio.sleep(TICK - time.time() % TICK)
+        await asyncio.sleep(TICK + EARLY_TIMER - (time.time() + EARLY_TIMER) % TICK)
 
     async def _send_when_due(self) -> None:
         while True:
