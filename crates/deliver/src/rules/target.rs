@@ -219,9 +219,9 @@ impl<B: Clone> Target<B> {
         let Some(arrival) = next else { return false };
         let position = arrival.summary.position();
         if self.lanes.add(arrival) {
-            self.backlog.tail.push(position)
+            self.backlog.tail.push(position);
         } else {
-            self.backlog.tail.clear()
+            self.backlog.tail.clear();
         }
         true
     }
