@@ -83,6 +83,21 @@ pub(super) fn json(value: &impl Serialize) -> String {
     quote_literal(&serde_json::to_string(value).expect("records have only numbers and texts"))
 }
 
+/// Appends a list as a literal of JSON, without a copy of the whole.
+pub(super) fn push_json(sql: &mut String, values: &[impl Serialize]) {
+    sql.push_str("E'[");
+    for (index, value) in values.iter().enumerate() {
+        let json = serde_json::to_string(value).expect("records have only numbers and texts");
+        let escaped = if memchr::memchr2(b'\\', b'\'', json.as_bytes()).is_some() {
+            json.replace('\\', "\\\\").replace('\'', "''")
+        } else {
+            json
+        };
+        sql.extend([if index == 0 { "" } else { "," }, &escaped]);
+    }
+    sql.push_str("]'");
+}
+
 /// Writes numbers as an array.
 pub(super) fn numbers(numbers: impl IntoIterator<Item = i64>) -> String {
     format!("'{{{}}}'::bigint[]", numbers.into_iter().map(|number| number.to_string()).collect::<Vec<_>>().join(","))
@@ -96,4 +111,16 @@ pub(super) fn bytes(bytes: &[u8]) -> String {
 /// Reads the result of `encode(…, 'base64')`, which has line breaks.
 pub(super) fn decoded(text: &str) -> Vec<u8> {
     BASE64_STANDARD.decode(text.replace('\n', "")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_quoted_like_any_other_text() {
+        let (texts, mut sql) = (["it's", "plain", "\\'); --", "\"\n"], String::new());
+        push_json(&mut sql, &texts);
+        assert_eq!(sql, json(&texts));
+    }
 }

@@ -4,11 +4,14 @@ use serde::Serialize;
 use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
 
-use super::database::{Database, json, numbers};
+use super::database::{Database, numbers, push_json};
 use super::lease::{Lease, Progress, RELEASE, renewal};
 use super::recent::Delivered;
 use super::rows::Change;
 use crate::rules::{Changes, Time};
+
+/// Most rows have fewer bytes in JSON.
+const ROW_BYTES: usize = 512;
 
 /// A table, and how its rows are written.
 struct Table {
@@ -49,18 +52,22 @@ const RECENT: Table = Table {
 };
 
 impl Table {
-    fn write(&self, rows: &[impl Serialize], lease: &Lease) -> Option<String> {
+    /// Adds the step that writes these rows. They may have megabytes, so they are not copied.
+    fn write(&self, rows: &[impl Serialize], lease: &Lease, sql: &mut String) {
+        if rows.is_empty() {
+            return;
+        }
         let Self { name, conflict, fixed, changing, newer, also } = self;
-        (!rows.is_empty()).then(|| {
-            let changing = [*changing, if lease.has_version_3() { *newer } else { "" }].concat();
-            format!(
-                "INSERT INTO waljet.{name} ({fixed}, {changing})
-                SELECT {fixed}, {changing} FROM mine, json_populate_recordset(NULL::waljet.{name}, {})
-                ON CONFLICT {conflict} DO UPDATE SET ({changing}) = (excluded.{}){also}",
-                json(&rows),
-                changing.replace(", ", ", excluded.")
-            )
-        })
+        let changing = [*changing, if lease.has_version_3() { *newer } else { "" }].concat();
+        let excluded = changing.replace(", ", ", excluded.");
+        let before = format!(
+            ", write_{name} AS (INSERT INTO waljet.{name} ({fixed}, {changing})
+            SELECT {fixed}, {changing} FROM mine, json_populate_recordset(NULL::waljet.{name}, "
+        );
+        let after = format!(") ON CONFLICT {conflict} DO UPDATE SET ({changing}) = (excluded.{excluded}){also})");
+        sql.push_str(&before);
+        push_json(sql, rows);
+        sql.push_str(&after);
     }
 }
 
@@ -122,20 +129,21 @@ impl Save {
             if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
             lease.is_mine(),
         );
-        let steps = self.steps(lease);
-        // It may have megabytes, so it must not grow by doubling.
-        sql.reserve(steps.iter().map(|step| step.len() + 100).sum());
-        for (index, step) in steps.into_iter().enumerate() {
+        let Changes { targets, events, finished, .. } = &self.changes;
+        // It must not grow by doubling: the allocator keeps each earlier buffer for a second.
+        sql.reserve(ROW_BYTES * (targets.len() + events.len() + self.recent.len()) + 32 * finished.len());
+        STATE.write(targets, lease, &mut sql);
+        EVENT.write(events, lease, &mut sql);
+        RECENT.write(&self.recent, lease, &mut sql);
+        for (index, step) in self.other_steps().into_iter().enumerate() {
             sql.extend([&format!(", step{index} AS ("), &step, ")"]);
         }
         sql + " SELECT to_json(EXISTS (SELECT FROM waljet.target_change)) FROM mine"
     }
 
     /// Each step joins `mine`, which has no row if the lease is lost.
-    fn steps(&self, lease: &Lease) -> Vec<String> {
-        let Changes { targets, events, finished, removed, paused } = &self.changes;
-        let written = [STATE.write(targets, lease), EVENT.write(events, lease), RECENT.write(&self.recent, lease)];
-        let mut steps: Vec<String> = written.into_iter().flatten().collect();
+    fn other_steps(&self) -> Vec<String> {
+        let (Changes { finished, removed, paused, .. }, mut steps) = (&self.changes, Vec::new());
         let applied = numbers(self.applied.iter().copied());
         if !self.applied.is_empty() {
             steps.push(format!("DELETE FROM waljet.target_change USING mine WHERE number = ANY ({applied})"));
