@@ -213,8 +213,9 @@ async fn what_is_written_during_a_clean_up_stays_after_four_billion_transactions
     let data = rig.postgres.data_dir();
     let owner = data.metadata()?;
     let mut reset = Command::new(pair.postgres.join("pg_resetwal"));
-    let reset =
-        reset.args(["--epoch=1", "-D"]).arg(data).current_dir("/").uid(owner.uid()).gid(owner.gid()).output()?;
+    // So many transactions write gigabytes of WAL, and polling relies on that.
+    let arguments = ["--epoch=1", "--next-wal-file=000000010000001000000000", "-D"];
+    let reset = reset.args(arguments).arg(data).current_dir("/").uid(owner.uid()).gid(owner.gid()).output()?;
     ensure!(reset.status.success(), "{}", String::from_utf8_lossy(&reset.stderr));
     rig.postgres.start_again().await?;
     let rig = bare_table(rig, "0s").await?;
