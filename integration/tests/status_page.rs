@@ -71,9 +71,11 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     waiting(400).await?;
     ensure!(rig.stored().await? == stored, "events were published in a pause");
     ensure!(rig.get("/livez").await?.status == 200);
+    // A polling relay knows only the few rounds that it has read ahead.
+    let least_bytes = if rig.polls() { 0 } else { 10_000 };
     wait_for("the status to say what waits", LIMIT, async || {
         let reported = status(&rig).await?;
-        ensure!(reported["lag_bytes"].as_u64() > Some(10_000), "{}", reported["lag_bytes"]);
+        ensure!(reported["lag_bytes"].as_u64() > Some(least_bytes), "{}", reported["lag_bytes"]);
         Ok::<_, anyhow::Error>(reported["paused"]["by"] == "anna at 127.0.0.1")
     })
     .await?;
