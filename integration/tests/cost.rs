@@ -42,10 +42,11 @@ const COSTS: [Cost; 2] = [
 async fn an_event_costs_no_more_instructions_and_allocations_than_before() -> Result<()> {
     let mut over = Vec::new();
     for Cost { what, together, instructions, allocations } in COSTS {
-        for (name, limit, tool) in
-            [("instructions", instructions, "callgrind"), ("allocations", allocations, "memcheck")]
-        {
-            let each = least(tool, together, limit * MARGIN).await?;
+        let counters: [(_, _, Counter); 2] =
+            [("instructions", instructions, instructions_in), ("allocations", allocations, allocations_in)];
+        for (name, limit, counter) in counters {
+            let each = least(counter, together, limit * MARGIN).await?;
+            ensure!(each > 0.0, "{what}: no {name} were counted; the program needs its symbols, and no LTO");
             println!("{what}: {each:.1} {name} an event, expected {limit}");
             if each > limit * MARGIN {
                 over.push(format!("{what}: {each:.1} {name} an event, expected {limit} and at most a fifth more"));
@@ -57,11 +58,11 @@ async fn an_event_costs_no_more_instructions_and_allocations_than_before() -> Re
 }
 
 /// Returns the cost of an event, from up to five tries: on a busy machine batches are smaller, and each batch has a fixed cost.
-async fn least(tool: &str, together: u32, enough: f64) -> Result<f64> {
+async fn least(counter: Counter, together: u32, enough: f64) -> Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..5 {
-        let many = count(tool, FEW + MORE, together).await?;
-        least = least.min((many - count(tool, FEW, together).await?) / f64::from(MORE));
+        let many = counter(&profile(FEW + MORE, together).await?);
+        least = least.min((many - counter(&profile(FEW, together).await?)) / f64::from(MORE));
         if least <= enough {
             break;
         }
@@ -69,8 +70,8 @@ async fn least(tool: &str, together: u32, enough: f64) -> Result<f64> {
     Ok(least)
 }
 
-/// Counts what a relay needs for a backlog of this many events.
-async fn count(tool: &str, events: u32, together: u32) -> Result<f64> {
+/// Returns callgrind's profile of a relay with a backlog of this many events.
+async fn profile(events: u32, together: u32) -> Result<String> {
     let rig = newest().await?;
     rig.init().await?;
     let client = connect(&rig.postgres.url()).await?;
@@ -85,12 +86,11 @@ async fn count(tool: &str, events: u32, together: u32) -> Result<f64> {
     }
     let mut options = rig.program_options(&["run"]);
     let relay = std::mem::replace(&mut options.program, PathBuf::from("valgrind"));
-    let profile =
-        std::env::var_os("WALJET_COST_PROFILE").filter(|_| tool == "callgrind" && events > FEW && together > 1);
+    let kept = std::env::var_os("WALJET_COST_PROFILE").filter(|_| events > FEW && together > 1);
+    let file = kept.map_or(Ok(options.dir.join("callgrind.out")), std::path::absolute)?;
     let mut out = OsString::from("--callgrind-out-file=");
-    out.push(profile.unwrap_or_else(|| "/dev/null".into()));
-    let mut args = vec![OsString::from(format!("--tool={tool}"))];
-    args.push(if tool == "callgrind" { out } else { "--undef-value-errors=no".into() });
+    out.push(&file);
+    let mut args = vec!["--tool=callgrind".into(), "--compress-strings=no".into(), out];
     args.push(relay.into());
     args.append(&mut options.args);
     let mut program = Program::start(ProgramOptions { args, ..options })?;
@@ -101,13 +101,21 @@ async fn count(tool: &str, events: u32, together: u32) -> Result<f64> {
     });
     stored.await.with_context(|| program.log())?;
     program.terminate(LIMIT)?;
-    let log = program.log();
-    counted(&log).with_context(|| format!("valgrind reported no count:\n{log}"))
+    std::fs::read_to_string(file).with_context(|| format!("valgrind wrote no profile:\n{}", program.log()))
 }
 
-/// Reads the count at the end of a log: `Collected : 123` or `total heap usage: 1,234 allocs`.
-fn counted(log: &str) -> Option<f64> {
-    let behind = |mark: &str| log.rsplit_once(mark).map(|(_, rest)| rest.trim_start());
-    let number = behind("Collected :").or_else(|| behind("total heap usage:"))?.split_whitespace().next()?;
-    number.replace(',', "").parse().ok()
+/// Takes a count from a profile.
+type Counter = fn(&str) -> f64;
+
+fn instructions_in(profile: &str) -> f64 {
+    profile.lines().find_map(|line| line.strip_prefix("summary: ")?.parse().ok()).unwrap_or(0.0)
+}
+
+/// Sums the calls of Rust's allocator. The count of memcheck would be 0: it knows only `malloc`.
+fn allocations_in(profile: &str) -> f64 {
+    let calls = profile.lines().zip(profile.lines().skip(1)).filter_map(|(callee, calls)| {
+        callee.strip_prefix("cfn=").filter(|name| name.contains("__rust_alloc") || name.contains("__rust_realloc"))?;
+        calls.strip_prefix("calls=")?.split(' ').next()?.parse::<f64>().ok()
+    });
+    calls.sum()
 }
