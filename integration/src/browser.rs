@@ -49,10 +49,6 @@ pub struct Browser {
 
 impl Browser {
     /// Starts a browser that keeps its files in `folder`.
-    ///
-    /// # Errors
-    ///
-    /// There is none on this machine, or it does not answer.
     pub async fn start(folder: &Path) -> Result<Self> {
         let chromium = find().context("no browser: install chromium, or set WALJET_CHROMIUM")?;
         let folder = folder.join("browser");
@@ -104,10 +100,6 @@ impl Browser {
     }
 
     /// Calls a method of the DevTools protocol and returns its result.
-    ///
-    /// # Errors
-    ///
-    /// The browser refuses it, or does not answer.
     pub async fn call(&mut self, method: &str, params: Value) -> Result<Value> {
         self.asked += 1;
         let mut message = json!({ "id": self.asked, "method": method, "params": params });
@@ -129,10 +121,6 @@ impl Browser {
     }
 
     /// Opens an address. The page's scripts may not have run yet when this returns.
-    ///
-    /// # Errors
-    ///
-    /// Nobody answers there.
     pub async fn open(&mut self, url: &str) -> Result<()> {
         let opened = self.call("Page.navigate", json!({ "url": url })).await?;
         ensure!(opened["errorText"].is_null(), "open {url}: {}", opened["errorText"]);
@@ -140,10 +128,6 @@ impl Browser {
     }
 
     /// Runs JavaScript in the page and returns its value, once that is there.
-    ///
-    /// # Errors
-    ///
-    /// It throws.
     pub async fn run(&mut self, script: &str) -> Result<Value> {
         let params = json!({ "expression": script, "awaitPromise": true, "returnByValue": true, "userGesture": true });
         let mut result = self.call("Runtime.evaluate", params).await?;
@@ -155,10 +139,6 @@ impl Browser {
 
     /// Returns what the browser complained about since the last call: errors and warnings of scripts, files that are missing, and what the
     /// page's policy forbids.
-    ///
-    /// # Errors
-    ///
-    /// The browser does not answer.
     pub async fn complaints(&mut self) -> Result<Vec<String>> {
         // Messages arrive in order, so all earlier ones have arrived with this answer.
         self.run("0").await?;

@@ -7,10 +7,6 @@ use anyhow::{Result, ensure};
 use waljet_testbed::Rig;
 
 /// Copies a server's folder, or a file of it, with owners and modes; the server does not run.
-///
-/// # Errors
-///
-/// What is there already cannot be removed, or `cp` fails.
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
     if to.exists() {
         std::fs::remove_dir_all(to)?;
@@ -21,10 +17,6 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Keeps a copy of the database as it is.
-///
-/// # Errors
-///
-/// It does not stop, or does not start again.
 pub async fn keep_database(rig: &Rig) -> Result<PathBuf> {
     let kept = rig.postgres.data_dir().with_extension("kept");
     rig.postgres.stop_fast().await?;
@@ -34,10 +26,6 @@ pub async fn keep_database(rig: &Rig) -> Result<PathBuf> {
 }
 
 /// Crashes the database, and restores the copy.
-///
-/// # Errors
-///
-/// It does not start again.
 pub async fn take_database_back(rig: &Rig, kept: &Path) -> Result<()> {
     rig.postgres.kill().await?;
     copy(kept, rig.postgres.data_dir())?;
@@ -45,10 +33,6 @@ pub async fn take_database_back(rig: &Rig, kept: &Path) -> Result<()> {
 }
 
 /// Keeps a copy of the broker's streams as they are.
-///
-/// # Errors
-///
-/// It does not stop, or does not start again.
 pub async fn keep_streams(rig: &Rig) -> Result<PathBuf> {
     let kept = rig.nats.store_dir().with_extension("kept");
     rig.nats.stop().await?;
@@ -58,10 +42,6 @@ pub async fn keep_streams(rig: &Rig) -> Result<PathBuf> {
 }
 
 /// Crashes the broker, and restores the copy.
-///
-/// # Errors
-///
-/// It does not start again.
 pub async fn take_streams_back(rig: &Rig, kept: &Path) -> Result<()> {
     rig.nats.kill().await?;
     copy(kept, rig.nats.store_dir())?;

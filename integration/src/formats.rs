@@ -47,10 +47,6 @@ impl Format {
     }
 
     /// Reads a file of the recording.
-    ///
-    /// # Errors
-    ///
-    /// It is not there.
     pub fn recorded(self, name: &str) -> Result<String> {
         let path = self.fixture(name);
         std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))

@@ -42,20 +42,12 @@ pub const LIMIT: Duration = Duration::from_secs(120);
 const SLOT_FREE: Duration = Duration::from_secs(60);
 
 /// Returns the relay's program: the one that `WALJET_PROGRAM` names. `./test` and `./bench` build it, and set that variable.
-///
-/// # Errors
-///
-/// The variable is not set.
 pub fn program() -> Result<PathBuf> {
     let named = std::env::var_os("WALJET_PROGRAM");
     named.map(PathBuf::from).context("WALJET_PROGRAM does not name the program waljet: run the tests with ./test")
 }
 
 /// Returns the usual options for a rig on a pair of servers. With `WALJET_SOURCE=poll`, the relay polls, and no slot is possible.
-///
-/// # Errors
-///
-/// The program does not build.
 pub fn options(pair: &Pair) -> Result<RigOptions> {
     let mut options = RigOptions::new(program()?, pair);
     if std::env::var_os("WALJET_SOURCE").is_some_and(|source| source == "poll") {
@@ -66,19 +58,11 @@ pub fn options(pair: &Pair) -> Result<RigOptions> {
 }
 
 /// Starts a rig on the newest servers; the relay is not started yet.
-///
-/// # Errors
-///
-/// A server does not start.
 pub async fn newest() -> Result<Rig> {
     Rig::start(options(&Pair::newest()?)?).await
 }
 
 /// Starts a rig on the oldest supported servers; the relay is not started yet.
-///
-/// # Errors
-///
-/// A server does not start.
 pub async fn oldest() -> Result<Rig> {
     Rig::start(options(&Pair::oldest()?)?).await
 }
@@ -97,39 +81,23 @@ pub fn settings(options: &mut RigOptions, settings: &[(&str, &str)]) {
 }
 
 /// Asks the relay for its status.
-///
-/// # Errors
-///
-/// It does not answer with JSON.
 pub async fn status(rig: &Rig) -> Result<Value> {
     serde_json::from_str(&rig.get("/status").await?.body).context("read /status")
 }
 
 /// Returns the slot's confirmed position, in bytes of WAL since the beginning.
-///
-/// # Errors
-///
-/// There is no such slot.
 pub async fn confirmed(client: &Client) -> Result<i64> {
     let sql = "SELECT (confirmed_flush_lsn - '0/0')::bigint FROM pg_replication_slots WHERE slot_name = $1";
     Ok(client.query_one(sql, &[&SLOT]).await.context("read the slot")?.try_get(0)?)
 }
 
 /// Returns the database's time, as commands take it.
-///
-/// # Errors
-///
-/// It does not answer.
 pub async fn server_time(client: &Client) -> Result<String> {
     let sql = "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
     Ok(client.query_one(sql, &[]).await?.try_get(0)?)
 }
 
 /// Returns the process id of the walsender that serves the slot.
-///
-/// # Errors
-///
-/// Nobody reads the slot.
 pub async fn walsender(client: &Client) -> Result<u32> {
     let sql = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1";
     let pid: Option<i32> = client.query_one(sql, &[&SLOT]).await.context("read the slot")?.try_get(0)?;
@@ -138,10 +106,6 @@ pub async fn walsender(client: &Client) -> Result<u32> {
 
 /// Waits until nobody reads the slot. The walsender lives for a moment after its relay has ended, and the server neither moves nor drops a
 /// slot that is in use.
-///
-/// # Errors
-///
-/// The slot stays in use.
 pub async fn slot_free(rig: &Rig) -> Result<()> {
     if rig.polls() {
         return Ok(());
@@ -159,10 +123,6 @@ pub async fn slot_free(rig: &Rig) -> Result<()> {
 /// Prevents the server from saving the slot's confirmed position, so that a crash resets it.
 ///
 /// A slot is saved at checkpoints, and whenever its `restart_lsn` moves. That needs a record which the background writer writes every 15 s.
-///
-/// # Errors
-///
-/// The server does not answer, or has no background writer.
 pub async fn save_no_slot(rig: &Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'";
@@ -171,10 +131,6 @@ pub async fn save_no_slot(rig: &Rig) -> Result<()> {
 }
 
 /// Commits this many events, each in a transaction of its own, on 50 keys of their own.
-///
-/// # Errors
-///
-/// The database refuses them.
 pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
     // Versions continue from call to call, so that the comparison can check the order of each key.
     let sql = format!(
@@ -188,10 +144,6 @@ pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
 }
 
 /// Writes about this many megabytes of WAL without events.
-///
-/// # Errors
-///
-/// The database refuses them.
 pub async fn unrelated_wal(client: &Client, megabytes: u64) -> Result<()> {
     client.batch_execute("CREATE TABLE IF NOT EXISTS elsewhere (filler text)").await?;
     client.batch_execute("ALTER TABLE elsewhere ALTER COLUMN filler SET STORAGE PLAIN").await?;

@@ -9,10 +9,6 @@ use waljet_testbed::{Rig, wait_for};
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Waits until the stream holds exactly this many messages.
-///
-/// # Errors
-///
-/// It holds fewer or more.
 pub async fn stored(rig: &Rig, events: u64) -> Result<()> {
     wait_for(&format!("{events} stored events"), LIMIT, async || {
         let stored = rig.stored().await?;
@@ -24,10 +20,6 @@ pub async fn stored(rig: &Rig, events: u64) -> Result<()> {
 }
 
 /// Waits until more events are stored, so that the next fault hits a working relay.
-///
-/// # Errors
-///
-/// The relay makes no progress.
 pub async fn progress(rig: &Rig) -> Result<()> {
     let mut before = None;
     wait_for("the relay to continue", LIMIT, async || {
@@ -41,10 +33,6 @@ pub async fn progress(rig: &Rig) -> Result<()> {
 }
 
 /// Waits until the relay is not ready for this reason.
-///
-/// # Errors
-///
-/// It is ready, or gives another reason.
 pub async fn not_ready_for(rig: &Rig, code: &str) -> Result<()> {
     wait_for(&format!("readiness to say {code}"), LIMIT, async || {
         let reason = rig.not_ready(LIMIT).await?;
@@ -65,10 +53,6 @@ pub async fn pause(random: &mut fastrand::Rng, most_millis: u64) {
 }
 
 /// Returns the seed of a run: `WALJET_SEED`, or a new one.
-///
-/// # Errors
-///
-/// `WALJET_SEED` is not a number.
 pub fn seed() -> Result<u64> {
     match std::env::var("WALJET_SEED") {
         Ok(text) => text.parse().with_context(|| format!("WALJET_SEED is {text:?}, which is no number")),

@@ -42,10 +42,6 @@ pub fn label_names(labels: &str) -> Vec<String> {
 }
 
 /// Starts a relay, causes everything that it counts, and returns all metrics that it had on `/metrics` meanwhile.
-///
-/// # Errors
-///
-/// A server does not start, or the relay does not count something.
 pub async fn all_metrics(mut rig: Rig) -> Result<Families> {
     rig.set_raw("metrics.event_type", "true")?;
     rig.set_raw("metrics.tenant", "true")?;

@@ -6,10 +6,6 @@ use waljet_testbed::{Postgres, Rig, connect};
 use crate::copy;
 
 /// Makes a server the standby of the rig's, from a copy of its data folder.
-///
-/// # Errors
-///
-/// One of them does not stop or start, or refuses what a standby needs.
 pub async fn make_standby(rig: &Rig, standby: &Postgres) -> Result<()> {
     standby.stop_fast().await?;
     rig.postgres.stop_fast().await?;

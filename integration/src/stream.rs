@@ -13,37 +13,21 @@ use waljet_testbed::{Nats, NatsCluster, Rig, STREAM, addresses, wait_for};
 const ELECTION: Duration = Duration::from_secs(120);
 
 /// Connects to the broker at `url`, or to one of several.
-///
-/// # Errors
-///
-/// Nobody answers.
 pub async fn jetstream_at(url: &str) -> Result<Context> {
     Ok(jetstream::new(async_nats::connect(addresses(url)).await?))
 }
 
 /// Connects to the rig's own broker.
-///
-/// # Errors
-///
-/// It does not answer.
 pub async fn broker(rig: &Rig) -> Result<Context> {
     jetstream_at(&rig.nats.url()).await
 }
 
 /// Reads all messages of the stream, in its order.
-///
-/// # Errors
-///
-/// The broker does not answer as it should.
 pub async fn messages(rig: &Rig) -> Result<Vec<async_nats::Message>> {
     messages_in(rig, STREAM).await
 }
 
 /// Reads all messages of a stream of any name, in its order.
-///
-/// # Errors
-///
-/// There is none, or the broker does not answer as it should.
 pub async fn messages_in(rig: &Rig, stream: &str) -> Result<Vec<async_nats::Message>> {
     let mut stream = broker(rig).await?.get_stream(stream).await?;
     let last = stream.info().await?.state.last_sequence;
@@ -70,10 +54,6 @@ pub async fn messages_in(rig: &Rig, stream: &str) -> Result<Vec<async_nats::Mess
 }
 
 /// Changes the stream's configuration.
-///
-/// # Errors
-///
-/// The broker refuses it.
 pub async fn edit_stream(url: &str, change: impl FnOnce(&mut Config)) -> Result<()> {
     let context = jetstream_at(url).await?;
     let mut config = context.get_stream(STREAM).await?.cached_info().config.clone();
@@ -83,10 +63,6 @@ pub async fn edit_stream(url: &str, change: impl FnOnce(&mut Config)) -> Result<
 }
 
 /// Edits the stream between two restarts. An old server then reports the time of the first restart as the stream's creation time.
-///
-/// # Errors
-///
-/// The server does not restart, or keeps the creation time.
 pub async fn change_creation_time(nats: &Nats) -> Result<()> {
     let created = async || anyhow::Ok(jetstream_at(&nats.url()).await?.get_stream(STREAM).await?.cached_info().created);
     let before = created().await?;
@@ -98,10 +74,6 @@ pub async fn change_creation_time(nats: &Nats) -> Result<()> {
 }
 
 /// Waits until the stream has a leader, and returns the members with that one first.
-///
-/// # Errors
-///
-/// There is none, or it is no member of this cluster.
 pub async fn leader_first(cluster: &NatsCluster) -> Result<Vec<&Nats>> {
     let leader = wait_for("the stream to have a leader", ELECTION, async || {
         let info = jetstream_at(&cluster.url()).await?.get_stream(STREAM).await?.cached_info().clone();
@@ -115,10 +87,6 @@ pub async fn leader_first(cluster: &NatsCluster) -> Result<Vec<&Nats>> {
 }
 
 /// Makes the leader of the stream step down.
-///
-/// # Errors
-///
-/// There is none.
 pub async fn step_down(url: &str) -> Result<()> {
     let subject = format!("$JS.API.STREAM.LEADER.STEPDOWN.{STREAM}");
     wait_for("the leader to step down", ELECTION, async || {

@@ -51,10 +51,6 @@ pub struct Authority {
 
 impl Authority {
     /// Creates an authority.
-    ///
-    /// # Errors
-    ///
-    /// `openssl` is missing, or fails.
     pub fn create() -> Result<Authority> {
         let authority = Authority { folder: Folder::create("authority")? };
         for (name, content) in [("ca.cnf", CONFIG), ("index", ""), ("serial", "01")] {
@@ -67,10 +63,6 @@ impl Authority {
     }
 
     /// Issues `NAME.crt` with `NAME.key` for a common name and for hosts such as `DNS:db.test` and `IP:127.0.0.1`.
-    ///
-    /// # Errors
-    ///
-    /// `openssl` fails.
     pub fn issue(&self, name: &str, common_name: &str, hosts: &[&str], validity: Validity) -> Result<()> {
         let (key, request, certificate) = (format!("{name}.key"), format!("{name}.csr"), format!("{name}.crt"));
         let subject = format!("/CN={common_name}");
@@ -88,10 +80,6 @@ impl Authority {
 
     /// Revokes certificates by the names under which they were issued, and writes the list of all revoked ones:
     /// `ca.crl`.
-    ///
-    /// # Errors
-    ///
-    /// `openssl` fails.
     pub fn revoke(&self, names: &[&str]) -> Result<()> {
         for name in names {
             self.openssl(&["ca", "-config", "ca.cnf", "-revoke", &format!("{name}.crt")])?;
@@ -106,10 +94,6 @@ impl Authority {
     }
 
     /// Reads files, to give them to a server under the same names.
-    ///
-    /// # Errors
-    ///
-    /// A file does not exist.
     pub fn files(&self, names: &[&str]) -> Result<Vec<(String, Vec<u8>)>> {
         let read =
             |name: &&str| Ok(((*name).to_owned(), fs::read(self.path(name)).with_context(|| format!("read {name}"))?));

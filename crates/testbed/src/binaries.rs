@@ -23,10 +23,6 @@ pub struct Pair {
 
 impl Pair {
     /// Finds the newest pair: `WALJET_PG_BIN` and `WALJET_NATS_SERVER`, otherwise the newest installed programs.
-    ///
-    /// # Errors
-    ///
-    /// A variable does not name a server, or none is installed.
     pub fn newest() -> Result<Pair> {
         Ok(Pair {
             postgres: find_postgres("WALJET_PG_BIN", |majors| majors.last().cloned())?,
@@ -36,10 +32,6 @@ impl Pair {
 
     /// Finds the oldest supported pair: `WALJET_OLD_PG_BIN` and `WALJET_OLD_NATS_SERVER`, otherwise the oldest
     /// installed programs, which may also be the newest.
-    ///
-    /// # Errors
-    ///
-    /// A variable does not name a server, or none is installed.
     pub fn oldest() -> Result<Pair> {
         Ok(Pair {
             postgres: find_postgres("WALJET_OLD_PG_BIN", |majors| majors.first().cloned())?,
@@ -48,10 +40,6 @@ impl Pair {
     }
 
     /// Returns the newer one of these two pairs whose PostgreSQL was built with TLS.
-    ///
-    /// # Errors
-    ///
-    /// Neither was.
     pub fn with_tls() -> Result<Pair> {
         for pair in [Pair::newest()?, Pair::oldest()?] {
             if pair.postgres_has_tls()? {
@@ -62,20 +50,12 @@ impl Pair {
     }
 
     /// Returns the major version of the pair's PostgreSQL, such as 18.
-    ///
-    /// # Errors
-    ///
-    /// The program does not run, or prints something else.
     pub fn postgres_major(&self) -> Result<u32> {
         let text = version(&self.postgres.join("postgres"))?;
         numbers(&text).first().copied().with_context(|| format!("read the version of PostgreSQL from {text:?}"))
     }
 
     /// Returns the version of the pair's nats-server, such as `(2, 15, 1)`.
-    ///
-    /// # Errors
-    ///
-    /// The program does not run, or prints something else.
     pub fn nats_version(&self) -> Result<(u32, u32, u32)> {
         let text = version(&self.nats)?;
         match numbers(&text)[..] {
@@ -87,10 +67,6 @@ impl Pair {
     /// Returns whether the pair's PostgreSQL was built with TLS.
     ///
     /// Only a server without TLS contains the error message about it.
-    ///
-    /// # Errors
-    ///
-    /// The program cannot be read.
     pub fn postgres_has_tls(&self) -> Result<bool> {
         const WITHOUT: &[u8] = b"SSL is not supported by this build";
         let path = self.postgres.join("postgres");

@@ -34,10 +34,6 @@ pub struct Comparison {
 
 impl Comparison {
     /// Reads and compares the table and the stream.
-    ///
-    /// # Errors
-    ///
-    /// One of the servers does not answer correctly.
     pub async fn read(postgres: &str, nats: &str, stream: &str) -> Result<Self> {
         Ok(Self::of(&committed(postgres).await?, &stored(nats, stream).await?))
     }
@@ -49,19 +45,11 @@ impl Comparison {
     }
 
     /// Like [`check`](Self::check), for a relay that only keeps the order within each key.
-    ///
-    /// # Errors
-    ///
-    /// Events were lost, duplicated or reordered within their key, or there are unexpected messages.
     pub fn check_by_key(&self) -> Result<()> {
         Self { reordered: self.reordered_in_key, ..self.clone() }.check()
     }
 
     /// Returns an error with the numbers if anything is wrong.
-    ///
-    /// # Errors
-    ///
-    /// Events were lost, duplicated or reordered, or there are unexpected messages.
     pub fn check(&self) -> Result<()> {
         anyhow::ensure!(self.is_correct(), "the committed and the stored events differ: {self}");
         Ok(())
@@ -132,20 +120,12 @@ pub struct Copied {
 }
 
 /// Reads the ids of the events in stream order, without copies.
-///
-/// # Errors
-///
-/// The broker does not answer correctly.
 pub async fn stored_ids(nats: &str, stream: &str) -> Result<Vec<String>> {
     let events = stored(nats, stream).await?.into_iter().filter(|message| message.copy_of.is_none());
     Ok(events.map(|message| message.id).collect())
 }
 
 /// Reads the ids of the events in commit order, without copies, whatever their order in the stream is.
-///
-/// # Errors
-///
-/// The broker does not answer correctly.
 pub async fn committed_ids(nats: &str, stream: &str) -> Result<Vec<String>> {
     let mut events = stored(nats, stream).await?;
     events.retain(|message| message.copy_of.is_none());
@@ -154,10 +134,6 @@ pub async fn committed_ids(nats: &str, stream: &str) -> Result<Vec<String>> {
 }
 
 /// Reads the copies that replays published, in stream order.
-///
-/// # Errors
-///
-/// The broker does not answer correctly.
 pub async fn copies(nats: &str, stream: &str) -> Result<Vec<Copied>> {
     let copied = |message: Stored| Some(Copied { of: message.copy_of?, id: message.id });
     Ok(stored(nats, stream).await?.into_iter().filter_map(copied).collect())

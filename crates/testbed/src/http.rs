@@ -25,19 +25,11 @@ pub struct HttpResponse {
 ///
 /// Blocks for at most half a minute. With HTTP/1.0, the server closes the connection after the body and sends no
 /// chunks.
-///
-/// # Errors
-///
-/// No server listens, the answer is late, or it is not HTTP.
 pub fn http_get(port: u16, path: &str) -> Result<HttpResponse> {
     exchange(port, LIMIT, &format!("GET {path}"), &[], "")
 }
 
 /// Sends any request, which may take longer: its method and path, such as `POST /x`, further headers, and a body.
-///
-/// # Errors
-///
-/// As for [`http_get`].
 pub fn http_send(port: u16, request: &str, headers: &[(&str, &str)], body: &str) -> Result<HttpResponse> {
     exchange(port, WORK_LIMIT, request, headers, body)
 }

@@ -83,10 +83,6 @@ pub struct Nats {
 
 impl Nats {
     /// Starts a new server.
-    ///
-    /// # Errors
-    ///
-    /// The program does not run, or the server does not become healthy; the error then contains the end of its log.
     pub async fn start(options: NatsOptions) -> Result<Nats> {
         off_thread(move || {
             let nats = Nats::create(options, None)?;
@@ -146,84 +142,48 @@ impl Nats {
     }
 
     /// Starts the server again after a stop or a kill.
-    ///
-    /// # Errors
-    ///
-    /// It is already running, or does not start.
     pub async fn start_again(&self) -> Result<()> {
         self.with(Server::start).await
     }
 
     /// Stops the server and starts it again.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Nats::stop`] and [`Nats::start_again`].
     pub async fn restart(&self) -> Result<()> {
         self.with(|server| server.stop().and_then(|()| server.start())).await
     }
 
     /// Stops the server normally.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn stop(&self) -> Result<()> {
         self.with(Server::stop).await
     }
 
     /// Kills the server with SIGKILL.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn kill(&self) -> Result<()> {
         self.with(Server::kill).await
     }
 
     /// Freezes the server: connections stay open, but it does not answer.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn freeze(&self) -> Result<()> {
         self.with(Server::freeze).await
     }
 
     /// Lets a frozen server continue.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn thaw(&self) -> Result<()> {
         self.with(Server::thaw).await
     }
 
     /// Starts the lame duck mode, in which the server disconnects its clients before it stops, as in a rolling upgrade.
     /// Returns at once.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn lame_duck(&self) -> Result<()> {
         self.with(Server::lame_duck).await
     }
 
     /// Replaces the further configuration, for now and for later starts.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running, or refuses the configuration.
     pub async fn reload(&self, extra: &str) -> Result<()> {
         let extra = extra.to_owned();
         self.with(move |server| server.reload(extra)).await
     }
 
     /// Replaces files that the configuration refers to; a reload reads them.
-    ///
-    /// # Errors
-    ///
-    /// They cannot be written.
     pub async fn put(&self, files: Vec<(String, Vec<u8>)>) -> Result<()> {
         self.with(move |server| files.iter().try_for_each(|(name, content)| server.write_file(name, content))).await
     }

@@ -20,10 +20,6 @@ pub struct Pooler {
 
 impl Pooler {
     /// Starts the program that `WALJET_PGBOUNCER` names, for these roles.
-    ///
-    /// # Errors
-    ///
-    /// It does not start.
     pub async fn start(postgres: &Postgres, roles: &[&str]) -> Result<Self> {
         let program =
             std::env::var_os("WALJET_PGBOUNCER").context("WALJET_PGBOUNCER is not set: see ./tools.sh --pairs")?;

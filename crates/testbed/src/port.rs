@@ -26,10 +26,6 @@ pub struct PortLease {
 
 impl PortLease {
     /// Reserves a free port.
-    ///
-    /// # Errors
-    ///
-    /// The folder of the leases cannot be written, or no port is free.
     pub fn take() -> Result<PortLease> {
         let dir = folder::base()?.join("ports");
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;

@@ -90,11 +90,6 @@ pub struct Postgres {
 
 impl Postgres {
     /// Creates a cluster and starts it.
-    ///
-    /// # Errors
-    ///
-    /// The programs do not run, the cluster cannot be created, or the server does not start; the error then contains
-    /// the end of its log.
     pub async fn start(options: PostgresOptions) -> Result<Postgres> {
         off_thread(move || {
             let pid = Arc::new(AtomicU32::new(0));
@@ -142,19 +137,11 @@ impl Postgres {
     }
 
     /// Starts the server again after a stop or a kill.
-    ///
-    /// # Errors
-    ///
-    /// It is already running, or does not start.
     pub async fn start_again(&self) -> Result<()> {
         self.with(Server::start).await
     }
 
     /// Stops the server normally, and starts it again.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Postgres::stop_fast`] and [`Postgres::start_again`].
     pub async fn restart(&self) -> Result<()> {
         self.with(|server| server.stop_fast().and_then(|_| server.start())).await
     }
@@ -163,102 +150,58 @@ impl Postgres {
     ///
     /// PostgreSQL waits for each walsender until its client has received and confirmed all WAL, so the time shows
     /// whether a relay releases its connection.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running, or has not stopped after a minute.
     pub async fn stop_fast(&self) -> Result<Duration> {
         self.with(Server::stop_fast).await
     }
 
     /// Stops without a checkpoint; the next start recovers.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn stop_immediate(&self) -> Result<()> {
         self.with(Server::stop_immediate).await
     }
 
     /// Kills the postmaster with SIGKILL, and waits until its backends have ended, too.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running, or a backend cannot be killed.
     pub async fn kill(&self) -> Result<()> {
         self.with(Server::kill).await
     }
 
     /// Freezes the postmaster and all backends: connections stay open, but the server does not answer.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn freeze(&self) -> Result<()> {
         self.with(Server::freeze).await
     }
 
     /// Lets a frozen server continue.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running.
     pub async fn thaw(&self) -> Result<()> {
         self.with(Server::thaw).await
     }
 
     /// Freezes one backend or walsender, by its process id in `pg_stat_activity`.
-    ///
-    /// # Errors
-    ///
-    /// The server is not running, or the process does not belong to it.
     pub async fn freeze_backend(&self, pid: u32) -> Result<()> {
         self.with(move |server| server.freeze_backend(pid)).await
     }
 
     /// Lets one frozen backend continue.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Postgres::freeze_backend`].
     pub async fn thaw_backend(&self, pid: u32) -> Result<()> {
         self.with(move |server| server.signal_backend(pid, libc::SIGCONT)).await
     }
 
     /// Kills one backend. The postmaster then ends all others and recovers.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Postgres::freeze_backend`].
     pub async fn kill_backend(&self, pid: u32) -> Result<()> {
         self.with(move |server| server.signal_backend(pid, libc::SIGKILL)).await
     }
 
     /// Changes settings. A running server reloads them; some need a restart.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be written, or the server does not reload.
     pub async fn set(&self, settings: &[(&str, &str)]) -> Result<()> {
         let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         self.with(move |server| server.set(settings)).await
     }
 
     /// Replaces the caller's lines of `pg_hba.conf` and reloads.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Postgres::set`].
     pub async fn set_hba(&self, lines: &[&str]) -> Result<()> {
         let lines: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
         self.with(move |server| server.set_hba(&lines)).await
     }
 
     /// Replaces files of the data folder, such as its certificate, and reloads.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Postgres::set`].
     pub async fn put(&self, files: Vec<(String, Vec<u8>)>) -> Result<()> {
         self.with(move |server| {
             files.iter().try_for_each(|(name, content)| server.write_file(name, content))?;

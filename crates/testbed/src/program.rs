@@ -40,20 +40,12 @@ pub struct Program {
 
 impl Program {
     /// Starts the program.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub fn start(options: ProgramOptions) -> Result<Program> {
         let child = spawn(options.clone())?;
         Ok(Program { options, child })
     }
 
     /// Kills the program if it is still running, and starts it with the same arguments and the same log.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be killed or run.
     pub fn start_again(&mut self) -> Result<()> {
         self.kill()?;
         self.child = spawn(self.options.clone())?;
@@ -66,10 +58,6 @@ impl Program {
     }
 
     /// Sends SIGKILL, and waits until the program has ended.
-    ///
-    /// # Errors
-    ///
-    /// It does not end.
     pub fn kill(&mut self) -> Result<()> {
         if self.ended()?.is_none() {
             self.signal(libc::SIGKILL)?;
@@ -79,10 +67,6 @@ impl Program {
     }
 
     /// Sends SIGTERM, and waits. Returns how the program ended, and how long that took.
-    ///
-    /// # Errors
-    ///
-    /// It does not end in time.
     pub fn terminate(&mut self, limit: Duration) -> Result<(ExitStatus, Duration)> {
         let start = Instant::now();
         self.signal(libc::SIGTERM)?;
@@ -91,28 +75,16 @@ impl Program {
     }
 
     /// Sends a signal, such as `libc::SIGSTOP`.
-    ///
-    /// # Errors
-    ///
-    /// The program has ended.
     pub fn signal(&self, signal: i32) -> Result<()> {
         send(self.pid(), signal).with_context(|| format!("send signal {signal} to {}", self.name()))
     }
 
     /// Returns how the program ended, if it has.
-    ///
-    /// # Errors
-    ///
-    /// The system does not return its state.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         self.child.try_wait().with_context(|| format!("read the state of {}", self.name()))
     }
 
     /// Waits until the program ends.
-    ///
-    /// # Errors
-    ///
-    /// It does not end in time; the error contains the end of its log.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
         let end = Instant::now() + limit;
         loop {

@@ -111,10 +111,6 @@ struct Counts {
 
 impl Proxy {
     /// Starts a proxy for a port on loopback; it forwards everything.
-    ///
-    /// # Errors
-    ///
-    /// No port is free.
     pub fn start(upstream: u16) -> Result<Proxy> {
         let lease = PortLease::take()?;
         let port = lease.port();
@@ -141,10 +137,6 @@ impl Proxy {
     }
 
     /// Changes the mode, and returns when the change is effective.
-    ///
-    /// # Errors
-    ///
-    /// The port cannot be bound again after [`Mode::Refuse`].
     pub fn set(&self, mode: Mode) -> Result<()> {
         self.request(move |state| {
             state.mode = mode;
@@ -153,19 +145,11 @@ impl Proxy {
     }
 
     /// Connects new clients to another port on loopback; existing connections stay.
-    ///
-    /// # Errors
-    ///
-    /// The proxy has ended.
     pub fn set_upstream(&self, upstream: u16) -> Result<()> {
         self.request(move |state| state.upstream = upstream)
     }
 
     /// Resets the existing connections on both sides, in any mode.
-    ///
-    /// # Errors
-    ///
-    /// The proxy has ended.
     pub fn reset_connections(&self) -> Result<()> {
         self.request(|state| state.resets += 1)
     }
@@ -174,10 +158,6 @@ impl Proxy {
     ///
     /// This is the state of a server after a network failure: a walsender still holds its slot. The proxy keeps these
     /// connections until [`Proxy::reset_connections`]; new clients are served normally.
-    ///
-    /// # Errors
-    ///
-    /// The proxy has ended.
     pub fn strand_server(&self) -> Result<()> {
         self.request(|state| state.strands += 1)
     }

@@ -84,10 +84,6 @@ pub struct Receiver {
 
 impl Receiver {
     /// Starts it.
-    ///
-    /// # Errors
-    ///
-    /// No port is free.
     pub fn start(reply: impl Fn(&Received) -> Reply + Send + Sync + 'static) -> Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(([127, 0, 0, 1], 0).into())?;

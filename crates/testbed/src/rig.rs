@@ -72,10 +72,6 @@ pub struct Rig {
 
 impl Rig {
     /// Starts both servers and writes a configuration; the relay is not started yet.
-    ///
-    /// # Errors
-    ///
-    /// A server does not start.
     pub async fn start(options: RigOptions) -> Result<Self> {
         let (postgres, nats) = tokio::try_join!(Postgres::start(options.postgres), Nats::start(options.nats))?;
         let admin = PortLease::take()?;
@@ -109,29 +105,17 @@ impl Rig {
     }
 
     /// Sets a configuration key to a text. A running relay does not read it.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be written.
     pub fn set(&mut self, key: &str, text: &str) -> Result<()> {
         self.set_raw(key, &format!("{text:?}"))
     }
 
     /// Uses another broker, such as a cluster, for the relay and for the comparison.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be written.
     pub fn use_broker(&mut self, url: &str) -> Result<()> {
         url.clone_into(&mut self.broker);
         self.set("nats.url", url)
     }
 
     /// Sets a configuration key to a value in TOML syntax.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be written.
     pub fn set_raw(&mut self, key: &str, value: &str) -> Result<()> {
         self.settings.insert(key.to_owned(), value.to_owned());
         let mut text = String::new();
@@ -154,19 +138,11 @@ impl Rig {
     }
 
     /// Runs a command of the relay to its end.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub async fn waljet(&self, args: &[&str]) -> Result<Output> {
         self.waljet_with(&[], args).await
     }
 
     /// Runs a command of the relay to its end, with further environment variables.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub async fn waljet_with(&self, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
         let mut command = Command::new(&self.program);
         command.args(self.args(args)).current_dir(self.folder.path());
@@ -178,10 +154,6 @@ impl Rig {
     }
 
     /// Runs `init`, which must succeed.
-    ///
-    /// # Errors
-    ///
-    /// It fails; the error contains its output.
     pub async fn init(&self) -> Result<()> {
         let output = self.waljet(&["init"]).await?;
         let printed = String::from_utf8_lossy(&output.stderr);
@@ -190,19 +162,11 @@ impl Rig {
     }
 
     /// Starts the relay.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub fn start_relay(&mut self) -> Result<()> {
         self.start_relay_with(&["run"])
     }
 
     /// Starts the relay with another command line.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub fn start_relay_with(&mut self, args: &[&str]) -> Result<()> {
         self.relay = Some(Program::start(self.program_options(args))?);
         Ok(())
@@ -222,10 +186,6 @@ impl Rig {
     }
 
     /// Starts another relay with the same configuration, but without an admin endpoint.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub fn second_relay(&self) -> Result<Program> {
         Program::start(ProgramOptions {
             program: self.program.clone(),
@@ -237,10 +197,6 @@ impl Rig {
     }
 
     /// Configures webhooks to receivers on this machine.
-    ///
-    /// # Errors
-    ///
-    /// A file cannot be written.
     pub fn allow_webhooks(&mut self) -> Result<()> {
         let key = self.folder.path().join("webhooks.key");
         std::fs::write(&key, format!("{:032x}", fastrand::u128(..))).context("write the master key")?;
@@ -251,10 +207,6 @@ impl Rig {
     }
 
     /// Starts `waljet deliver`. All deliverers share one log.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be run.
     pub fn deliverer(&self, env: &[(&str, &str)], flags: &[&str]) -> Result<Program> {
         Program::start(ProgramOptions {
             env: env.iter().map(|(name, value)| (name.into(), value.into())).collect(),
@@ -264,19 +216,11 @@ impl Rig {
     }
 
     /// Returns the relay.
-    ///
-    /// # Errors
-    ///
-    /// It was not started.
     pub fn relay(&mut self) -> Result<&mut Program> {
         self.relay.as_mut().context("the relay was not started")
     }
 
     /// Runs `init`, starts the relay, and waits until it is ready.
-    ///
-    /// # Errors
-    ///
-    /// One of these steps fails.
     pub async fn up(&mut self) -> Result<()> {
         self.init().await?;
         self.start_relay()?;
@@ -284,10 +228,6 @@ impl Rig {
     }
 
     /// Waits until the relay reports that it is ready.
-    ///
-    /// # Errors
-    ///
-    /// This does not happen in time; the error contains its log.
     pub async fn ready(&self) -> Result<()> {
         let ready = wait_for("waljet to be ready", READY, async || {
             let answer = self.get("/readyz").await?;
@@ -298,10 +238,6 @@ impl Rig {
     }
 
     /// Waits until the relay reports that it is not ready, and returns the reason.
-    ///
-    /// # Errors
-    ///
-    /// It stays ready.
     pub async fn not_ready(&self, limit: Duration) -> Result<String> {
         wait_for("waljet to be not ready", limit, async || {
             let answer = self.get("/readyz").await?;
@@ -312,10 +248,6 @@ impl Rig {
     }
 
     /// Sends a request to the admin endpoint.
-    ///
-    /// # Errors
-    ///
-    /// It does not answer.
     pub async fn get(&self, path: &'static str) -> Result<HttpResponse> {
         let port = self.admin.port();
         tokio::task::spawn_blocking(move || http_get(port, path)).await?
@@ -334,20 +266,12 @@ impl Rig {
     }
 
     /// Returns how many messages the stream contains.
-    ///
-    /// # Errors
-    ///
-    /// The broker does not answer.
     pub async fn stored(&self) -> Result<u64> {
         stored(&self.broker).await
     }
 
     /// Waits until the stream contains as many messages as the table has rows, and the slot's confirmed position has
     /// reached the end of the WAL at the time of the call. Of a polling relay, the checkpoint must show all rows.
-    ///
-    /// # Errors
-    ///
-    /// This does not happen in time; the error contains the relay's log.
     pub async fn settle(&self, limit: Duration) -> Result<()> {
         let client = connect(&self.postgres.url()).await?;
         let row = client.query_one("SELECT count(*), pg_current_wal_lsn()::text FROM outbox", &[]).await?;
@@ -377,10 +301,6 @@ impl Rig {
     }
 
     /// Compares committed with stored events.
-    ///
-    /// # Errors
-    ///
-    /// A server does not answer.
     pub async fn compare(&self) -> Result<Comparison> {
         Comparison::read(&self.postgres.url(), &self.broker, STREAM).await
     }
@@ -393,10 +313,6 @@ impl Rig {
 }
 
 /// Returns how many messages the configured stream contains.
-///
-/// # Errors
-///
-/// The broker does not answer.
 pub async fn stored(nats: &str) -> Result<u64> {
     let client = async_nats::connect(addresses(nats)).await?;
     let mut stream = async_nats::jetstream::new(client).get_stream(STREAM).await?;

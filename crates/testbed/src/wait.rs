@@ -14,10 +14,6 @@ pub trait Answer {
     type Value;
 
     /// Returns the value, or why the condition is not true yet.
-    ///
-    /// # Errors
-    ///
-    /// The reason, which may be empty.
     fn settle(self) -> std::result::Result<Self::Value, String>;
 }
 
@@ -58,10 +54,6 @@ impl<A: Answer, E: std::fmt::Display> Answer for std::result::Result<A, E> {
 /// # Ok(())
 /// # }
 /// ```
-///
-/// # Errors
-///
-/// The time is over; the error names `what`, the time, and the last reason.
 ///
 /// # Cancel safety
 ///

@@ -83,10 +83,6 @@ struct Shared {
 
 impl Workload {
     /// Creates the table of orders, and starts the workers.
-    ///
-    /// # Errors
-    ///
-    /// The database does not answer, or the outbox table is missing.
     pub async fn start(options: WorkloadOptions) -> Result<Self> {
         let client = connect(&options.url).await?;
         client.batch_execute(&orders_sql(options.keys)).await.context("create the table of orders")?;
@@ -120,10 +116,6 @@ impl Workload {
 }
 
 /// Commits one transaction with this many events of one key that no worker uses.
-///
-/// # Errors
-///
-/// The database refuses it.
 pub async fn large_transaction(url: &str, events: u32, payload_bytes: u32) -> Result<()> {
     let client = connect(url).await?;
     client
@@ -141,10 +133,6 @@ pub async fn large_transaction(url: &str, events: u32, payload_bytes: u32) -> Re
 }
 
 /// Connects, and keeps the connection running until the client is dropped.
-///
-/// # Errors
-///
-/// The database does not answer.
 pub async fn connect(url: &str) -> Result<Client> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.context("connect to PostgreSQL")?;
     tokio::spawn(async move {

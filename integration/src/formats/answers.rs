@@ -192,10 +192,6 @@ impl Script {
 }
 
 /// Runs every command and asks every route, and returns what was answered.
-///
-/// # Errors
-///
-/// A server does not start, or an answer that should be JSON is not JSON.
 pub async fn answers(mut rig: Rig) -> Result<Members> {
     rig.set("admin.token", TOKEN)?;
     rig.set("outbox.message_prefix", "outbox")?;

@@ -10,10 +10,6 @@ use super::Format;
 use crate::program;
 
 /// Returns the value of each key that these arguments and environment variables set.
-///
-/// # Errors
-///
-/// The configuration is refused.
 pub fn shown(format: Format, args: &[&str], variables: &BTreeMap<String, String>) -> Result<BTreeMap<String, Value>> {
     let is_given = |shown: &Value| {
         !shown["origin"].as_str().is_some_and(|from| from.starts_with("default") || from.starts_with("preset"))
@@ -24,10 +20,6 @@ pub fn shown(format: Format, args: &[&str], variables: &BTreeMap<String, String>
 }
 
 /// Returns the names of all keys, set or not.
-///
-/// # Errors
-///
-/// The program does not print them.
 pub fn keys(format: Format) -> Result<Vec<String>> {
     Ok(all(format, &["--config", "parts.toml"], &BTreeMap::new())?.into_keys().collect())
 }

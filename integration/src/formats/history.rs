@@ -22,10 +22,6 @@ pub const STORED: &str = "events/2-stored.sql";
 pub const WAITING: &str = "events/3-waiting.sql";
 
 /// Sets what the recorded relay had in its configuration.
-///
-/// # Errors
-///
-/// The file cannot be written.
 pub fn configure(rig: &mut Rig, store: &str) -> Result<()> {
     rig.set("checkpoint.store", store)?;
     rig.set("dead_letter.store", store)?;
@@ -35,10 +31,6 @@ pub fn configure(rig: &mut Rig, store: &str) -> Result<()> {
 }
 
 /// Commits the events of a file, each paragraph in one transaction.
-///
-/// # Errors
-///
-/// The database refuses them.
 pub async fn commit(client: &Client, events: &str) -> Result<()> {
     for transaction in Format::One.recorded(events)?.split("\n\n").filter(|text| !text.starts_with("--")) {
         client.batch_execute(transaction).await.with_context(|| format!("run {transaction}"))?;
@@ -47,10 +39,6 @@ pub async fn commit(client: &Client, events: &str) -> Result<()> {
 }
 
 /// Fills new servers with what the recorded relay left in this store when it was killed. The relay is not started.
-///
-/// # Errors
-///
-/// A server refuses it.
 pub async fn restore(rig: &mut Rig, format: Format, store: &str) -> Result<()> {
     configure(rig, store)?;
     let client = connect(&rig.postgres.url()).await?;

@@ -37,10 +37,6 @@ const CHANGING: [&str; 5] =
     ["Waljet-Position", "Waljet-Commit-Time", "Waljet-Replay", "Waljet-Replay-Position", "ce-time"];
 
 /// Publishes events in each form, one of them as a dead letter and one a second time, and returns all messages.
-///
-/// # Errors
-///
-/// A server does not start, or an event is not stored.
 pub async fn published(mut rig: Rig) -> Result<Vec<Value>> {
     rig.set("outbox.message_prefix", "outbox")?;
     rig.set("publisher.mode", "atomic")?;

@@ -16,10 +16,6 @@ const STREAMS: [&str; 4] = ["OUTBOX", "KV_waljet", "KV_waljet_dead_letters", "WA
 pub type Commits = Vec<Vec<String>>;
 
 /// Reads the transactions that a slot would send.
-///
-/// # Errors
-///
-/// There is no such slot.
 pub async fn commits(client: &Client, slot: &str) -> Result<Commits> {
     // `C` of pgoutput: a byte, the two positions and the time. Only transactions with an `I` or an `M` have events.
     let sql = "
@@ -42,10 +38,6 @@ pub async fn commits(client: &Client, slot: &str) -> Result<Commits> {
 }
 
 /// Returns what a checkpoint of format 1 has in `publication`: it changes with all that decides which rows are sent.
-///
-/// # Errors
-///
-/// The publication does not hold the table.
 pub async fn shape_of_publication(client: &Client) -> Result<String> {
     let sql = "
         SELECT concat_ws(':', t.oid, hashtextextended(concat_ws(';', p.oid, p.xmin, p.pubinsert, p.pubviaroot, p.puballtables,
@@ -55,10 +47,6 @@ pub async fn shape_of_publication(client: &Client) -> Result<String> {
 }
 
 /// Returns the relay's SQL objects: a line for each column of a table, and for each parameter and result of a function.
-///
-/// # Errors
-///
-/// The database does not answer.
 pub(super) async fn objects(client: &Client) -> Result<Vec<String>> {
     let sql = "
         SELECT format('SQL %s.%s: column %s %s', table_schema, table_name, column_name, data_type) FROM information_schema.columns
@@ -71,10 +59,6 @@ pub(super) async fn objects(client: &Client) -> Result<Vec<String>> {
 }
 
 /// Reads the relay's streams: a line of JSON for the configuration of each, and one for each of its messages.
-///
-/// # Errors
-///
-/// The broker does not answer.
 pub async fn read_streams(rig: &Rig) -> Result<Vec<Value>> {
     let mut lines = Vec::new();
     for name in STREAMS {
@@ -104,10 +88,6 @@ fn written(payload: &[u8]) -> Value {
 }
 
 /// Creates a stream as it was recorded, and returns its creation time.
-///
-/// # Errors
-///
-/// The broker refuses it.
 pub(super) async fn create_stream(rig: &Rig, config: &Value) -> Result<String> {
     let name = config["name"].as_str().context("a stream has a name")?;
     let info = request(rig, &format!("STREAM.CREATE.{name}"), config).await?;
@@ -115,10 +95,6 @@ pub(super) async fn create_stream(rig: &Rig, config: &Value) -> Result<String> {
 }
 
 /// Stores a message as it was.
-///
-/// # Errors
-///
-/// The broker refuses it.
 pub(super) async fn store_message(jetstream: &JetStream, message: &Value) -> Result<()> {
     let (subject, mut headers) = (message["subject"].as_str().context("a message has a subject")?, HeaderMap::new());
     for header in message["headers"].as_array().into_iter().flatten() {

@@ -36,10 +36,6 @@ pub struct Shop {
 
 impl Shop {
     /// Writes the configuration, and starts the endpoint.
-    ///
-    /// # Errors
-    ///
-    /// A file cannot be written, or the database does not answer.
     pub async fn new(rig: &mut Rig) -> Result<Self> {
         let (requests, refuses) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
         let (accepted, refusing, admin) = (Arc::clone(&requests), Arc::clone(&refuses), PortLease::take()?);
@@ -73,10 +69,6 @@ impl Shop {
     }
 
     /// Starts relay, deliverer and consumer.
-    ///
-    /// # Errors
-    ///
-    /// One does not start.
     pub async fn start(&mut self, rig: &mut Rig) -> Result<()> {
         rig.start_relay()?;
         self.deliverer = Some(rig.deliverer(&[], &[])?);
@@ -94,10 +86,6 @@ impl Shop {
     }
 
     /// Stops deliverer and consumer.
-    ///
-    /// # Errors
-    ///
-    /// The deliverer does not end.
     pub async fn stop(&mut self) -> Result<()> {
         self.consumer.shutdown().await;
         self.deliverer.as_mut().context("no deliverer runs")?.terminate(LIMIT).map(drop)
@@ -109,10 +97,6 @@ impl Shop {
     }
 
     /// Commits an event.
-    ///
-    /// # Errors
-    ///
-    /// The database refuses it.
     pub async fn commit(&self, aggregate: &str) -> Result<()> {
         let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, tenant_id, payload)
             SELECT 'order', $1::text, 'changed', 'acme', jsonb_build_object($1::text, 1, 'version', count(*)) FROM outbox";
@@ -121,10 +105,6 @@ impl Shop {
     }
 
     /// Waits until an expression of SQL is true.
-    ///
-    /// # Errors
-    ///
-    /// It stays false.
     pub async fn until(&self, condition: &str) -> Result<()> {
         let sql = format!("SELECT WHERE {condition}");
         let waited = wait_for(condition, LIMIT, async || self.client.query_opt(&sql, &[]).await).await;
@@ -144,10 +124,6 @@ impl Shop {
     }
 
     /// Installs and starts everything. Consumer and `acme` then have a dead letter, and an event that waits for it.
-    ///
-    /// # Errors
-    ///
-    /// They do not get there.
     pub async fn make_history(&mut self, rig: &mut Rig) -> Result<()> {
         rig.init().await?;
         ensure!(rig.waljet(&["init", "--consumer"]).await?.status.success(), "waljet init --consumer failed");
@@ -181,10 +157,6 @@ impl Shop {
     }
 
     /// Returns the values of these servers that stored data refers to: identifiers, and the times of stream and messages.
-    ///
-    /// # Errors
-    ///
-    /// A server does not answer.
     pub async fn marks(&self, rig: &Rig) -> Result<Vec<String>> {
         let mut marks = self.identifiers().await?;
         // The previous secret signs for 24 hours from then. In a table that is not filled yet, this is now.
@@ -212,10 +184,6 @@ impl Shop {
     }
 
     /// Fills new servers with what format 2 left, and returns what the endpoint had accepted by then.
-    ///
-    /// # Errors
-    ///
-    /// A server refuses it.
     pub async fn restore(&self, rig: &Rig) -> Result<Vec<(String, String)>> {
         let recorded = |name: &str| Format::Two.recorded(&format!("shop/{name}"));
         self.client.batch_execute(&recorded("schema.sql")?).await.context("create the tables")?;

@@ -80,10 +80,6 @@ async fn routes(found: &mut Members, process: &str, port: u16, metric: &str) -> 
 }
 
 /// Runs the commands and asks the routes of a [`Shop`], and returns what was answered.
-///
-/// # Errors
-///
-/// A server does not start, or an answer that should be JSON is not JSON.
 pub async fn shop_answers(mut rig: Rig) -> Result<Members> {
     rig.set("admin.token", TOKEN)?;
     rig.set("consumers.databases", &rig.postgres.url())?;

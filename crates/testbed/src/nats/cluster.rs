@@ -41,10 +41,6 @@ pub struct NatsCluster {
 
 impl NatsCluster {
     /// Starts `size` servers, named `n1` and so on, and waits until they form a cluster.
-    ///
-    /// # Errors
-    ///
-    /// A server does not start, or they do not elect a leader within two minutes.
     pub async fn start(options: NatsOptions, size: usize) -> Result<NatsCluster> {
         let nodes = off_thread(move || {
             let routes = Arc::new((0..size).map(|_| PortLease::take()).collect::<Result<Vec<_>>>()?);
@@ -83,10 +79,6 @@ impl NatsCluster {
     ///
     /// Healthy members and a leader are not enough: streams with three replicas are refused for some more seconds. So
     /// the leader's own information about the others decides.
-    ///
-    /// # Errors
-    ///
-    /// This takes more than two minutes.
     pub async fn wait_ready(&self) -> Result<()> {
         let ports: Vec<(String, u16)> =
             self.nodes.iter().map(|node| (node.name().to_owned(), node.monitor_port())).collect();
@@ -101,10 +93,6 @@ impl NatsCluster {
     }
 
     /// Returns the server that leads the cluster's metadata, according to the members.
-    ///
-    /// # Errors
-    ///
-    /// No running member knows a leader.
     pub async fn meta_leader(&self) -> Result<&Nats> {
         let ports: Vec<u16> = self.nodes.iter().map(Nats::monitor_port).collect();
         let name = off_thread(move || {

@@ -29,19 +29,11 @@ pub struct NatsUser {
 
 impl Operator {
     /// Creates an operator with its account.
-    ///
-    /// # Errors
-    ///
-    /// A key cannot sign.
     pub fn create() -> Result<Operator> {
         Self::with_tier(None)
     }
 
     /// Creates an operator whose account may use JetStream only with this number of replicas.
-    ///
-    /// # Errors
-    ///
-    /// A key cannot sign.
     pub fn with_only_replicas(replicas: u8) -> Result<Operator> {
         Self::with_tier(Some(format!("R{replicas}")))
     }
@@ -87,10 +79,6 @@ impl Operator {
     }
 
     /// Creates a user with all permissions, whose credentials expire after `lifetime`.
-    ///
-    /// # Errors
-    ///
-    /// A key cannot sign.
     pub fn user(&self, lifetime: Duration) -> Result<NatsUser> {
         let user = KeyPair::new_user();
         let expires = (SystemTime::now().duration_since(UNIX_EPOCH)? + lifetime).as_secs();
@@ -100,10 +88,6 @@ impl Operator {
     }
 
     /// Writes the credentials file of a new user.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be written.
     pub fn credentials(&self, path: &Path, lifetime: Duration) -> Result<()> {
         let NatsUser { jwt, seed } = self.user(lifetime)?;
         let text = format!(
