@@ -13,7 +13,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -21,11 +20,8 @@ use waljet_integration::formats::{
     CONFIRMED, Format, Members, STORED, STORES, Shop, answers, commit, commits, configure, keys, published,
     read_streams, shape_of_publication, shop_answers, shown,
 };
-use waljet_integration::{all_metrics, newest, oldest, program, slot_free, status};
+use waljet_integration::{LIMIT, all_metrics, newest, oldest, program, slot_free, status};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// A slot that keeps the transactions until they are recorded.
 const RECORDING: &str = "recording";

@@ -1,7 +1,7 @@
 //! Writes to the database of a rig, and reads its positions in the WAL.
 
 use anyhow::Result;
-use waljet_testbed::{Rig, connect};
+use waljet_testbed::{Rig, Workload, WorkloadOptions, connect};
 
 /// The end of the WAL, for [`position`].
 pub const END: &str = "pg_current_wal_lsn()";
@@ -25,6 +25,11 @@ pub async fn insert(rig: &Rig, versions: std::ops::RangeInclusive<u32>) -> Resul
         client.batch_execute(&sql).await?;
     }
     Ok(())
+}
+
+/// Starts a service that commits this many transactions a second, until it is stopped.
+pub async fn load(rig: &Rig, rate: f64) -> Result<Workload> {
+    Workload::start(WorkloadOptions { rate: Some(rate), ..WorkloadOptions::new(rig.postgres.url()) }).await
 }
 
 /// Returns the slot's confirmed position.

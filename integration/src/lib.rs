@@ -25,7 +25,7 @@ pub use cli::{
     CliOutput, PrintedFault, fails, follow_hint, found, found_warning, good, not_ready, remedy, run_cli, run_cli_with,
     run_ends,
 };
-pub use database::{CONFIRMED, END, confirmed_at_most, confirmed_lsn, insert, position, sql_on, wal_end};
+pub use database::{CONFIRMED, END, confirmed_at_most, confirmed_lsn, insert, load, position, sql_on, wal_end};
 pub use earlier::{copy, keep_database, keep_streams, take_database_back, take_streams_back};
 pub use pace::{nap, not_ready_for, pause, progress, seed, stored};
 pub use scrape::{Families, add_scrape, all_metrics, family, label_names};
@@ -35,11 +35,8 @@ pub use stream::{
     stream_config,
 };
 
-/// How long a relay may take on a busy machine to reach an expected state.
+/// How long a test waits for an expected state before it fails. Only a busy machine needs more than a few seconds.
 pub const LIMIT: Duration = Duration::from_secs(120);
-
-/// How long a server may take to notice that a relay is gone, on a busy machine.
-const SLOT_FREE: Duration = Duration::from_secs(60);
 
 /// Returns the relay's program: the one that `WALJET_PROGRAM` names. `./test` and `./bench` build it, and set that variable.
 pub fn program() -> Result<PathBuf> {
@@ -111,7 +108,7 @@ pub async fn slot_free(rig: &Rig) -> Result<()> {
         return Ok(());
     }
     let client = connect(&rig.postgres.url()).await?;
-    wait_for("the slot to be free", SLOT_FREE, async || {
+    wait_for("the slot to be free", LIMIT, async || {
         let sql = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1";
         let reader: Option<i32> = client.query_one(sql, &[&SLOT]).await?.try_get(0)?;
         ensure!(reader.is_none(), "it is read by pid {reader:?}");

@@ -5,8 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use waljet_testbed::{Rig, wait_for};
 
-/// How long a relay may take to reach an expected state, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
+use crate::LIMIT;
 
 /// Waits until the stream holds exactly this many messages.
 pub async fn stored(rig: &Rig, events: u64) -> Result<()> {

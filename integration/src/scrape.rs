@@ -1,13 +1,11 @@
 //! What a relay has on `/metrics`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use anyhow::Result;
 use waljet_testbed::{Rig, connect, wait_for};
 
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+use crate::LIMIT;
 
 /// Metrics by name, each with its type and its labels.
 pub type Families = BTreeMap<String, (String, BTreeSet<String>)>;

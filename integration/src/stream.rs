@@ -9,8 +9,7 @@ use async_nats::jetstream::{self, Context};
 use futures_util::StreamExt;
 use waljet_testbed::{Nats, NatsCluster, Rig, STREAM, addresses, wait_for};
 
-/// How long an election may take, on a busy machine.
-const ELECTION: Duration = Duration::from_secs(120);
+use crate::LIMIT;
 
 /// Connects to the broker at `url`, or to one of several.
 pub async fn jetstream_at(url: &str) -> Result<Context> {
@@ -75,7 +74,7 @@ pub async fn change_creation_time(nats: &Nats) -> Result<()> {
 
 /// Waits until the stream has a leader, and returns the members with that one first.
 pub async fn leader_first(cluster: &NatsCluster) -> Result<Vec<&Nats>> {
-    let leader = wait_for("the stream to have a leader", ELECTION, async || {
+    let leader = wait_for("the stream to have a leader", LIMIT, async || {
         let info = jetstream_at(&cluster.url()).await?.get_stream(STREAM).await?.cached_info().clone();
         Ok::<_, anyhow::Error>(info.cluster.and_then(|cluster| cluster.leader))
     })
@@ -89,7 +88,7 @@ pub async fn leader_first(cluster: &NatsCluster) -> Result<Vec<&Nats>> {
 /// Makes the leader of the stream step down.
 pub async fn step_down(url: &str) -> Result<()> {
     let subject = format!("$JS.API.STREAM.LEADER.STEPDOWN.{STREAM}");
-    wait_for("the leader to step down", ELECTION, async || {
+    wait_for("the leader to step down", LIMIT, async || {
         let client = async_nats::connect(addresses(url)).await?;
         let answer = client.request(subject.clone(), "".into()).await?.payload;
         // Without a leader there is nobody to step down.

@@ -12,16 +12,14 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use futures_util::StreamExt;
 use tokio::task::JoinHandle;
 use waljet_integration::{
-    edit_stream, jetstream_at, leader_first, nap, newest, not_ready_for, oldest, options, progress, status, step_down,
+    LIMIT, edit_stream, jetstream_at, leader_first, load, nap, newest, not_ready_for, oldest, options, progress,
+    status, step_down,
 };
 use waljet_testbed::{
-    Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig, STREAM, Workload, WorkloadOptions, connect,
-    large_transaction, wait_for,
+    Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig, STREAM, Workload, connect, large_transaction, wait_for,
 };
 
 use crate::dead_letters::wait_for_dead_letters;
-
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// A message of the stream.
 #[derive(Debug)]
@@ -165,10 +163,8 @@ async fn atomic(mut rig: Rig) -> Result<Rig> {
     Ok(rig)
 }
 
-async fn load(rig: &Rig) -> Result<Workload> {
-    // A batch costs the broker a file of its own, and a busy machine more.
-    Workload::start(WorkloadOptions { rate: Some(60.0), ..WorkloadOptions::new(rig.postgres.url()) }).await
-}
+/// Transactions a second. A batch costs the broker a file of its own, and a busy machine more.
+const RATE: f64 = 60.0;
 
 /// Stops the load and checks: everything once and in order, every transaction whole.
 async fn judge(rig: &Rig, url: &str, workload: Workload, watcher: Watcher) -> Result<()> {
@@ -191,7 +187,7 @@ async fn in_atomic_mode_every_transaction_is_whole_whatever_breaks() -> Result<(
     rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
     let mut rig = hasty(rig).await?;
     let watcher = Watcher::start(rig.nats.url());
-    let workload = load(&rig).await?;
+    let workload = load(&rig, RATE).await?;
     for _ in 0..2 {
         progress(&rig).await?;
         rig.nats.kill().await?;
@@ -233,7 +229,7 @@ async fn in_atomic_mode_every_transaction_is_whole_while_leaders_die() -> Result
     rig.set_raw("nats.replicas", "3")?;
     let rig = hasty(rig).await?;
     let watcher = Watcher::start(cluster.url());
-    let workload = load(&rig).await?;
+    let workload = load(&rig, RATE).await?;
     progress(&rig).await?;
     step_down(&cluster.url()).await?;
     progress(&rig).await?;
@@ -327,7 +323,7 @@ async fn in_atomic_mode_transactions_are_whole_beside_another_publisher() -> Res
     edit_stream(&rig.nats.url(), |config| config.subjects.push("other.>".into())).await?;
     rig.start_relay()?;
     rig.ready().await?;
-    let workload = load(&rig).await?;
+    let workload = load(&rig, RATE).await?;
     let other = jetstream::new(async_nats::connect(rig.nats.url()).await?);
     let mut of_others = 0;
     // Until the other publisher's messages are mixed with many of the relay's.

@@ -7,12 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::DiscardPolicy;
 use waljet_integration::{
-    broker, commit_singly, edit_stream, newest, oldest, pause, progress, slot_free, status, stored,
+    LIMIT, broker, commit_singly, edit_stream, load, newest, oldest, pause, progress, slot_free, status, stored,
 };
-use waljet_testbed::{Rig, STREAM, Workload, WorkloadOptions, connect, large_transaction, wait_for};
-
-/// How long it may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
+use waljet_testbed::{Rig, STREAM, Workload, connect, large_transaction, wait_for};
 
 /// Events that are stored before anything goes wrong.
 const OLD: u32 = 20_000;
@@ -35,10 +32,6 @@ const DROP_SLOT: &str = "DO $$ BEGIN
     PERFORM pg_drop_replication_slot('waljet');
 END $$";
 
-async fn load(rig: &Rig) -> Result<Workload> {
-    Workload::start(WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) }).await
-}
-
 async fn sql(rig: &Rig, sql: &str) -> Result<()> {
     Ok(connect(&rig.postgres.url()).await?.batch_execute(sql).await?)
 }
@@ -59,7 +52,7 @@ async fn killed(mut rig: Rig, store: &str) -> Result<(Rig, Workload)> {
     let old: i64 =
         connect(&rig.postgres.url()).await?.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
     stored(&rig, old.try_into()?).await?;
-    let workload = load(&rig).await?;
+    let workload = load(&rig, 200.0).await?;
     progress(&rig).await?;
     // The checkpoint has a snapshot that shows which rows are stored.
     let writes = async || Ok::<_, anyhow::Error>(status(&rig).await?["checkpoint"]["writes"].as_u64().unwrap_or(0));
@@ -193,7 +186,7 @@ async fn a_slot_that_is_lost_under_a_running_relay_is_caught_up_without_a_restar
     rig.set("postgres.on_gap", "catch-up")?;
     rig.set("nats.duplicate_window", "1s")?;
     rig.up().await?;
-    let workload = load(&rig).await?;
+    let workload = load(&rig, 200.0).await?;
     progress(&rig).await?;
     let pid = rig.relay()?.pid();
     let drop = "SELECT pg_terminate_backend(active_pid), pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
@@ -290,7 +283,7 @@ async fn rows_from_before(mut rig: Rig) -> Result<()> {
     sql(&rig, DROP_SLOT).await?;
     sql(&rig, "TRUNCATE waljet.checkpoint").await?;
     large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
-    let workload = load(&rig).await?;
+    let workload = load(&rig, 200.0).await?;
     let printed = backfill(&rig).await?;
     ensure!(printed.contains("backfill: "), "{printed}");
     rig.start_relay()?;

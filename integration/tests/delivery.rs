@@ -5,10 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
-use waljet_integration::{newest, oldest, status};
+use waljet_integration::{LIMIT, newest, oldest, status};
 use waljet_testbed::{Counters, Pair, Rig, STREAM, Workload, WorkloadOptions, connect};
-
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// 20,000 events in transactions of mixed size on 50 keys, a tenth rolled back, a tenth with a savepoint that is rolled back.
 async fn twenty_thousand_events(mut rig: Rig) -> Result<()> {

@@ -6,10 +6,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use waljet_integration::{newest, not_ready_for, oldest, options, pause, seed, status};
+use waljet_integration::{LIMIT, newest, not_ready_for, oldest, options, pause, seed, status};
 use waljet_testbed::{Durability, Pair, Rig, Workload, WorkloadOptions, wait_for};
-
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// Kills in each of the tests that kill one thing again and again.
 const KILLS: usize = 20;
@@ -21,7 +19,7 @@ fn printed_seed() -> Result<u64> {
 }
 
 /// A moderate load, so that a kill hits the servers in the middle of their work.
-async fn load(rig: &Rig, seed: u64) -> Result<Workload> {
+async fn seeded_load(rig: &Rig, seed: u64) -> Result<Workload> {
     Workload::start(WorkloadOptions { rate: Some(400.0), seed, ..WorkloadOptions::new(rig.postgres.url()) }).await
 }
 
@@ -38,7 +36,7 @@ async fn compare(rig: &Rig, workload: Workload) -> Result<()> {
 async fn kill_the_relay(mut rig: Rig) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
-    let workload = load(&rig, random.u64(..)).await?;
+    let workload = seeded_load(&rig, random.u64(..)).await?;
     for _ in 0..KILLS {
         pause(&mut random, 500).await;
         rig.relay()?.start_again()?;
@@ -59,7 +57,7 @@ async fn a_relay_that_is_killed_twenty_times_loses_and_duplicates_nothing_on_the
 async fn kill_the_broker(mut rig: Rig) -> Result<()> {
     let mut random = fastrand::Rng::with_seed(printed_seed()?);
     rig.up().await?;
-    let workload = load(&rig, random.u64(..)).await?;
+    let workload = seeded_load(&rig, random.u64(..)).await?;
     for _ in 0..KILLS {
         pause(&mut random, 500).await;
         rig.nats.kill().await?;
@@ -86,7 +84,7 @@ async fn kill_postgres(pair: &Pair) -> Result<()> {
     options.postgres.durability = Durability::Durable;
     let mut rig = Rig::start(options).await?;
     rig.up().await?;
-    let workload = load(&rig, random.u64(..)).await?;
+    let workload = seeded_load(&rig, random.u64(..)).await?;
     for round in 0..8 {
         pause(&mut random, 800).await;
         if round % 2 == 0 {
@@ -119,7 +117,7 @@ async fn a_stream_that_is_full_holds_all_back_and_continues_when_room_is_made() 
     config.max_messages = 200;
     config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
     context.update_stream(&config).await?;
-    let workload = load(&rig, printed_seed()?).await?;
+    let workload = seeded_load(&rig, printed_seed()?).await?;
     not_ready_for(&rig, "stream-full").await?;
     let client = waljet_testbed::connect(&rig.postgres.url()).await?;
     let confirmed = if rig.polls() {
@@ -155,7 +153,7 @@ async fn a_frozen_relay_that_wakes_up_neither_duplicates_nor_confirms() -> Resul
     let mut rig = newest().await?;
     rig.postgres.set(&[("wal_sender_timeout", "2s")]).await?;
     rig.up().await?;
-    let workload = load(&rig, printed_seed()?).await?;
+    let workload = seeded_load(&rig, printed_seed()?).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     rig.relay()?.signal(libc::SIGSTOP)?;
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -170,7 +168,7 @@ async fn a_second_relay_waits_and_takes_over_within_two_seconds_of_the_first_one
     rig.init().await?;
     let mut first = rig.second_relay()?;
     wait_for("the first relay to stream", LIMIT, async || first.log().contains("stream open")).await?;
-    let workload = load(&rig, printed_seed()?).await?;
+    let workload = seeded_load(&rig, printed_seed()?).await?;
     rig.start_relay()?;
     not_ready_for(&rig, "slot-active").await?;
     // The machine may be busy, so no time is measured. The test checks the longest pause that the relay plans before a retry.

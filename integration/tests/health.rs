@@ -3,15 +3,12 @@
 //! The relay's timeouts keep this below 10 s. The time is printed but not asserted, because the machine may be busy. With events in flight,
 //! `bounds` freezes the broker for longer.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use waljet_integration::newest;
+use waljet_integration::{LIMIT, newest};
 use waljet_testbed::Rig;
-
-/// How long it may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Waits until the relay is not ready, and makes sure that it names a port and gives a code.
 async fn names(rig: &Rig, end: &str, port: u16) -> Result<()> {

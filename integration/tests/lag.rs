@@ -2,16 +2,11 @@
 //!
 //! The lag between a restart and its first event is tested in the simulation, which can pause at that moment.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use serde_json::Value;
-use waljet_integration::{commit_singly, edit_stream, newest, status};
+use waljet_integration::{LIMIT, commit_singly, edit_stream, newest, status};
 use waljet_testbed::{Mode, Proxy, Rig, connect, wait_for};
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the two lags as the metrics have them; `None` if they are not there.
 async fn lag(rig: &Rig) -> Result<(Option<f64>, Option<f64>)> {

@@ -2,15 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{Families, add_scrape, all_metrics, family, label_names, newest};
+use waljet_integration::{Families, LIMIT, add_scrape, all_metrics, family, label_names, newest};
 use waljet_testbed::{connect, wait_for};
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Labels that a scrape adds, or that only buckets have.
 const ADDED: [&str; 4] = ["instance", "job", "le", "pod"];

@@ -1,25 +1,19 @@
 //! Every publisher mode under every fault of the broker, under load: the committed events must equal the stored ones.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use async_nats::jetstream;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use waljet_integration::{
-    edit_stream, leader_first, nap, newest, not_ready_for, oldest, options, progress, status, step_down,
+    LIMIT, edit_stream, leader_first, load, nap, newest, not_ready_for, oldest, options, progress, status, step_down,
 };
 use waljet_testbed::{
-    Comparison, Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig, Workload, WorkloadOptions, connect,
-    wait_for,
+    Comparison, Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig, Workload, connect, wait_for,
 };
 
-const LIMIT: Duration = Duration::from_secs(120);
-
 /// A moderate load, so that a kill hits the servers in the middle of their work.
-async fn load(rig: &Rig) -> Result<Workload> {
+async fn moderate_load(rig: &Rig) -> Result<Workload> {
     // One message at a time is slow, and more so on a busy machine.
-    let rate = if mode(rig).await? == "serial" { 60.0 } else { 400.0 };
-    Workload::start(WorkloadOptions { rate: Some(rate), ..WorkloadOptions::new(rig.postgres.url()) }).await
+    load(rig, if mode(rig).await? == "serial" { 60.0 } else { 400.0 }).await
 }
 
 /// Stops the load, waits until all is stored, and reads the comparison.
@@ -49,7 +43,7 @@ async fn everything_breaks(name: &str) -> Result<Comparison> {
     rig.set("nats.url", &rig.nats.url_at(proxy.port()))?;
     rig.up().await?;
     assert_eq!(mode(&rig).await?, name);
-    let workload = load(&rig).await?;
+    let workload = moderate_load(&rig).await?;
     for _ in 0..3 {
         progress(&rig).await?;
         rig.nats.kill().await?;
@@ -121,7 +115,7 @@ async fn leaders_die(name: &str) -> Result<()> {
     rig.set_raw("nats.replicas", "3")?;
     rig.up().await?;
     assert_eq!(mode(&rig).await?, name);
-    let workload = load(&rig).await?;
+    let workload = moderate_load(&rig).await?;
     for round in 0..3 {
         progress(&rig).await?;
         let node = leader_first(&cluster).await?[0];
@@ -164,7 +158,7 @@ async fn fast_mode_keeps_its_order_beside_another_publisher() -> Result<()> {
     rig.start_relay()?;
     rig.ready().await?;
     assert_eq!(mode(&rig).await?, "fast");
-    let workload = load(&rig).await?;
+    let workload = moderate_load(&rig).await?;
     let other = jetstream::new(async_nats::connect(rig.nats.url()).await?);
     for n in 0..2_000 {
         // Inside of the relay's subjects, too.
@@ -213,7 +207,7 @@ async fn fast_mode_waits_for_a_stream_that_allows_batches() -> Result<()> {
     not_ready_for(&rig, "stream-without-batches").await?;
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = true).await?;
     rig.ready().await?;
-    let workload = load(&rig).await?;
+    let workload = moderate_load(&rig).await?;
     progress(&rig).await?;
     // If the setting is removed while the relay runs, it waits again.
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = false).await?;

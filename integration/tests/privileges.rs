@@ -2,16 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::StreamExt;
-use waljet_integration::{options, status};
+use waljet_integration::{LIMIT, options, status};
 use waljet_testbed::{JetStream, Pair, Rig, connect, wait_for};
 
 const PAGE: &str = include_str!("../../docs/access.md");
-/// How long it may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns the code below a heading, block by block.
 fn blocks(heading: &str) -> Vec<&'static str> {

@@ -5,17 +5,13 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::newest;
+use waljet_integration::{LIMIT, newest};
 use waljet_testbed::{PortLease, Program, ProgramOptions, http_get, wait_for};
 
 use crate::metrics::{expressions, tree};
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the folder with promtool and prometheus.
 fn programs() -> Result<PathBuf> {

@@ -12,10 +12,8 @@ use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::stream::{Config, ConsumerLimits, RetentionPolicy, SubjectTransform};
 use futures_util::{StreamExt, future};
 use serde_json::Value;
-use waljet_integration::{broker, commit_singly, confirmed, options, save_no_slot, status};
+use waljet_integration::{LIMIT, broker, commit_singly, confirmed, options, save_no_slot, status};
 use waljet_testbed::{Direction, Mode, Pair, Proxy, Rig, STREAM, connect, wait_for};
-
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// The broker forgets ids after this.
 const WINDOW: Duration = Duration::from_secs(1);

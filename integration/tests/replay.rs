@@ -2,21 +2,16 @@
 
 use std::collections::HashSet;
 use std::process::Output;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::HeaderMap;
 use async_nats::jetstream::stream::Config;
 use serde_json::Value;
 use tokio_postgres::Client;
-use waljet_integration::{broker, commit_singly, newest, oldest, progress, server_time};
+use waljet_integration::{LIMIT, broker, commit_singly, load, newest, oldest, progress, server_time};
 use waljet_testbed::{
-    Copied, Program, ProgramOptions, Rig, STREAM, Workload, WorkloadOptions, committed_ids, connect, copies,
-    large_transaction, wait_for,
+    Copied, Program, ProgramOptions, Rig, STREAM, committed_ids, connect, copies, large_transaction, wait_for,
 };
-
-/// How long it may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// Events that no replay is asked for.
 const BEFORE: u32 = 300;
@@ -74,8 +69,7 @@ async fn since_an_lsn(mut rig: Rig, mode: &str) -> Result<()> {
     rig.set("publisher.mode", mode)?;
     let (mut rig, client) = with_window(rig).await?;
     let noted = now(&client).await?;
-    let workload =
-        Workload::start(WorkloadOptions { rate: Some(300.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+    let workload = load(&rig, 300.0).await?;
     progress(&rig).await?;
     let shown = rig.waljet(&["replay", "--from-lsn", &noted]).await?;
     println!("{}{}", String::from_utf8_lossy(&shown.stdout), run_cli(&shown));

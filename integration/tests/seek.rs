@@ -1,18 +1,14 @@
 //! `waljet seek` and `waljet trace`: finding a position in the stream, and one event.
 
 use std::process::Output;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::consumer::{DeliverPolicy, PullConsumer};
 use futures_util::StreamExt;
 use serde_json::Value;
 use tokio_postgres::Client;
-use waljet_integration::{broker, commit_singly, fails, newest, oldest, server_time, status};
+use waljet_integration::{LIMIT, broker, commit_singly, fails, newest, oldest, server_time, status};
 use waljet_testbed::{Rig, STREAM, connect, stored_ids, wait_for};
-
-/// How long it may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// A relay that has stored some events.
 async fn relayed(mut rig: Rig, events: u32) -> Result<(Rig, Client)> {

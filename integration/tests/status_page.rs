@@ -4,11 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{Browser, commit_singly, newest, not_ready, run_cli, sql_on, status};
+use waljet_integration::{Browser, LIMIT, commit_singly, newest, not_ready, run_cli, sql_on, status};
 use waljet_testbed::{HttpResponse, Rig, Workload, WorkloadOptions, connect, http_send, wait_for};
-
-/// For states that last; a browser takes its time.
-const LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) const TOKEN: &str = "a-token-for-tests";
 

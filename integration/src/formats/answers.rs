@@ -2,17 +2,14 @@
 //! functions there are for SQL.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_testbed::{HttpResponse, Rig, connect, http_send, wait_for};
 
 use super::servers::objects;
+use crate::LIMIT;
 use crate::slot_free;
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// The token that allows all routes.
 pub(super) const TOKEN: &str = "0123456789abcdef";

@@ -1,17 +1,13 @@
 //! What consumers get: subjects, headers and payloads of messages in every form.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use async_nats::{HeaderMap, Message};
 use serde_json::{Map, Value, json};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use super::Format;
+use crate::LIMIT;
 use crate::{messages, slot_free, status};
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// What is set for each form, besides what was set for the one before.
 const FORMS: [&[(&str, &str)]; 3] = [

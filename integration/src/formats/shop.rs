@@ -4,7 +4,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -15,10 +14,8 @@ use waljet_testbed::{PortLease, Program, Received, Receiver, Reply, Rig, STREAM,
 
 use super::Format;
 use super::history::{Changes, restore_streams};
+use crate::LIMIT;
 use crate::broker;
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// The service, and the endpoint of its customers.
 #[derive(Debug)]

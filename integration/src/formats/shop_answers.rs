@@ -1,7 +1,5 @@
 //! What commands, routes and metrics say about polling, consumers and webhooks; their tables; the form of a request.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result};
 use serde_json::Value;
 use waljet_testbed::{Rig, http_send, wait_for};
@@ -9,10 +7,8 @@ use waljet_testbed::{Rig, http_send, wait_for};
 use super::answers::{Members, Script, TOKEN, add};
 use super::servers::objects;
 use super::shop::Shop;
+use crate::LIMIT;
 use crate::{Families, add_scrape};
-
-/// How long something may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// The commands, in an order in which each finds what it needs.
 const COMMANDS: &str = "\

@@ -10,10 +10,10 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 use waljet_consumer::error::REMOVED;
 use waljet_consumer::{Error, Rejected};
-use waljet_integration::{newest, oldest, server_time};
+use waljet_integration::{LIMIT, newest, oldest, server_time};
 use waljet_testbed::{Rig, connect, wait_for};
 
-use super::world::{LIMIT, consumer, record};
+use super::world::{consumer, record};
 
 /// A relay, and two processes of a service with a database of its own. The service rejects negative numbers.
 struct Shop {

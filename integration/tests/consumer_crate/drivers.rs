@@ -9,9 +9,10 @@ use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgConnection, PgPool};
 use tokio_postgres::NoTls;
 use waljet_consumer::{Consumer, Database, Event, Pool};
+use waljet_integration::LIMIT;
 use waljet_testbed::{Nats, NatsOptions, Pair, connect, wait_for};
 
-use super::world::{LIMIT, World, record};
+use super::world::{World, record};
 
 /// The pool is smaller than the number of lanes.
 async fn with_sqlx(world: &World, url: &str) -> Result<Consumer<PgPool>> {

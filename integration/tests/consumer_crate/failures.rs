@@ -7,9 +7,10 @@ use anyhow::{Result, ensure};
 use tokio::time::sleep;
 use tokio_postgres::Transaction;
 use waljet_consumer::{Event, Rejected};
+use waljet_integration::LIMIT;
 use waljet_testbed::{Pair, wait_for};
 
-use super::world::{LIMIT, World, record};
+use super::world::{World, record};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_event_holds_its_aggregate_and_nothing_else() -> Result<()> {

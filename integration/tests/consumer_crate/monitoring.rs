@@ -3,10 +3,8 @@
 use anyhow::{Result, ensure};
 use tokio_postgres::NoTls;
 use waljet_consumer::Database;
-use waljet_integration::{broker, commit_singly, newest, status};
+use waljet_integration::{LIMIT, broker, commit_singly, newest, status};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
-
-use super::world::LIMIT;
 
 /// The grants that the manual of release 0.1.0 gave.
 const GRANTS: &str = "

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tokio::time::sleep;
+use waljet_integration::LIMIT;
 use waljet_testbed::{Pair, Program, ProgramOptions, wait_for};
 
-use super::world::{LIMIT, World, consumer, record};
+use super::world::{World, consumer, record};
 
 /// The process that the next test starts.
 #[tokio::test]

@@ -8,9 +8,10 @@ use tokio::time::timeout;
 use tokio_postgres::NoTls;
 use waljet_consumer::Database;
 use waljet_consumer::error::EVENTS_EXPIRED;
+use waljet_integration::LIMIT;
 use waljet_testbed::{Authority, JetStream, Nats, NatsOptions, Pair, PortLease, Validity, wait_for};
 
-use super::world::{LIMIT, STREAM, World, record};
+use super::world::{STREAM, World, record};
 
 async fn until_all(world: &World, consumer: waljet_consumer::Consumer<Database>) -> Result<()> {
     world.run_until(consumer, async |tx, event| record(tx, event).await, world.all_effects()).await?;

@@ -9,11 +9,10 @@ use async_nats::jetstream::{self, Context, stream::Config};
 use futures_util::future::try_join_all;
 use tokio_postgres::{Client, NoTls, Transaction};
 use waljet_consumer::{Consumer, Database, Event};
+use waljet_integration::LIMIT;
 use waljet_testbed::{Nats, NatsOptions, Pair, Postgres, PostgresOptions, connect, wait_for};
 
 pub(super) const STREAM: &str = "OUTBOX";
-/// How long anything may take on a busy machine.
-pub(super) const LIMIT: Duration = Duration::from_secs(90);
 
 pub(super) struct World {
     pub(super) postgres: Postgres,

@@ -1,13 +1,8 @@
 //! Three brokers: the way to the leader, a follower that hangs, a rolling restart, and no quorum.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{END, commit_singly, confirmed, insert, leader_first, options, position, progress};
+use waljet_integration::{END, LIMIT, commit_singly, confirmed, insert, leader_first, options, position, progress};
 use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOptions, connect, http_get};
-
-/// Elections take their time.
-const LIMIT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_brokers_may_hang_restart_and_lose_their_quorum() -> Result<()> {

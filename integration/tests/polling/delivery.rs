@@ -1,7 +1,7 @@
 //! Each event once and in the order of its aggregate, whatever writers and servers do.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, messages, not_ready_for, pause, progress, seed, sql_on, stored};
+use waljet_integration::{LIMIT, load, messages, not_ready_for, pause, progress, seed, sql_on, stored};
 use waljet_testbed::{Workload, WorkloadOptions, connect, wait_for};
 
 use super::{all_stored, count, done, events, init_for_role, polled, wait_for_count};
@@ -66,8 +66,7 @@ async fn a_frozen_owner_is_replaced_and_stands_by_when_it_wakes_up() -> Result<(
     rig.up().await?;
     let mut second = rig.second_relay()?;
     wait_for("the second relay to stand by", LIMIT, async || second.log().contains("slot-active")).await?;
-    let workload =
-        Workload::start(WorkloadOptions { rate: Some(50.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+    let workload = load(&rig, 50.0).await?;
     progress(&rig).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     wait_for("the second relay to poll", LIMIT, async || second.log().contains("polling started")).await?;

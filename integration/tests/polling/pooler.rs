@@ -1,8 +1,8 @@
 //! All commands through PgBouncer in transaction mode.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, fails, progress, sql_on, stored};
-use waljet_testbed::{Pooler, Program, ProgramOptions, Workload, WorkloadOptions, connect, wait_for};
+use waljet_integration::{LIMIT, fails, load, progress, sql_on, stored};
+use waljet_testbed::{Pooler, Program, ProgramOptions, connect, wait_for};
 
 use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
 
@@ -83,8 +83,7 @@ async fn crashes_behind_a_pooler_lose_and_duplicate_nothing() -> Result<()> {
     rig.start_relay()?;
     rig.ready().await?;
     let _second = rig.second_relay()?;
-    let workload =
-        Workload::start(WorkloadOptions { rate: Some(50.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+    let workload = load(&rig, 50.0).await?;
     for _ in 0..2 {
         progress(&rig).await?;
         rig.postgres.kill().await?;

@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{messages, newest, not_ready, not_ready_for, oldest, slot_free, sql_on, stored};
+use waljet_integration::{LIMIT, messages, newest, not_ready, not_ready_for, oldest, slot_free, sql_on, stored};
 use waljet_testbed::{Rig, connect, wait_for};
-
-/// How long a relay may take to stop.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Inserts events of these aggregates, one transaction each, into a table whose payload has this name.
 async fn put(rig: &Rig, table: &str, payload: &str, keys: &[&str]) -> Result<()> {

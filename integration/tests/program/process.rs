@@ -7,21 +7,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
 use waljet_integration::{
-    CONFIRMED, END, LIMIT, found_warning, good, insert, newest, position, rig, settings, status, stored, walsender,
+    CONFIRMED, END, LIMIT, found_warning, good, insert, load, newest, position, rig, settings, status, stored,
+    walsender,
 };
-use waljet_testbed::{Program, Rig, Workload, WorkloadOptions, connect, wait_for};
+use waljet_testbed::{Program, Rig, connect, wait_for};
 
 use crate::postgres::start_another;
-
-async fn load(rig: &Rig) -> Result<Workload> {
-    Workload::start(WorkloadOptions { rate: Some(400.0), ..WorkloadOptions::new(rig.postgres.url()) }).await
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_under_load_drains_and_a_second_signal_ends_it_at_once() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
-    let workload = load(&rig).await?;
+    let workload = load(&rig, 400.0).await?;
     for _ in 0..5 {
         let before = rig.stored().await?;
         wait_for("the relay to work", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 50))

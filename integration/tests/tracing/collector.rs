@@ -1,7 +1,6 @@
 //! A collector for OTLP over HTTP that can also misbehave.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -15,9 +14,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use waljet_integration::LIMIT;
 use waljet_testbed::{Authority, wait_for};
-
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// What it does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,13 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use waljet_integration::{messages, newest, sql_on, stored};
+use waljet_integration::{LIMIT, messages, newest, sql_on, stored};
 use waljet_testbed::{Authority, Rig, Validity, wait_for};
 
 use self::collector::text;
 pub(crate) use self::collector::{Collector, Manner, acceptor};
-
-const LIMIT: Duration = Duration::from_secs(60);
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 

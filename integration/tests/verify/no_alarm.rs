@@ -3,8 +3,8 @@
 use anyhow::Result;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{LIMIT, broker, newest, oldest, sql_on, stream_config};
-use waljet_testbed::{Direction, Mode, Proxy, STREAM, Workload, WorkloadOptions, connect, large_transaction, wait_for};
+use waljet_integration::{LIMIT, broker, load, newest, oldest, sql_on, stream_config};
+use waljet_testbed::{Direction, Mode, Proxy, STREAM, connect, large_transaction, wait_for};
 
 use super::{commit, finds, holds, id, succeeds};
 
@@ -20,8 +20,7 @@ async fn producers_and_clean_up_may_run_meanwhile() -> Result<()> {
         rig.set(key, value)?;
     }
     rig.up().await?;
-    let load =
-        Workload::start(WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+    let load = load(&rig, 200.0).await?;
     let cleans =
         async || Ok::<_, anyhow::Error>(!rig.get("/metrics").await?.body.contains("waljet_outbox_deleted_total 0\n"));
     wait_for("the clean-up to begin", LIMIT, cleans).await?;

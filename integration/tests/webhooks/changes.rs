@@ -1,10 +1,10 @@
 //! Which events a row selects when it is changed, added again, or older than a catch-up.
 
 use anyhow::Result;
-use waljet_integration::{broker, newest};
+use waljet_integration::{LIMIT, broker, newest};
 use waljet_testbed::{STREAM, connect};
 
-use super::world::{LIMIT, World, numbers};
+use super::world::{World, numbers};
 
 /// Returns the statement for an event of one aggregate. `values` are those of `columns`.
 fn event(number: u64, columns: &str, values: &str) -> String {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use waljet_integration::{broker, server_time};
+use waljet_integration::{LIMIT, broker, server_time};
 use waljet_testbed::{Reply, STREAM, connect};
 
-use super::world::{LIMIT, OK, World};
+use super::world::{OK, World};
 
 /// Event 1 is a dead letter, and event 2 waits for it. Returns the dead letter's number.
 async fn with_dead_letter() -> Result<(World, String)> {

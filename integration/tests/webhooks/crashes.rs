@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{broker, change_creation_time, keep_database, oldest, take_database_back};
+use waljet_integration::{LIMIT, broker, change_creation_time, keep_database, oldest, take_database_back};
 use waljet_testbed::{Reply, STREAM, wait_for};
 
-use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
+use super::world::{NO_RETRY, OK, World, numbers};
 
 const STANDBY: &[(&str, &str)] = &[("WALJET_DELIVER__LISTEN", "off")];
 

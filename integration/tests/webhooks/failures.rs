@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use futures_util::TryStreamExt;
-use waljet_integration::broker;
+use waljet_integration::{LIMIT, broker};
 use waljet_testbed::{Reply, STREAM};
 
-use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
+use super::world::{NO_RETRY, OK, World, numbers};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hd01_hd02_a_target_that_never_answers_delays_nobody_and_its_events_stay_in_the_stream() -> Result<()> {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use waljet_integration::newest;
+use waljet_integration::{LIMIT, newest};
 use waljet_testbed::{Program, Reply, wait_for};
 
-use super::world::{LIMIT, NO_RETRY, OK, World};
+use super::world::{NO_RETRY, OK, World};
 
 /// Lets another target receive its events. They are committed later, so the deliverer has read all earlier ones by then.
 async fn later_events_arrive(world: &World) -> Result<()> {

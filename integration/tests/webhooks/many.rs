@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tokio::time::sleep;
-use waljet_integration::seed;
+use waljet_integration::{LIMIT, seed};
 use waljet_testbed::{Reply, connect, wait_for};
 
-use super::world::{LIMIT, OK, World};
+use super::world::{OK, World};
 
 /// Each target gets this many events, on this many keys.
 const EVENTS: u64 = 100;

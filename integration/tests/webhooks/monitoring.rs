@@ -1,9 +1,10 @@
 //! Metrics, traces and logs, and what must never be in them.
 
 use anyhow::{Context, Result};
+use waljet_integration::LIMIT;
 use waljet_testbed::{Reply, connect, wait_for};
 
-use super::world::{LIMIT, World};
+use super::world::World;
 use crate::tracing::{Collector, Manner};
 
 /// Starts a deliverer with an unhealthy target, so that every metric has a value.

@@ -5,8 +5,9 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use waljet_integration::LIMIT;
 
-use super::world::{LIMIT, World};
+use super::world::World;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_printed_command_works_for_any_name_and_the_log_shows_it_harmlessly() -> Result<()> {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{broker, server_time};
+use waljet_integration::{LIMIT, broker, server_time};
 use waljet_testbed::{PortLease, Reply, STREAM, connect, http_send, wait_for};
 
-use super::world::{LIMIT, NO_RETRY, OK, World, is_signed};
+use super::world::{NO_RETRY, OK, World, is_signed};
 
 pub(super) const TOKEN: &str = "0123456789abcdef-token";
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";

@@ -2,12 +2,12 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use waljet_integration::{Browser, newest};
+use waljet_integration::{Browser, LIMIT, newest};
 use waljet_testbed::{PortLease, Reply, http_get, wait_for};
 
 use super::examples::example;
 use super::routes::TOKEN;
-use super::world::{LIMIT, World, is_signed};
+use super::world::{World, is_signed};
 
 /// Fills in the form of a button, presses it, and returns the message on the next page.
 async fn press(browser: &mut Browser, label: &str, fields: &[(&str, &str)]) -> Result<String> {

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{broker, edit_stream, newest, oldest, options, rig, stored};
+use waljet_integration::{LIMIT, broker, edit_stream, newest, oldest, options, rig, stored};
 use waljet_testbed::{JetStream, NatsCluster, NatsOptions, Operator, Pair, Rig, STREAM, wait_for};
 
-use super::world::{LIMIT, World, numbers};
+use super::world::{World, numbers};
 use crate::nats::behind_leaf;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,10 +1,10 @@
 //! Which events a target gets, while it is added, changed and removed.
 
 use anyhow::Result;
-use waljet_integration::{broker, edit_stream, insert, newest, oldest, sql_on};
+use waljet_integration::{LIMIT, broker, edit_stream, insert, newest, oldest, sql_on};
 use waljet_testbed::{Reply, STREAM, connect, wait_for};
 
-use super::world::{LIMIT, NO_RETRY, OK, World, numbers};
+use super::world::{NO_RETRY, OK, World, numbers};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_target_gets_exactly_what_is_committed_after_its_row_even_while_nothing_runs() -> Result<()> {

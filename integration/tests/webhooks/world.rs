@@ -2,14 +2,12 @@
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::newest;
+use waljet_integration::{LIMIT, newest};
 use waljet_testbed::{HttpResponse, PortLease, Program, Received, Receiver, Reply, Rig, connect, http_get, wait_for};
 
-pub(super) const LIMIT: Duration = Duration::from_secs(90);
 pub(super) const OK: Reply = Reply::Status(200);
 /// With these, nothing is tried again or given up during a test.
 pub(super) const NO_RETRY: &[(&str, &str)] =
