@@ -217,7 +217,7 @@ async fn go_recipes_pass() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a JDK, and a CLASSPATH with the drivers"]
+#[ignore = "needs a JDK and Maven"]
 async fn java_recipes_pass() -> Result<()> {
     recipes_pass("java").await
 }
