@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, bail};
 
 use crate::process::{log_tail, read_log, send};
 use crate::spawn::{die_with_parent, on_spawner};
+use crate::wait::pause_after;
 
 /// How long a killed program may take to end.
 const KILLED: Duration = Duration::from_secs(60);
@@ -86,19 +87,19 @@ impl Program {
 
     /// Waits until the program ends.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let end = Instant::now() + limit;
+        let start = Instant::now();
         loop {
             if let Some(status) = self.ended()? {
                 return Ok(status);
             }
-            if Instant::now() >= end {
+            if start.elapsed() >= limit {
                 bail!(
                     "{} did not end within {limit:?}; its log ends with:\n{}",
                     self.name(),
                     log_tail(&self.options.log)
                 );
             }
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(pause_after(start.elapsed()));
         }
     }
 

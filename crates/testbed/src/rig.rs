@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::counter::Counter;
 use crate::folder::Folder;
 use crate::program::without_ours;
 use crate::workload::connect;
 use crate::{
     Comparison, HttpResponse, Nats, NatsOptions, Pair, PortLease, Postgres, PostgresOptions, Program, ProgramOptions,
-    addresses, http_get, wait_for,
+    http_get, wait_for,
 };
 
 /// The configured slot.
@@ -62,8 +63,8 @@ pub struct Rig {
     pub postgres: Postgres,
     /// The broker.
     pub nats: Nats,
-    /// The address from which the stream is read.
-    broker: String,
+    /// Reads the stream, from [`Rig::nats`] unless the test has chosen another broker.
+    counter: Counter,
     admin: PortLease,
     settings: BTreeMap<String, String>,
     program: PathBuf,
@@ -81,7 +82,7 @@ impl Rig {
             program: options.program,
             relay: None,
             postgres,
-            broker: nats.url(),
+            counter: Counter::new(&nats.url()),
             nats,
             admin,
         };
@@ -111,7 +112,7 @@ impl Rig {
 
     /// Uses another broker, such as a cluster, for the relay and for the comparison.
     pub fn use_broker(&mut self, url: &str) -> Result<()> {
-        url.clone_into(&mut self.broker);
+        self.counter = Counter::new(url);
         self.set("nats.url", url)
     }
 
@@ -267,7 +268,7 @@ impl Rig {
 
     /// Returns how many messages the stream contains.
     pub async fn stored(&self) -> Result<u64> {
-        stored(&self.broker).await
+        self.counter.count().await
     }
 
     /// Waits until the stream contains as many messages as the table has rows, and the slot's confirmed position has
@@ -302,7 +303,7 @@ impl Rig {
 
     /// Compares committed with stored events.
     pub async fn compare(&self) -> Result<Comparison> {
-        Comparison::read(&self.postgres.url(), &self.broker, STREAM).await
+        Comparison::read(&self.postgres.url(), self.counter.url(), STREAM).await
     }
 
     fn args(&self, args: &[&str]) -> Vec<OsString> {
@@ -310,13 +311,6 @@ impl Rig {
         let own = ["--config".into(), config.into()];
         own.into_iter().chain(args.iter().map(Into::into)).collect()
     }
-}
-
-/// Returns how many messages the configured stream contains.
-pub async fn stored(nats: &str) -> Result<u64> {
-    let client = async_nats::connect(addresses(nats)).await?;
-    let mut stream = async_nats::jetstream::new(client).get_stream(STREAM).await?;
-    Ok(stream.info().await?.state.messages)
 }
 
 /// Returns the last lines of a log.

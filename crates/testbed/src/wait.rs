@@ -5,8 +5,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// How long to wait between two attempts.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The pause between the first attempts.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+
+/// The pause of a wait that has lasted for seconds.
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// Returns the pause before the next attempt: a tenth of the time that has passed.
+///
+/// So a wait ends at most a tenth later than it could. With a short, fixed pause, the probes of waiting tests would
+/// take the cores from the servers that they wait for.
+pub(crate) fn pause_after(waited: Duration) -> Duration {
+    (waited / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+}
 
 /// The result of one attempt of [`wait_for`]: a value, or not yet, perhaps with a reason.
 pub trait Answer {
@@ -59,7 +70,8 @@ impl<A: Answer, E: std::fmt::Display> Answer for std::result::Result<A, E> {
 ///
 /// As safe as `probe`, whose future is dropped when the time is over.
 pub async fn wait_for<A: Answer>(what: &str, limit: Duration, mut probe: impl AsyncFnMut() -> A) -> Result<A::Value> {
-    let end = tokio::time::Instant::now() + limit;
+    let start = tokio::time::Instant::now();
+    let end = start + limit;
     let mut reason = String::new();
     loop {
         match tokio::time::timeout_at(end, probe()).await.map(Answer::settle) {
@@ -68,24 +80,25 @@ pub async fn wait_for<A: Answer>(what: &str, limit: Duration, mut probe: impl As
             Err(_) if reason.is_empty() => "no answer to the last attempt".clone_into(&mut reason),
             Err(_) => {}
         }
-        if tokio::time::Instant::now() + PAUSE >= end {
+        let pause = pause_after(start.elapsed());
+        if tokio::time::Instant::now() + pause >= end {
             bail!(overdue(what, limit, &reason));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
 /// Like [`wait_for`], for threads that watch a server start or stop; an `Err` ends the wait.
 pub(crate) fn poll<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let end = Instant::now() + limit;
+    let start = Instant::now();
     loop {
         if let Some(value) = probe()? {
             return Ok(value);
         }
-        if Instant::now() >= end {
+        if start.elapsed() >= limit {
             bail!(overdue(what, limit, ""));
         }
-        thread::sleep(PAUSE / 4);
+        thread::sleep(pause_after(start.elapsed()));
     }
 }
 
@@ -111,6 +124,12 @@ mod tests {
             if tries.get() < 3 { Err(anyhow::anyhow!("too early")) } else { Ok(Some(tries.get())) }
         });
         assert_eq!(value.await.unwrap(), 3);
+    }
+
+    #[test]
+    fn pauses_grow_with_the_wait_up_to_a_limit() {
+        let pauses = [0, 300, 60_000].map(|waited| pause_after(Duration::from_millis(waited)).as_millis());
+        assert_eq!(pauses, [5, 30, 100]);
     }
 
     #[tokio::test]
