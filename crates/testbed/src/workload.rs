@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::task::JoinSet;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{Client, NoTls, Statement};
 
 /// How long a worker waits before it reconnects.
 const RECONNECT: Duration = Duration::from_millis(100);
@@ -168,13 +168,13 @@ impl Shared {
         let mut random = fastrand::Rng::with_seed(self.options.seed.wrapping_mul(1_000_003).wrapping_add(number));
         let pause = self.options.rate.map(|rate| Duration::from_secs_f64(self.options.workers as f64 / rate));
         while !self.done() {
-            let Ok(client) = connect(&self.options.url).await else {
+            let Ok((client, change)) = self.connect().await else {
                 tokio::time::sleep(RECONNECT).await;
                 continue;
             };
             while !self.done() && self.begin_next() {
                 let next = pause.map(|pause| tokio::time::Instant::now() + pause);
-                if self.transaction(&client, &mut random, counters).await.is_err() {
+                if self.transaction(&client, &change, &mut random, counters).await.is_err() {
                     Counters::add(&counters.failed, 1);
                     break;
                 }
@@ -183,6 +183,13 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Connects, and prepares [`CHANGE`]. To plan it costs the server more than to execute it.
+    async fn connect(&self) -> Result<(Client, Statement)> {
+        let client = connect(&self.options.url).await?;
+        let change = client.prepare(CHANGE).await?;
+        Ok((client, change))
     }
 
     fn done(&self) -> bool {
@@ -197,13 +204,18 @@ impl Shared {
 
     /// Executes one transaction. Most have one to five events, some have fifty. A tenth is rolled back, and a tenth has
     /// a savepoint that is rolled back.
-    async fn transaction(&self, client: &Client, random: &mut fastrand::Rng, counters: &Counters) -> Result<()> {
+    async fn transaction(
+        &self,
+        client: &Client,
+        change: &Statement,
+        random: &mut fastrand::Rng,
+        counters: &Counters,
+    ) -> Result<()> {
         let events = if random.u8(0..50) == 0 { 50 } else { random.i64(1..=5) };
         let key = random.i32(1..=self.options.keys as i32);
         let kind = random.u8(0..10);
-        let change = client.prepare(CHANGE).await?;
         client.batch_execute("BEGIN").await?;
-        client.execute(&change, &[&key, &events]).await?;
+        client.execute(change, &[&key, &events]).await?;
         if kind == 1 {
             client.batch_execute(&format!("SAVEPOINT s; {PHANTOM}; ROLLBACK TO SAVEPOINT s")).await?;
         }
