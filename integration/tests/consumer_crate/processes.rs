@@ -50,21 +50,33 @@ async fn owner(world: &World, services: &[Program]) -> Result<usize> {
     .await
 }
 
+/// Returns whether this is the long form, which `./test --recipes` runs.
+fn is_long() -> bool {
+    env::var_os("WALJET_RECIPES").is_some()
+}
+
+/// Returns how many events are published before each fault.
+fn step() -> usize {
+    if is_long() { 500 } else { 100 }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_and_frozen_processes_neither_lose_nor_repeat_an_effect() -> Result<()> {
     let mut world = World::new(&Pair::newest()?, 40).await?;
-    world.publish(2_500).await?;
+    world.publish(5 * step()).await?;
     let mut services = vec![start(&world, 0)?, start(&world, 1)?];
     let ended = kill_and_freeze(&mut world, &mut services).await;
     ended.with_context(|| services.iter().map(Program::log).collect::<String>())
 }
 
 async fn kill_and_freeze(world: &mut World, services: &mut [Program]) -> Result<()> {
-    world.effects(200).await?;
+    // So many effects show that a process works. Many more events are left for the next fault.
+    let some = i64::try_from(step())? / 5;
+    world.effects(2 * some).await?;
     let first = owner(world, services).await?;
     services[first].signal(libc::SIGSTOP)?;
     // In the short form, it is frozen until its successor has worked for a while.
-    let frozen = sleep(Duration::from_secs(if env::var_os("WALJET_RECIPES").is_some() { 60 } else { 0 }));
+    let frozen = sleep(Duration::from_secs(if is_long() { 60 } else { 0 }));
     let successor = wait_for("another owner", LIMIT, async || {
         let owner = owner(world, services).await?;
         ensure!(owner != first, "the frozen process is the owner");
@@ -72,17 +84,17 @@ async fn kill_and_freeze(world: &mut World, services: &mut [Program]) -> Result<
     })
     .await?;
     let taken_over = world.number("SELECT count(*) FROM effect").await?;
-    world.effects(taken_over + 100).await?;
+    world.effects(taken_over + some).await?;
     frozen.await;
-    world.publish(500).await?;
+    world.publish(step()).await?;
     services[first].signal(libc::SIGCONT)?;
-    world.effects(taken_over + 300).await?;
+    world.effects(taken_over + 3 * some).await?;
 
     for killed in [successor, first] {
         let before = world.number("SELECT count(*) FROM effect").await?;
-        world.publish(500).await?;
+        world.publish(step()).await?;
         services[killed].kill()?;
-        world.effects(before + 100).await?;
+        world.effects(before + some).await?;
         services[killed].start_again()?;
     }
     // A producer that does not know whether it has published something does it again.
