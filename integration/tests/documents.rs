@@ -103,29 +103,32 @@ fn every_relative_link_leads_to_a_file_and_to_a_heading_of_it() -> Result<()> {
     Ok(())
 }
 
-/// Where tests are looked for.
+/// The names of all tests.
 struct Tests {
-    sources: Vec<(PathBuf, String)>,
+    names: HashSet<String>,
 }
 
 impl Tests {
     fn read() -> Result<Self> {
-        let mut sources = Vec::new();
+        let mut names = HashSet::new();
         for folder in ["crates", "integration"] {
             for file in files(&root().join(folder), "rs")? {
-                sources.push((file.clone(), read(&file)?));
+                let mut is_test = false;
+                for line in read(&file)?.lines().map(str::trim) {
+                    is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
+                    if is_test && let Some(function) = line.trim_start_matches("async ").strip_prefix("fn ") {
+                        names.extend(function.split('(').next().map(str::to_owned));
+                        is_test = false;
+                    }
+                }
             }
         }
-        Ok(Self { sources })
+        Ok(Self { names })
     }
 
     /// Returns whether there is a test of this name.
     fn test(&self, name: &str) -> bool {
-        let function = format!("fn {name}(");
-        self.sources.iter().filter_map(|(_, text)| text.split_once(&function)).any(|(before, _)| {
-            let mut above = before.lines().rev().take(4);
-            above.any(|line| line.trim() == "#[test]" || line.trim().starts_with("#[tokio::test"))
-        })
+        self.names.contains(name)
     }
 
     /// Returns whether this is a test, or a script, file or folder of tests.
