@@ -1,4 +1,4 @@
-//! Tests of the whole relay against real servers. One binary, so that it is linked once.
+//! Tests of the whole product against real servers. One binary, so that it is linked once.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{newest, sql_on};
+use waljet_integration::{newest, report_skipped, sql_on};
 use waljet_testbed::{Rig, connect};
 
 use super::{events, subjects};
@@ -61,7 +61,7 @@ async fn other_languages_write_the_order_and_its_event_where_they_are_on_the_mac
             tokio::task::spawn_blocking(run).await?.with_context(|| format!("run the producer in {language}"))?;
         let printed = String::from_utf8_lossy(&output.stderr);
         if output.status.code() == Some(77) {
-            println!("{language}: {}", printed.trim());
+            report_skipped(&format!("the producer in {language}: {}", printed.trim().lines().last().unwrap_or("")))?;
             continue;
         }
         ensure!(output.status.success(), "the producer in {language} ended with {}:\n{printed}", output.status);

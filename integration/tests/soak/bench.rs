@@ -134,7 +134,7 @@ impl Bench {
         self.rig.settle(LIMIT).await?;
         self.tally.take(&status(&self.rig).await?);
         let comparison = self.rig.compare().await?;
-        super::say(&self.tally.report(&(self.rig.log() + &self.second_log), &comparison));
+        println!("{}", self.tally.report(&(self.rig.log() + &self.second_log), &comparison));
         ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
         Ok(comparison)
     }

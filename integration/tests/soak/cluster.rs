@@ -8,7 +8,7 @@ use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, Workload, WorkloadOpti
 
 use super::schedule::Schedule;
 use super::tally::Tally;
-use super::{LIMIT, length, printed_seed, say, soak_lock};
+use super::{LIMIT, length, printed_seed};
 
 /// What is done to the cluster.
 #[derive(Debug, Clone, Copy)]
@@ -72,8 +72,7 @@ async fn happen(fault: Fault, cluster: &NatsCluster, rig: &mut Rig, random: &mut
 }
 
 async fn members_die(mode: &str) -> Result<()> {
-    let (length, soak) = length();
-    let _lock = soak_lock(soak).await;
+    let length = length();
     let run = format!("{mode} on three brokers");
     let mut random = fastrand::Rng::with_seed(printed_seed(&run)?);
     let mut tally = Tally::new(&run);
@@ -111,7 +110,7 @@ async fn members_die(mode: &str) -> Result<()> {
     rig.settle(LIMIT).await?;
     tally.take(&status(&rig).await?);
     let comparison = rig.compare().await?;
-    say(&tally.report(&rig.log(), &comparison));
+    println!("{}", tally.report(&rig.log(), &comparison));
     ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
     ensure!(tally.faults() > 0, "nothing was done");
     comparison.check()

@@ -6,12 +6,13 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::options;
+use waljet_integration::{options, report_skipped};
 use waljet_testbed::{Pair, Rig, Workload, WorkloadOptions, large_transaction, wait_for};
 
-use super::{LIMIT, say};
+use super::LIMIT;
 
 /// A nats-server whose streams are on a small disk, as a script that stands in for the program.
 ///
@@ -75,23 +76,24 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     let folder = rig.nats.store_dir().parent().context("the store has no folder")?.to_owned();
     if folder.join("refused").exists() {
         let why = std::fs::read_to_string(folder.join("holder.log")).unwrap_or_default();
-        say(&format!("skipped: a_disk_that_fills_up_and_is_freed_costs_nothing: no small disk here: {}", why.trim()));
-        return Ok(());
+        return report_skipped(&format!("the test of a full disk: the kernel allows no small disk: {}", why.trim()));
     }
     rig.up().await?;
     let workload = WorkloadOptions { rate: Some(100.0), ..WorkloadOptions::new(rig.postgres.url()) };
     let workload = Workload::start(workload).await?;
     large_transaction(&rig.postgres.url(), 5_000, 2_000).await?;
     let reason = rig.not_ready(LIMIT).await?;
-    say(&format!("full disk: {}", reason.trim()));
+    println!("full disk: {}", reason.trim());
     let full = async || Ok::<_, anyhow::Error>(rig.nats.log().contains("no space left on device"));
     wait_for("the broker to say that its disk is full", LIMIT, full).await?;
     // Events that were stored without an acknowledgement are found, which counts as progress. Then the relay stays not ready: it does not
     // treat other events as stored.
-    let mut not_ready = 0;
-    wait_for("the relay to stay not ready", LIMIT, async || {
-        not_ready = if rig.get("/readyz").await?.status == 503 { not_ready + 1 } else { 0 };
-        Ok::<_, anyhow::Error>(not_ready > 100)
+    let mut last_ready = Instant::now();
+    wait_for("the relay to stay not ready for a second", LIMIT, async || {
+        if rig.get("/readyz").await?.status != 503 {
+            last_ready = Instant::now();
+        }
+        Ok::<_, anyhow::Error>(last_ready.elapsed() > Duration::from_secs(1))
     })
     .await?;
     let process = rig.relay()?.pid();
@@ -105,7 +107,7 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
     rig.settle(LIMIT).await?;
     ensure!(rig.relay()?.pid() == process && rig.relay()?.ended()?.is_none(), "the relay was restarted");
     let comparison = rig.compare().await?;
-    say(&format!("full disk: {comparison}"));
+    println!("full disk: {comparison}");
     // The shell that holds the disk ends.
     let _ = std::fs::remove_file(folder.join("holder"));
     comparison.check()

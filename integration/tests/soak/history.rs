@@ -12,7 +12,7 @@ use waljet_testbed::{Pair, Rig, STREAM, connect, wait_for};
 use super::bench::Bench;
 use super::change::{Change, commit_events};
 use super::schedule::Schedule;
-use super::{LIMIT, length, pairs, printed_seed, say, soak_lock};
+use super::{LIMIT, length, pairs, printed_seed};
 
 /// Copies are sent both within the duplicate window and after it.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -79,8 +79,7 @@ async fn whatever_goes_back(mode: &str, store: &str) -> Result<()> {
 }
 
 async fn changed(run: &str, pair: &Pair, mode: &str, store: &str) -> Result<()> {
-    let (length, soak) = length();
-    let _lock = soak_lock(soak).await;
+    let length = length();
     let mut random = fastrand::Rng::with_seed(printed_seed(run)?);
     let mut bench = Bench::start_with(pair, mode, WINDOW, random.u64(..), &[("checkpoint.store", store)]).await?;
     // These are the modes for a stream with other publishers, and the slow ones.
@@ -106,8 +105,8 @@ async fn changed(run: &str, pair: &Pair, mode: &str, store: &str) -> Result<()> 
     bench.stop_load().await;
     repaired(&mut bench.rig, 0).await?;
     let comparison = bench.rig.compare().await?;
-    say(&bench.tally.report(&bench.rig.log(), &comparison));
-    say(&format!("{run}: {times} gaps were closed by `waljet run --catch-up`"));
+    println!("{}", bench.tally.report(&bench.rig.log(), &comparison));
+    println!("{run}: {times} gaps were closed by `waljet run --catch-up`");
     ensure!(comparison.committed > 100, "there was hardly any load: {comparison}");
     // Beside another publisher, a new stream accepts the messages that are in flight, before the older events of the catch-up.
     let reordered = if shared { 0 } else { comparison.reordered_in_key };

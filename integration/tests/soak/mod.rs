@@ -25,7 +25,6 @@ mod steady;
 mod tally;
 mod together;
 
-use std::io::Write;
 use std::time::Duration;
 
 use waljet_testbed::Pair;
@@ -40,22 +39,21 @@ const RUNS: u32 = 21;
 /// How long a run lasts unless minutes are given.
 const SHORT: Duration = Duration::from_secs(12);
 
-/// In a soak, only one run is active at a time.
-static SOAK_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Returns the minutes of `./test --soak`, or `None` in a short run.
+fn soak_minutes() -> Option<u64> {
+    std::env::var("WALJET_SOAK_MINUTES").ok().map(|text| text.parse().unwrap())
+}
 
-/// How long one run lasts, and whether it is a soak.
-fn length() -> (Duration, bool) {
-    match std::env::var("WALJET_SOAK_MINUTES") {
-        Ok(text) => (Duration::from_secs(text.parse::<u64>().unwrap() * 60) / RUNS, true),
-        Err(_) => (SHORT, false),
-    }
+/// Returns how long one run lasts.
+fn length() -> Duration {
+    soak_minutes().map_or(SHORT, |minutes| Duration::from_secs(minutes * 60) / RUNS)
 }
 
 /// Returns the servers for the runs of a mode, each with the name of its run: in a soak, all pairs that have the mode, otherwise one.
 fn pairs(mode: &str) -> anyhow::Result<Vec<(String, Pair)>> {
     let newest = (format!("{mode}, newest servers"), Pair::newest()?);
     let oldest = (format!("{mode}, oldest servers"), Pair::oldest()?);
-    let (_, soak) = length();
+    let soak = soak_minutes().is_some();
     Ok(match mode {
         "chain" | "lanes" | "serial" if soak => vec![newest, oldest],
         "serial" => vec![oldest],
@@ -63,20 +61,9 @@ fn pairs(mode: &str) -> anyhow::Result<Vec<(String, Pair)>> {
     })
 }
 
-/// In a soak, waits until no other run is active.
-async fn soak_lock(soak: bool) -> Option<tokio::sync::MutexGuard<'static, ()>> {
-    if soak { Some(SOAK_LOCK.lock().await) } else { None }
-}
-
-/// Prints a line that is visible even if the test passes. The test harness would hide `println!`.
-fn say(text: &str) {
-    // A failure to write cannot be reported anywhere.
-    let _ = writeln!(std::io::stderr(), "{text}");
-}
-
 /// The seed of a run.
 fn printed_seed(run: &str) -> anyhow::Result<u64> {
     let seed = waljet_integration::seed()?;
-    say(&format!("{run}: repeat with WALJET_SEED={seed}"));
+    println!("{run}: repeat with WALJET_SEED={seed}");
     Ok(seed)
 }

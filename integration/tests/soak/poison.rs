@@ -10,7 +10,7 @@ use waljet_testbed::{Comparison, Pair, Rig, connect, wait_for};
 use super::bench::Bench;
 use super::fault::all;
 use super::schedule::Schedule;
-use super::{LIMIT, length, printed_seed, say, soak_lock};
+use super::{LIMIT, length, printed_seed, soak_minutes};
 use crate::dead_letters::list;
 
 /// As in the modes that depend on the duplicate window: a delayed message arrives within this time.
@@ -58,8 +58,7 @@ pub(super) async fn fix(rig: &Rig) -> Result<(usize, usize)> {
 }
 
 async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
-    let (length, soak) = length();
-    let _lock = soak_lock(soak).await;
+    let (length, soak) = (length(), soak_minutes().is_some());
     let mut random = fastrand::Rng::with_seed(printed_seed(&format!("poison, {mode}, {store}"))?);
     let mut bench =
         Bench::start_with(&Pair::newest()?, mode, WINDOW, random.u64(..), &[("dead_letter.store", store)]).await?;
@@ -102,7 +101,7 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
             Err(error) => return Err(error.context(standstill(&bench.rig).await)),
         };
     }
-    say(&format!("poison, {mode}, {store}: {fixed} dead letters were fixed under faults"));
+    println!("poison, {mode}, {store}: {fixed} dead letters were fixed under faults");
     bench.end().await
 }
 

@@ -15,7 +15,7 @@ use super::bench::Bench;
 use super::fault::{Fault, all};
 use super::schedule::Schedule;
 use super::tally::read_backs;
-use super::{LIMIT, length, pairs, printed_seed, soak_lock};
+use super::{LIMIT, length, pairs, printed_seed, soak_minutes};
 
 /// The longest delay of a message. It occurs when a relay is frozen until another one takes over.
 const LONGEST_HANG: Duration = Duration::from_secs(20);
@@ -33,8 +33,7 @@ async fn whatever_happens(mode: &str, check: fn(&Comparison) -> Result<()>) -> R
 }
 
 async fn run(name: &str, pair: &Pair, mode: &str) -> Result<Comparison> {
-    let (length, soak) = length();
-    let _lock = soak_lock(soak).await;
+    let (length, soak) = (length(), soak_minutes().is_some());
     let mut random = fastrand::Rng::with_seed(printed_seed(name)?);
     let window = window(mode);
     let outage = window + Duration::from_secs(4);

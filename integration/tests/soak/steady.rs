@@ -9,8 +9,8 @@ use futures_util::StreamExt;
 use waljet_integration::leader_first;
 use waljet_testbed::{STREAM, addresses, connect, wait_for};
 
+use super::LIMIT;
 use super::cluster::start;
-use super::{LIMIT, say};
 
 /// Events a second.
 const RATE: i64 = 5_000;
@@ -73,11 +73,11 @@ async fn five_thousand_events_a_second_survive_the_death_of_the_leader() -> Resu
     // A consumer may be placed on the member that has just come back.
     let url = cluster.url();
     let pause = wait_for("the stream to be read", LIMIT, async || longest_pause(&url).await.map(Some)).await?;
-    say(&format!(
+    println!(
         "steady load: {:.0} events a second committed, longest pause of the stream {:.2} s; {comparison}",
         comparison.committed as f64 / took.as_secs_f64(),
         pause
-    ));
+    );
     ensure!(comparison.committed == (TRANSACTIONS * EVENTS) as u64, "{comparison}");
     comparison.check()
 }

@@ -16,7 +16,7 @@ use super::ledger::Ledger;
 use super::poison::fix;
 use super::readers::Readers;
 use super::schedule::Schedule;
-use super::{LIMIT, length, printed_seed, say, soak_lock};
+use super::{LIMIT, length, printed_seed};
 
 /// Copies are sent both within the duplicate window and after it.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -149,8 +149,7 @@ impl Run {
 }
 
 async fn together(mode: &str, store: &str) -> Result<()> {
-    let (length, soak) = length();
-    let _lock = soak_lock(soak).await;
+    let length = length();
     let (name, pair) = (format!("all parts, {mode}, {store}"), Pair::newest()?);
     let mut random = fastrand::Rng::with_seed(printed_seed(&name)?);
     let settings = [
@@ -181,7 +180,7 @@ async fn together(mode: &str, store: &str) -> Result<()> {
     run.settle().await.with_context(|| run.logs())?;
     let cleaned = async || anyhow::Ok(run.ledger.deleted_rows().await? > 0);
     wait_for("clean-up to delete rows, or it was not tested", LIMIT, cleaned).await?;
-    say(&format!("{name}: {}; {} catch-ups after {done:?}", run.ledger.read().await?, run.catch_ups));
+    println!("{name}: {}; {} catch-ups after {done:?}", run.ledger.read().await?, run.catch_ups);
     Ok(())
 }
 
