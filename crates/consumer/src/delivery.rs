@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use waljet_fault::Fault;
+use waljet_stream::Event;
 
 use crate::database::{Claim, Owned, begin};
 use crate::error::{DATABASE, Error, TAKEN_OVER};
-use crate::event::Event;
 use crate::failure;
 use crate::protocol::{self, Answer};
 use crate::rules::{Failure, Lease, Ticket, Time, Work};

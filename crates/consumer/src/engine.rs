@@ -7,12 +7,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::Refused;
+use waljet_stream::{Event, Refused};
 
 use crate::database::{STAND_BY, Takeover};
 use crate::delivery::{Delivery, Ownership};
 use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
-use crate::event::Event;
 use crate::keeper::{Job, Reply};
 use crate::outlet::{End, LocalHandlers, Outlet};
 use crate::rules::gap::{Gap, Seen, can_begin};

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use waljet_fault::{Fault, Repeats};
+use waljet_stream::Event;
 
 use crate::database::{Abandoned, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, Takeover, add, look, prepare, take_over};
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
-use crate::event::Event;
 use crate::failure;
 use crate::rules::dispatch::{Census, Declaration};
 use crate::rules::{Command, Loaded, Opened, Position, Ticket};

@@ -186,15 +186,12 @@ pub mod dispatcher;
 mod driver;
 mod engine;
 pub mod error;
-mod event;
 mod failure;
 mod keeper;
 mod nats;
 mod outlet;
 mod process;
 mod protocol;
-#[doc(hidden)]
-pub mod reader;
 mod rules;
 mod service;
 mod session;
@@ -210,7 +207,30 @@ pub use delivery::{Delivery, Events};
 #[cfg(feature = "tokio-postgres")]
 pub use driver::tokio_postgres::pool::Database;
 pub use error::Error;
-pub use event::Event;
 pub use failure::Rejected;
 pub use nats::Nats;
 pub use sql::{Pool, Transaction};
+pub use waljet_stream::Event;
+
+/// Other names for parts of `waljet-stream`. Use that crate instead.
+#[doc(hidden)]
+pub mod reader {
+    pub use waljet_stream::reader::{Gap, Page, Pages, Position, Requests, Stream};
+    use waljet_stream::{Event, EventKey, StoredHead};
+
+    pub fn key(event: &Event) -> std::sync::Arc<str> {
+        EventKey::of(event).full
+    }
+
+    pub fn tenant_of(event: &Event) -> Option<std::borrow::Cow<'_, str>> {
+        event.own_tenant_id()
+    }
+
+    pub fn head(event: &Event) -> Vec<u8> {
+        StoredHead::of(event).to_bytes()
+    }
+
+    pub fn stored(head: &[u8], payload: Vec<u8>) -> Result<Event, serde_json::Error> {
+        Ok(StoredHead::parse(head)?.with_payload(payload))
+    }
+}

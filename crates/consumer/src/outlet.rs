@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
+use waljet_stream::Event;
 
 use crate::delivery::{Delivery, Outcome, Ownership};
-use crate::event::Event;
 use crate::keeper::{Job, Reply};
 use crate::rules::gap::Gap;
 use crate::rules::{Arrived, Flow, Position, Read};

@@ -9,10 +9,10 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use waljet_stream::Event;
 
 use crate::delivery::{Delivery, Events};
 use crate::error::Error;
-use crate::event::Event;
 use crate::failure;
 use crate::rules::Failure;
 use crate::sql::{SqlError, Transaction, is_about_data};

@@ -7,11 +7,10 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
-use waljet_stream::{Message, Refused};
+use waljet_stream::{Event, EventKey, Message, Refused};
 
 use crate::database::{DUE_AT_ONCE, Takeover, WAKE};
 use crate::delivery::Ownership;
-use crate::event::Event;
 use crate::keeper::{Job, Reply};
 use crate::outlet::{End, Outlet};
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
@@ -177,7 +176,7 @@ impl<O: Outlet> Session<O> {
         if position.sequence > self.reading.read() {
             self.reading.received(position.sequence);
         }
-        let (key, short_key) = event.keys();
+        let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
         let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
         let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
         let (id, kind, size) = (event.shared_id(), event.full_type().into(), event.size());

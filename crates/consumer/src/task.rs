@@ -5,9 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::event::Event;
 use crate::protocol;
 use crate::sql::{SqlError, Transaction};
+use waljet_event::{headers, replayed_id};
+use waljet_stream::{Event, PackedHeaders};
 
 /// After a claim with the guard, each `COMMIT` fails that does not follow this statement.
 pub(crate) const ALLOW_COMMIT: &str = "CLOSE waljet_guard";
@@ -29,11 +30,11 @@ pub(crate) struct Task {
 impl Task {
     /// Takes a task of a reply, and the payloads of its events from the beginning of `payloads`.
     pub(crate) fn new(task: protocol::Task<'_>, payloads: &mut Bytes, inbox: Option<Arc<str>>) -> Self {
-        let event = |head: protocol::EventHead<'_>| {
+        let with_payload = |head: protocol::EventHead<'_>| {
             let payload = payloads.split_to(head.size);
-            Event::of_task(head, payload)
+            event(head, payload)
         };
-        let events: Vec<_> = task.events.into_iter().map(event).collect();
+        let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
         Self { id: task.id, ticket: task.ticket, new: events.len(), events, inbox, is_admitted: false }
     }
 
@@ -71,4 +72,15 @@ impl Task {
         self.is_admitted = true;
         Ok(self.new > 0)
     }
+}
+
+/// Returns the event as the stream has it. The protocol sends decoded headers, and the original id of a copy.
+fn event(head: protocol::EventHead<'_>, payload: Bytes) -> Event {
+    let encoded: Vec<_> = head.headers.iter().map(|(name, value)| (name, headers::encoded(value))).collect();
+    let packed = PackedHeaders::new(&encoded);
+    let id = match head.headers.get(headers::REPLAY) {
+        Some(run) => replayed_id(&head.id, run).into(),
+        None => head.id.into(),
+    };
+    Event::from_parts(id, head.subject.into(), packed, payload)
 }

@@ -9,7 +9,7 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Uri};
 use serde_json::json;
 use url::Url;
-use waljet_consumer::reader;
+use waljet_stream::StoredHead;
 
 use crate::attempts::Attempt;
 use crate::credentials::Credentials;
@@ -74,10 +74,9 @@ impl Endpoint {
 
     /// Sends an event of the type `waljet.test`.
     pub async fn test(&self) -> Attempt {
-        let head =
-            json!({ "id": format!("test_{:032x}", fastrand::u128(..)), "subject": "test.waljet.test", "headers": [] });
-        let payload = json!({ "target": self.row.name }).to_string();
-        let event = reader::stored(head.to_string().as_bytes(), payload.into()).expect("the head is complete");
+        let id = format!("test_{:032x}", fastrand::u128(..));
+        let head = StoredHead { id, subject: "test.waljet.test".to_owned(), headers: Vec::new() };
+        let event = head.with_payload(json!({ "target": self.row.name }).to_string());
         let message = Message::new(&event, (0, SystemTime::now().into()), &Memory::default());
         self.send(&message, Try { number: 1, traceparent: None, is_test: true }).await.0
     }

@@ -41,6 +41,6 @@ pub use service::{Deliverer, Ended, Observer, OnGap, State};
 pub use signing::Signature;
 pub use store::{Overview, TargetRow, TargetStatus, Targets, Totals};
 pub use stream::Source;
-pub use waljet_consumer::Event;
+pub use waljet_stream::Event;
 
 pub use crate::http::{check_header, check_proxy, check_url};

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use http::HeaderValue;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
-use waljet_consumer::{Event, reader};
 use waljet_event::headers;
+use waljet_stream::{Event, EventKey};
 
 use crate::http::Header;
 use crate::options::BodyForm;
@@ -78,14 +78,14 @@ impl Message {
                 stored_at,
                 event_id: short(id),
                 event_type: short(&event_type),
-                key: reader::key(event),
+                key: EventKey::of(event).full,
                 bytes: size.try_into().unwrap_or(u32::MAX),
             }),
             id: HeaderValue::from_str(&Cow::from(utf8_percent_encode(id, NOT_IN_ID))).expect("it is visible ASCII"),
             traceparent,
             tracestate,
             aggregate_id: event.aggregate_id().and_then(|id| header_value(&id)),
-            tenant_id: reader::tenant_of(event).and_then(|id| header_value(&id)),
+            tenant_id: event.own_tenant_id().and_then(|id| header_value(&id)),
             schema_version: header_value(&version_of(event)),
             envelope,
             payload,
@@ -174,12 +174,13 @@ fn envelope(event_type: &str, time: &str, payload: &[u8]) -> (Bytes, Bytes, &'st
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use waljet_stream::StoredHead;
 
     use super::*;
 
     fn event(id: &str, headers: &[(&str, &str)]) -> Event {
         let head = json!({ "id": id, "subject": "outbox.user.left", "headers": headers });
-        reader::stored(head.to_string().as_bytes(), Vec::new()).unwrap()
+        serde_json::from_value::<StoredHead>(head).unwrap().with_payload(Vec::new())
     }
 
     #[test]

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use waljet_consumer::Event;
-use waljet_consumer::reader::{Gap, Position, Stream};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::HistoryEntry;
+use waljet_stream::Event;
+use waljet_stream::reader::{Gap, Position, Stream};
 
 use crate::attempts::AttemptLog;
 use crate::error::{EVENT, STREAM};

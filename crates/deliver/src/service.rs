@@ -16,9 +16,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use waljet_consumer::reader::{Gap, Stream};
 use waljet_fault::{Action, Fault};
 use waljet_postgres::ConnectOptions;
+use waljet_stream::reader::{Gap, Stream};
 
 pub use self::observer::{Ended, Observer, State};
 use self::session::{End, Session};

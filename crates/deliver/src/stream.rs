@@ -8,8 +8,8 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, unfold};
 use tokio::time::Instant;
-use waljet_consumer::reader::{Gap, Page, Pages, Position, Requests, Stream};
 use waljet_fault::{Action, Fault};
+use waljet_stream::reader::{Gap, Page, Pages, Position, Requests, Stream};
 
 use crate::error::{EXPIRED, GAP, STREAM};
 
@@ -61,7 +61,7 @@ impl Source {
         &self,
         sequence: u64,
         stored_at: waljet_event::Timestamp,
-    ) -> Result<Option<waljet_consumer::Event>, Fault> {
+    ) -> Result<Option<waljet_stream::Event>, Fault> {
         self.open().await?.event(Position { sequence, stored_at: stored_at.0 }).await.map_err(stream_fault)
     }
 
@@ -121,7 +121,7 @@ impl Source {
 
 /// Gives a fault of the reader the deliverer's code.
 pub(crate) fn stream_fault(fault: Fault) -> Fault {
-    let action = if fault.code == waljet_consumer::error::STREAM { Action::Halt } else { Action::Retry };
+    let action = if fault.code == waljet_stream::STREAM { Action::Halt } else { Action::Retry };
     Fault { code: STREAM, action, ..fault }
 }
 

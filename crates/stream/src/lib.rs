@@ -11,21 +11,27 @@
 //!
 //! So a [`Broker`] reads with a consumer, and asks the leader when that brings nothing. Only the leader decides that
 //! nothing is left. Behind a leaf node, single messages come from a consumer, too.
+//!
+//! All readers see a message as an [`Event`], keep the order of its [`EventKey`], and put it into a database as a
+//! [`StoredHead`] and a payload. The [`reader`] gives the events in pages.
 
 #![forbid(unsafe_code)]
 
 mod broker;
 mod cursor;
+mod event;
 mod follow;
 pub mod gap;
 pub mod headers;
 mod message;
 mod packed;
+pub mod reader;
 mod requests;
 mod selection;
 
 pub use broker::Broker;
 pub use cursor::Cursor;
+pub use event::{Event, EventKey, StoredHead};
 pub use message::{Message, Receipt, StreamPosition};
 pub use packed::PackedHeaders;
 pub use requests::{BROKER, Refused, Requests, STREAM};

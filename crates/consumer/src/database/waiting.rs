@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use waljet_event::headers;
 
 use super::Owned;
-use crate::event::Event;
 use crate::rules::{Loaded, NO_HANDLER, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, SqlError, base64};
+use waljet_stream::{Event, StoredHead};
 
 /// How many stored events of a key are read at once, and after how many bytes no further one is.
 const LOADED_AT_ONCE: usize = 20;
@@ -44,7 +44,7 @@ fn row(event: &Waiting<Event>) -> Value {
     row["stored_at"] = json!(event.position.stored_at);
     row["key"] = json!(*event.key);
     row["event_id"] = json!(headers::encoded(event.message.id()));
-    row["head"] = base64(event.message.head()).into();
+    row["head"] = base64(StoredHead::of(&event.message).to_bytes()).into();
     row["payload"] = base64(event.message.payload()).into();
     row
 }
@@ -122,10 +122,11 @@ impl Owned {
             }
             let number: i64 = row.get(0)?;
             // What cannot be read was changed by somebody. It stays where it is, and holds its key.
-            let Ok(event) = Event::from_parts(&row.bytes(2)?, row.bytes(3)?) else {
+            let Ok(head) = StoredHead::parse(&row.bytes(2)?) else {
                 tracing::error!(code = %crate::error::DATABASE, number, "this row of waljet.consumer_event cannot be read");
                 break;
             };
+            let event = head.with_payload(row.bytes(3)?);
             let (kind, size) = (event.full_type().into(), event.size());
             events.push(StoredEvent { row: number, attempts: row.get(1)?, kind, size, message: Arc::new(event) });
         }

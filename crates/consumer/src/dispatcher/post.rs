@@ -9,10 +9,10 @@ use futures_util::{FutureExt, StreamExt};
 use serde_json::value::{RawValue, to_raw_value};
 use waljet_event::headers;
 use waljet_fault::Fault;
+use waljet_stream::Event;
 
 use crate::database::Issuer;
 use crate::error::BROKER;
-use crate::event::Event;
 use crate::protocol::{self, EventHead, Outcome, Reply, Task};
 use crate::rules::dispatch::{Answer, Assignment, Handler, Inbox, Request};
 use crate::rules::{Failure, Retries, Work};

@@ -6,13 +6,12 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, sleep_until};
-use waljet_stream::Broker;
+use waljet_stream::{Broker, Event};
 
 use super::Role;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
 use crate::delivery::Ownership;
-use crate::event::Event;
 use crate::keeper::{Job, Reply};
 use crate::outlet::{End, Outlet};
 use crate::rules::dispatch::{Answer, Beat, Census, Declaration, Dispatch};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use tracing::{Level, debug, enabled};
+use waljet_stream::Event;
 
-use crate::event::Event;
 use crate::rules::Failure;
 use crate::rules::dispatch::{Answer, Assignment};
 

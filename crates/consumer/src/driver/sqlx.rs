@@ -6,11 +6,11 @@ use futures_util::future::BoxFuture;
 use sqlx::pool::PoolConnection;
 use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, Executor, PgConnection, PgPool, Postgres, Row as _, Transaction};
+use waljet_stream::Event;
 
 use crate::consumer::Consumer;
 use crate::delivery::Delivery;
 use crate::error::Error;
-use crate::event::Event;
 use crate::process::{Failed, Handlers, report};
 use crate::sql::{self, Connection, Pool, Row, SqlError};
 

@@ -7,12 +7,12 @@ use std::error::Error as StdError;
 use futures_util::future::BoxFuture;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, SimpleQueryMessage, Transaction};
+use waljet_stream::Event;
 
 use self::pool::Database;
 use crate::consumer::Consumer;
 use crate::delivery::Delivery;
 use crate::error::Error;
-use crate::event::Event;
 use crate::process::{Failed, Handlers, report};
 use crate::sql::{self, Connection, Pool, Row, SqlError};
 

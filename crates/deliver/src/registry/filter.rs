@@ -4,9 +4,8 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::time::Duration;
 
-use waljet_consumer::Event;
-use waljet_consumer::reader::tenant_of;
 use waljet_event::{Position, headers};
+use waljet_stream::Event;
 
 use crate::message::version_of;
 use crate::rules::Time;
@@ -21,7 +20,7 @@ impl TargetRow {
     /// Returns whether its tenant, types and versions include an event.
     pub(crate) fn wants(&self, event: &Event) -> bool {
         let tenant = self.options.tenant_id.as_deref();
-        (tenant.is_none() || tenant == tenant_of(event).as_deref())
+        (tenant.is_none() || tenant == event.own_tenant_id().as_deref())
             && self.wants_version(event)
             && self.wants_type(&event.full_type())
     }
@@ -100,7 +99,7 @@ fn ends(event_type: &str) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use waljet_consumer::reader;
+    use waljet_stream::StoredHead;
 
     use super::*;
 
@@ -117,7 +116,7 @@ mod tests {
 
     fn event(headers: &[(&str, &str)]) -> Event {
         let head = json!({ "id": "1", "subject": "outbox.order.paid", "headers": headers });
-        reader::stored(head.to_string().as_bytes(), Vec::new()).unwrap()
+        serde_json::from_value::<StoredHead>(head).unwrap().with_payload(Vec::new())
     }
 
     #[test]

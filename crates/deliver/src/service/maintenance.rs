@@ -7,8 +7,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
-use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
+use waljet_stream::reader::Position;
 
 use super::attempt_lines::AttemptLines;
 use super::sender::Sender;

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use waljet_consumer::Event;
-use waljet_consumer::reader::{Position, Stream};
 use waljet_fault::Fault;
+use waljet_stream::Event;
+use waljet_stream::reader::{Position, Stream};
 
 use super::observer::{Ended, Observer, State};
 use crate::attempts::Attempt;

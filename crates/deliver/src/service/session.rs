@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use waljet_consumer::reader::{Gap, Position, Stream};
 use waljet_fault::Fault;
+use waljet_stream::reader::{Gap, Position, Stream};
 
 use self::intake::{Held, Scanner};
 use super::maintenance::Maintenance;

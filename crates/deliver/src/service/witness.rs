@@ -8,9 +8,9 @@ use std::time::Duration;
 use async_nats::jetstream::Context;
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
-use waljet_consumer::reader::Stream;
 use waljet_event::{Position, headers};
 use waljet_fault::Fault;
+use waljet_stream::reader::Stream;
 
 use crate::attempts::ATTEMPTS_STREAM;
 use crate::error::GAP;

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde_json::json;
-use waljet_consumer::{Event, reader};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
 use waljet_postgres::consumers::WaitingEvent;
+use waljet_stream::{Event, StoredHead};
 
 use super::database::{Database, bytes, decoded, numbers};
 use super::rows::{PAGE, TargetRow};
@@ -48,8 +47,10 @@ impl Row {
             (headers::AGGREGATE_ID, aggregate_id),
             (headers::EVENT_TYPE, event_type),
         ];
-        let without_copy =
-            || json!({ "id": headers::decoded(&self.event_id), "subject": "", "headers": known }).to_string().into();
+        let without_copy = || {
+            let headers = known.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+            StoredHead { id: headers::decoded(&self.event_id).into(), subject: String::new(), headers }.to_bytes()
+        };
         let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
         let unsettled = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
         WaitingEvent {
@@ -159,7 +160,8 @@ impl Database {
 
     /// Stores the copy of an event. An empty head says that the stream did not have it any more.
     pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
-        let copy = event.map(|event| format!("{}, {}", bytes(&reader::head(event)), bytes(event.payload())));
+        let copy =
+            event.map(|event| format!("{}, {}", bytes(&StoredHead::of(event).to_bytes()), bytes(event.payload())));
         let copy = copy.as_deref().unwrap_or("'', NULL");
         let sql = format!(
             "UPDATE waljet.target_event SET (head, payload) = ({copy}) WHERE number = {number} AND {NEEDS_COPY}"
@@ -173,7 +175,8 @@ impl Database {
             WHERE target = {target} AND sequence = {sequence} AND state <> 'discarded' AND payload IS NOT NULL"
         );
         let found = self.rows::<(String, String)>("read a dead letter", &sql).await?.pop();
-        Ok(found.and_then(|(head, payload)| reader::stored(&decoded(&head), decoded(&payload)).ok()))
+        Ok(found
+            .and_then(|(head, payload)| Some(StoredHead::parse(&decoded(&head)).ok()?.with_payload(decoded(&payload)))))
     }
 
     pub(crate) async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {

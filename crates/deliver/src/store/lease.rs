@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
+use waljet_stream::reader::Position;
 
 use super::database::Database;
 use crate::rules::{Handover, Sequence, Time};

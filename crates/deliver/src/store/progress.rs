@@ -4,11 +4,11 @@
 use std::collections::HashMap;
 
 use serde::Deserialize;
-use waljet_consumer::Event;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_postgres::consumers::{EventProgress, OpenRow};
 use waljet_postgres::sql::quote_literal;
+use waljet_stream::Event;
 
 use super::{TargetRow, TargetStatus, Targets};
 use crate::options::Options;

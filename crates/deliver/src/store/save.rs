@@ -1,8 +1,8 @@
 //! One statement saves the position and everything that has changed, and renews the lease.
 
 use serde::Serialize;
-use waljet_consumer::reader::Position;
 use waljet_fault::Fault;
+use waljet_stream::reader::Position;
 
 use super::database::{Database, numbers, push_json};
 use super::lease::{Lease, Progress, RELEASE, renewal};

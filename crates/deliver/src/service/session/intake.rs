@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
-use waljet_consumer::reader::{Gap, Page};
+use waljet_stream::reader::{Gap, Page};
 
 use super::Session;
 use crate::message::{Memory, Message};

@@ -1,25 +1,27 @@
-//! An event, as the handler gets it.
+//! An event as every reader sees it. Its id, type and tenant are defined here and nowhere else, so that handlers,
+//! workers, webhooks and commands agree on them.
+
+mod key;
+mod stored_head;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use waljet_event::headers;
-use waljet_stream::{Message, PackedHeaders};
 
-use crate::protocol::EventHead;
+pub use self::key::EventKey;
+pub use self::stored_head::StoredHead;
+use crate::{Message, PackedHeaders};
 
-/// The longest key, in bytes: an index entry of PostgreSQL holds 2,700. Longer ones share their beginning, and wait for
-/// each other.
-const LONGEST_KEY: usize = 500;
 /// A larger payload fills most of the buffer in which it has arrived.
 const LARGEST_COPY: usize = 32 << 10;
 
 /// An event of the stream.
 ///
 /// ```
-/// # fn example(event: &waljet_consumer::Event) -> Result<(), serde_json::Error> {
+/// # fn example(event: &waljet_stream::Event) -> Result<(), serde_json::Error> {
 /// #[derive(serde::Deserialize)]
 /// struct OrderPaid { total: f64 }
 ///
@@ -38,46 +40,7 @@ pub struct Event {
     payload: Bytes,
 }
 
-/// How all but the payload is stored.
-#[derive(Debug, Serialize, Deserialize)]
-struct Head<'a> {
-    id: Cow<'a, str>,
-    subject: Cow<'a, str>,
-    headers: Vec<(Cow<'a, str>, Cow<'a, str>)>,
-}
-
 impl Event {
-    /// Takes a message. One without an id gets the stream's name and its sequence.
-    pub(crate) fn new(message: Message, stream: &str) -> Self {
-        let id = message.headers.get(headers::MSG_ID).map(|id| headers::decoded(id).into());
-        let id = id.unwrap_or_else(|| format!("{stream}:{}", message.position.sequence).into());
-        Self { id, subject: message.subject, headers: message.headers, payload: message.payload }
-    }
-
-    /// Copies a small payload. It is a part of the connection's buffer, all of which would stay in memory with it.
-    pub(crate) fn detached(mut self) -> Self {
-        if self.payload.len() <= LARGEST_COPY {
-            self.payload = Bytes::copy_from_slice(&self.payload);
-        }
-        self
-    }
-
-    /// Takes the event of a worker's task.
-    pub(crate) fn of_task(head: EventHead<'_>, payload: Bytes) -> Self {
-        let encoded: Vec<_> = head.headers.iter().map(|(name, value)| (name, headers::encoded(value))).collect();
-        let packed = PackedHeaders::new(&encoded);
-        let id = match head.headers.get(headers::REPLAY) {
-            Some(run) => waljet_event::replayed_id(&head.id, run).into(),
-            None => head.id.into(),
-        };
-        Self { id, subject: head.subject.into(), headers: packed, payload }
-    }
-
-    /// Returns the headers with their values as they were sent.
-    pub(crate) fn sent_headers(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
-        self.headers.iter()
-    }
-
     /// Returns the event's id. It stays the same however often the event is delivered. A copy by `waljet replay` has
     /// its own.
     #[must_use]
@@ -133,7 +96,9 @@ impl Event {
     }
 
     /// Returns the tenant for workers and targets. A row's headers may come from anybody, so its column decides.
-    pub(crate) fn own_tenant_id(&self) -> Option<Cow<'_, str>> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own_tenant_id(&self) -> Option<Cow<'_, str>> {
         match self.header(headers::OWN_TENANT_ID) {
             Some(column) => Some(column).filter(|tenant| !tenant.is_empty()),
             None => self.tenant_id(),
@@ -152,11 +117,7 @@ impl Event {
         &self.payload
     }
 
-    /// Reads the payload as JSON.
-    ///
-    /// # Errors
-    ///
-    /// It is not JSON, or not of this type.
+    /// Reads the payload as JSON. Fails if it is not JSON, or not of this type.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.payload)
     }
@@ -166,59 +127,62 @@ impl Event {
     pub fn replay(&self) -> Option<Cow<'_, str>> {
         self.header(headers::REPLAY)
     }
+}
+
+/// These methods are for the crates of waljet. They are hidden, because `waljet-consumer` gives this type to services.
+#[doc(hidden)]
+impl Event {
+    /// Takes a message. One without an id gets the stream's name and its sequence.
+    #[must_use]
+    pub fn new(message: Message, stream: &str) -> Self {
+        let id = message.headers.get(headers::MSG_ID).map(|id| headers::decoded(id).into());
+        let id = id.unwrap_or_else(|| format!("{stream}:{}", message.position.sequence).into());
+        Self::from_parts(id, message.subject, message.headers, message.payload)
+    }
+
+    /// Takes an event whose id is known. The values of the headers are [encoded](headers::encoded).
+    #[must_use]
+    pub fn from_parts(id: Arc<str>, subject: String, headers: PackedHeaders, payload: Bytes) -> Self {
+        Self { id, subject, headers, payload }
+    }
+
+    /// Copies a small payload. It is a part of the connection's buffer, all of which would stay in memory with it.
+    #[must_use]
+    pub fn detached(mut self) -> Self {
+        if self.payload.len() <= LARGEST_COPY {
+            self.payload = Bytes::copy_from_slice(&self.payload);
+        }
+        self
+    }
+
+    /// Returns the headers with their values as they were sent.
+    pub fn sent_headers(&self) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+        self.headers.iter()
+    }
 
     /// Returns when its transaction was committed, in microseconds since 2000.
-    pub(crate) fn commit_time(&self) -> Option<i64> {
+    #[must_use]
+    pub fn commit_time(&self) -> Option<i64> {
         self.headers.get(headers::COMMIT_TIME).and_then(headers::parse_commit_time).map(|time| time.0)
     }
 
-    pub(crate) fn shared_id(&self) -> Arc<str> {
+    /// Returns the id without copying it.
+    #[must_use]
+    pub fn shared_id(&self) -> Arc<str> {
         self.id.clone()
     }
 
     /// Returns how many bytes it takes in memory, roughly.
-    pub(crate) fn size(&self) -> usize {
+    #[must_use]
+    pub fn size(&self) -> usize {
         1024 + self.payload.len()
     }
-
-    /// Returns what keeps its order, and the same without the aggregate's type if the message states it.
-    pub(crate) fn keys(&self) -> (Arc<str>, Option<Arc<str>>) {
-        let Some(id) = self.headers.get(headers::AGGREGATE_ID) else {
-            return (key(&headers::encoded(&self.subject)), None);
-        };
-        let short = key(&["/", &headers::encoded(id)].concat());
-        match self.headers.get(headers::AGGREGATE_TYPE) {
-            Some(of) => (key(&[&*headers::encoded(of), &short].concat()), Some(short)),
-            None => (short, None),
-        }
-    }
-
-    /// Returns all but the payload, to be stored.
-    pub(crate) fn head(&self) -> Vec<u8> {
-        let values = self.headers.iter().map(|(name, value)| (name.into(), value.into()));
-        let head = Head { id: (&*self.id).into(), subject: (&*self.subject).into(), headers: values.collect() };
-        // Texts have no values that JSON cannot hold.
-        serde_json::to_vec(&head).unwrap_or_default()
-    }
-
-    /// Reads what was stored.
-    pub(crate) fn from_parts(head: &[u8], payload: Vec<u8>) -> Result<Self, serde_json::Error> {
-        let head: Head<'_> = serde_json::from_slice(head)?;
-        let headers = PackedHeaders::new(&head.headers);
-        Ok(Self { id: head.id.into(), subject: head.subject.into_owned(), headers, payload: payload.into() })
-    }
-}
-
-fn key(text: &str) -> Arc<str> {
-    // It is ASCII.
-    text.get(..LONGEST_KEY).unwrap_or(text).into()
 }
 
 #[cfg(test)]
 mod tests {
-    use waljet_stream::StreamPosition;
-
     use super::*;
+    use crate::StreamPosition;
 
     fn event(headers: &[(&str, &str)]) -> Event {
         let message = Message {
@@ -233,7 +197,8 @@ mod tests {
     #[test]
     fn an_event_survives_being_stored() {
         let sent = event(&[("Nats-Msg-Id", "=?UTF-8?Q?Zo=C3=AB?="), ("Aggregate-Id", "42"), ("x", "1"), ("x", "2")]);
-        let stored = Event::from_parts(&sent.head(), sent.payload().to_vec()).unwrap();
+        let stored =
+            StoredHead::parse(&StoredHead::of(&sent).to_bytes()).unwrap().with_payload(sent.payload().to_vec());
         assert_eq!((stored.id(), stored.subject()), ("Zo\u{eb}", "outbox.order.created"));
         assert_eq!(stored.headers, sent.headers);
         assert_eq!(stored.json::<serde_json::Value>().unwrap()["total"], 1.5);
@@ -247,13 +212,13 @@ mod tests {
     #[test]
     fn the_aggregate_keeps_its_order_and_other_messages_that_of_their_subject() {
         let keys = |headers: &[(&str, &str)]| {
-            let (key, short) = event(headers).keys();
-            (key.to_string(), short.map(|short| short.to_string()))
+            let key = EventKey::of(&event(headers));
+            (key.full.to_string(), key.without_type.map(|short| short.to_string()))
         };
         assert_eq!(keys(&[("Aggregate-Id", "42")]), ("/42".into(), None));
         let typed = [("Aggregate-Id", "42"), ("Aggregate-Type", "order")];
         assert_eq!(keys(&typed), ("order/42".into(), Some("/42".into())));
         assert_eq!(keys(&[]), ("outbox.order.created".into(), None));
-        assert_eq!(keys(&[("Aggregate-Id", &"x".repeat(5000))]).0.len(), LONGEST_KEY);
+        assert_eq!(keys(&[("Aggregate-Id", &"x".repeat(5000))]).0.len(), key::LONGEST);
     }
 }

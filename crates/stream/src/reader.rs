@@ -1,19 +1,18 @@
-//! The reader of this crate, for `waljet deliver`. Not for services: it may change in any version.
+//! Reads the events of a stream in pages, for a reader that keeps its position itself, as `waljet deliver` does.
+//!
+//! A [`Stream`] answers single questions. Its [`Pages`] follow the stream, and check that nothing is missing.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
-pub use waljet_stream::Requests;
-use waljet_stream::{Broker, Message, Part, Refused};
 
-use crate::event::Event;
-pub use crate::rules::Position;
-pub use crate::rules::gap::Gap;
-use crate::rules::gap::{Reading, can_begin, same_stream};
+pub use crate::gap::Gap;
+use crate::gap::{Reading, can_begin, same_stream};
+use crate::{Broker, Event, Message, Part, Refused};
+pub use crate::{Requests, StreamPosition as Position};
 
 /// The most messages of a page, and their bytes, as large as those of the stream are on average.
 const PAGE: u64 = 256;
@@ -42,19 +41,11 @@ impl Stream {
     }
 
     /// Returns what is missing after a position in the stream that was created at this time.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn gap(&self, created: i64, position: Position) -> Result<Option<Gap>, Fault> {
         Ok(can_begin(created, position, &self.broker.inspect(position).await.map_err(not_seen)?).err())
     }
 
     /// Returns the position after which the stream has the messages that were stored after a time.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn position_at(&self, stored_at: i64) -> Result<Position, Fault> {
         let found = self.broker.position_at(Position { sequence: 0, stored_at }).await.map_err(not_seen)?;
         let first = self.broker.inspect(Position::default()).await.map_err(not_seen)?.first;
@@ -62,10 +53,6 @@ impl Stream {
     }
 
     /// Returns the position of the last message that the stream ever had.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn last(&self) -> Result<Position, Fault> {
         Ok(self.broker.inspect(Position::default()).await.map_err(not_seen)?.last)
     }
@@ -74,7 +61,7 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// Any fault of a request. A stream that does not exist is one, too: it may come back from a backup.
+    /// A stream that does not exist is a fault, because it may come back from a backup.
     pub async fn event(&self, position: Position) -> Result<Option<Event>, Fault> {
         let found = self.broker.message(position.sequence, Part::Whole).await;
         let found = found.map_err(|refused| refused.fault("read a message"))?;
@@ -207,31 +194,4 @@ impl Pages {
         self.last = end.filter(|end| end.sequence > self.last.sequence).unwrap_or(self.last);
         Ok(())
     }
-}
-
-/// Returns the key of an event's lane: aggregate type and id, in ASCII.
-#[must_use]
-pub fn key(event: &Event) -> Arc<str> {
-    event.keys().0
-}
-
-/// Returns the tenant by which targets select an event.
-#[must_use]
-pub fn tenant_of(event: &Event) -> Option<Cow<'_, str>> {
-    event.own_tenant_id()
-}
-
-/// Returns all of an event but its payload, to be stored.
-#[must_use]
-pub fn head(event: &Event) -> Vec<u8> {
-    event.head()
-}
-
-/// Reads an event that was stored.
-///
-/// # Errors
-///
-/// The head is not from [`head`].
-pub fn stored(head: &[u8], payload: Vec<u8>) -> Result<Event, serde_json::Error> {
-    Event::from_parts(head, payload)
 }
