@@ -1,8 +1,15 @@
-//! The engine as `waljet dispatch` runs it for one consumer. Not for services: it may change in any version.
+//! The dispatcher: the server that `waljet dispatch` runs for one consumer. Not for services: it may change in any
+//! version.
+//!
+//! A [`Dispatcher`] runs the engine in `owner`, and is its outlet: instead of calling handlers, it sends the events to
+//! workers in any language. `post` reads the workers' requests from NATS and sends them tasks. `rules` decides which
+//! worker gets an event, and what an answer means. `remote` connects the two with the clock and the database. The crate
+//! `waljet-dispatch` finds the declared consumers, and starts a dispatcher for each.
 
 mod post;
 mod remote;
 mod results;
+pub(crate) mod rules;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +23,13 @@ use waljet_fault::Fault;
 use waljet_stream::Broker;
 
 use self::remote::RemoteWorkers;
-use crate::database::Abandoned;
-use crate::engine::Halt;
-use crate::keeper::{Job, Keeper, Reply};
-use crate::outlet::End;
-pub use crate::rules::dispatch::Census;
-use crate::rules::{Limits, Origin, Retries};
-use crate::service::{Service, Start, stopped};
+use crate::owner::database::Abandoned;
+pub use crate::owner::database::Census;
+use crate::owner::engine::Halt;
+use crate::owner::keeper::{Job, Keeper, Reply};
+use crate::owner::outlet::End;
+use crate::owner::rules::{Limits, Origin, Retries};
+use crate::owner::service::{Service, Start, stopped};
 use crate::sql::Pool;
 pub use crate::sql::{Connection, Row, SqlError};
 

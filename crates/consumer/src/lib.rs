@@ -178,37 +178,38 @@
 #[cfg(not(any(feature = "sqlx", feature = "tokio-postgres", feature = "reader")))]
 compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` or `tokio-postgres`");
 
-mod consumer;
-mod database;
-mod delivery;
+// The folders of this crate:
+//
+// - `library` is what a service calls: the settings, the handlers, and the two database drivers.
+// - `owner` is the engine. The one process that owns a consumer reads the stream, decides which event may start, and
+//   keeps the position in the database. It knows neither of the other two folders.
+// - `dispatcher` is the server in `waljet dispatch`. It runs the engine, and sends the events to workers over NATS.
+//
+// So the engine runs in one of two places:
+//
+//     with `subject`:      stream ──► [ owner ──► library ──► handler ]
+//     with `worker_for`:   stream ──► [ owner ──► dispatcher ] ── protocol ──► [ library ──► handler ]
+//
+// The files beside the folders are shared. `simulation` tests the rules of engine and dispatcher together.
 #[doc(hidden)]
 pub mod dispatcher;
-mod driver;
-mod engine;
 pub mod error;
-mod failure;
-mod keeper;
-mod nats;
-mod outlet;
-mod process;
+mod library;
+mod owner;
 mod protocol;
-mod rules;
-mod service;
-mod session;
+#[cfg(test)]
+mod simulation;
 mod sql;
-mod task;
 mod ticks;
-mod tls;
-mod worker;
 
-pub use consumer::{Consumer, connect};
-pub use database::SCHEMA;
-pub use delivery::{Delivery, Events};
-#[cfg(feature = "tokio-postgres")]
-pub use driver::tokio_postgres::pool::Database;
 pub use error::Error;
-pub use failure::Rejected;
-pub use nats::Nats;
+pub use library::consumer::{Consumer, connect};
+pub use library::delivery::{Delivery, Events};
+#[cfg(feature = "tokio-postgres")]
+pub use library::driver::tokio_postgres::pool::Database;
+pub use library::failure::Rejected;
+pub use library::nats::Nats;
+pub use owner::database::SCHEMA;
 pub use sql::{Pool, Transaction};
 pub use waljet_stream::Event;
 

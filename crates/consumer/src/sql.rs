@@ -120,6 +120,14 @@ pub(crate) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item
     std::iter::successors(Some(error), |&error| error.source())
 }
 
+/// Returns the error and its causes in one line.
+pub(crate) fn error_text(error: &(dyn Error + 'static)) -> String {
+    let mut texts: Vec<String> = causes(error).map(ToString::to_string).collect();
+    // Errors of sqlx repeat the text of their cause.
+    texts.dedup_by(|cause, before| before.ends_with(cause.as_str()));
+    texts.join(": ")
+}
+
 /// Looks at the server's error, not at the driver's around it: `anyhow` hides the type of the outermost error.
 fn state(error: &(dyn Error + 'static)) -> Option<String> {
     #[cfg(feature = "sqlx")]

@@ -11,11 +11,11 @@ use waljet_event::headers;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
-use crate::database::Issuer;
+use super::rules::{Answer, Assignment, Handler, Inbox, Request};
 use crate::error::BROKER;
+use crate::owner::database::Issuer;
+use crate::owner::rules::{Failure, Retries, Work};
 use crate::protocol::{self, EventHead, Outcome, Reply, Task};
-use crate::rules::dispatch::{Answer, Assignment, Handler, Inbox, Request};
-use crate::rules::{Failure, Retries, Work};
 use crate::sql::is_temporary_state;
 
 /// The bytes of a reply around its tasks.

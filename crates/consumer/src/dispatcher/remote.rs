@@ -11,11 +11,12 @@ use waljet_stream::{Broker, Event};
 use super::Role;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
-use crate::delivery::Ownership;
-use crate::keeper::{Job, Reply};
-use crate::outlet::{End, Outlet};
-use crate::rules::dispatch::{Answer, Beat, Census, Declaration, Dispatch};
-use crate::rules::{Arrived, Failure, Flow, Position, Read};
+use super::rules::{Answer, Beat, Dispatch};
+use crate::owner::database::{Census, Declaration};
+use crate::owner::keeper::{Job, Reply};
+use crate::owner::outlet::{End, Outlet};
+use crate::owner::ownership::Ownership;
+use crate::owner::rules::{Arrived, Failure, Flow, Position, Read};
 use crate::ticks::ticks;
 
 /// The time between two beats.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use tracing::{Level, debug, enabled};
 use waljet_stream::Event;
 
-use crate::rules::Failure;
-use crate::rules::dispatch::{Answer, Assignment};
+use super::rules::{Answer, Assignment};
+use crate::owner::rules::Failure;
 
 const TARGET: &str = "waljet_results";
 /// Some tasks are never answered, so only the newest ones are kept.

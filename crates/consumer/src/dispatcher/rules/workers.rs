@@ -1,0 +1,176 @@
+//! The workers of a consumer: which ones there are, what they handle, and how much they can take.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use waljet_event::matches_pattern;
+
+use super::Beat;
+use crate::owner::rules::Time;
+
+/// A worker sends a request every 2 s. After so many beats without one, it gets no tasks.
+const ABSENT: Beat = 3;
+/// After so many, its tasks go to others.
+pub(super) const SILENT: Beat = 6;
+/// A worker may be broken after so many failures in a row.
+const AILING: u32 = 3;
+/// A worker's speed is measured over this time.
+const PERIOD: Duration = Duration::from_millis(50);
+/// It gets ahead what it does in one of so many parts of that time, which hides the way to it and back, and
+/// lets many tasks share a message.
+const AHEAD: usize = 2;
+/// But at most so many tasks for each that it runs.
+const MOST_AHEAD: usize = 4;
+/// For how many types the offers are remembered.
+const REMEMBERED_KINDS: usize = 1_000;
+
+/// Names a worker: its inbox.
+pub(crate) type Inbox = Arc<str>;
+
+/// A handler of a worker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Handler {
+    pub(crate) types: Vec<String>,
+    pub(crate) timeout: Duration,
+    /// The most events of a task.
+    pub(crate) batch: usize,
+}
+
+/// The handler with which a worker would process a type.
+#[derive(Clone, Debug)]
+pub(super) struct Offer {
+    pub(super) inbox: Inbox,
+    pub(super) handler: usize,
+    pub(super) timeout: Duration,
+    pub(super) batch: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Worker {
+    handlers: Vec<Handler>,
+    concurrency: usize,
+    /// The beat of its last request.
+    pub(super) heard: Beat,
+    /// Nobody listens at its inbox.
+    pub(super) is_unreachable: bool,
+    /// Its unanswered tasks.
+    pub(super) tasks: usize,
+    /// Tasks that it still works on, and that a former owner has sent or this one has given up.
+    pub(super) other_tasks: usize,
+    /// How many tasks its last request has listed.
+    pub(super) listed: usize,
+    /// Those of its tasks whose event may have ended another worker.
+    pub(super) suspects: usize,
+    /// Its failures in a row.
+    pub(super) failures: u32,
+    /// The beat of its last task.
+    pub(super) served: Option<Beat>,
+    /// The last period in which it finished a task, with the tasks of that period and of the one before.
+    finished: (u128, usize, usize),
+}
+
+impl Worker {
+    /// Returns the index of the handler for a type.
+    pub(super) fn handler(&self, kind: &str) -> Option<usize> {
+        self.handlers.iter().position(|handler| handler.types.iter().any(|pattern| matches_pattern(pattern, kind)))
+    }
+
+    pub(super) fn is_ailing(&self) -> bool {
+        self.failures >= AILING
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.concurrency == 0
+    }
+
+    /// Returns how busy it is, in thousandths of its concurrency. `None` if it can take no task.
+    pub(super) fn load(&self, beat: Beat, now: Time) -> Option<usize> {
+        let ahead = (self.finished_in(period(now)).1 / AHEAD).min(MOST_AHEAD * self.concurrency);
+        let tasks = self.tasks + self.other_tasks;
+        let is_present = !self.is_unreachable && beat - self.heard <= ABSENT;
+        (is_present && tasks < self.concurrency + ahead).then(|| 1000 * tasks / self.concurrency)
+    }
+
+    pub(super) fn has_finished_a_task(&mut self, now: Time) {
+        let (current, before) = self.finished_in(period(now));
+        self.finished = (period(now), current + 1, before);
+    }
+
+    /// Returns the tasks of a period, and of the one before it.
+    fn finished_in(&self, period: u128) -> (usize, usize) {
+        match self.finished {
+            (last, current, before) if last == period => (current, before),
+            (last, current, _) if last + 1 == period => (0, current),
+            _ => (0, 0),
+        }
+    }
+}
+
+fn period(now: Time) -> u128 {
+    now.as_millis() / PERIOD.as_millis()
+}
+
+/// All workers that are not silent.
+#[derive(Debug, Default)]
+pub(super) struct Workers {
+    pub(super) all: BTreeMap<Inbox, Worker>,
+    offers: HashMap<Arc<str>, Arc<[Offer]>>,
+}
+
+impl Workers {
+    /// Records what a request says about its worker. Returns whether it has a type that no other one has.
+    pub(super) fn hear(&mut self, inbox: &Inbox, concurrency: usize, handlers: Vec<Handler>, beat: Beat) -> bool {
+        let is_same = self
+            .all
+            .get(inbox)
+            .is_some_and(|worker| worker.handlers == handlers && worker.is_stopping() == (concurrency == 0));
+        let is_new = |pattern: &String| !self.patterns().any(|known| known == pattern);
+        let adds_a_type = !is_same && concurrency > 0 && handlers.iter().flat_map(|handler| &handler.types).any(is_new);
+        if !is_same {
+            self.offers.clear();
+        }
+        let worker = self.all.entry(inbox.clone()).or_default();
+        (worker.handlers, worker.concurrency, worker.heard, worker.is_unreachable) =
+            (handlers, concurrency, beat, false);
+        adds_a_type
+    }
+
+    pub(super) fn remove(&mut self, inbox: &str) {
+        self.all.remove(inbox);
+        self.offers.clear();
+    }
+
+    /// Returns those that do not stop.
+    pub(super) fn running(&self) -> impl Iterator<Item = (&Inbox, &Worker)> {
+        self.all.iter().filter(|(_, worker)| !worker.is_stopping())
+    }
+
+    /// Returns whether a handler of one of them takes several events at once.
+    pub(super) fn have_batches(&self) -> bool {
+        self.running().flat_map(|(_, worker)| &worker.handlers).any(|handler| handler.batch > 1)
+    }
+
+    /// Returns the types of their handlers.
+    pub(super) fn patterns(&self) -> impl Iterator<Item = &String> {
+        self.running().flat_map(|(_, worker)| &worker.handlers).flat_map(|handler| &handler.types)
+    }
+
+    /// Returns who has a handler for a type, busy or not.
+    pub(super) fn offers(&mut self, kind: &Arc<str>) -> Arc<[Offer]> {
+        if let Some(offers) = self.offers.get(kind) {
+            return offers.clone();
+        }
+        let offer = |(inbox, worker): (&Inbox, &Worker)| {
+            let handler = worker.handler(kind)?;
+            let Handler { timeout, batch, .. } = *worker.handlers.get(handler)?;
+            Some(Offer { inbox: inbox.clone(), handler, timeout, batch })
+        };
+        let offers: Arc<[Offer]> = self.running().filter_map(offer).collect();
+        if self.offers.len() >= REMEMBERED_KINDS {
+            self.offers.clear();
+        }
+        self.offers.insert(kind.clone(), offers.clone());
+        offers
+    }
+}

@@ -1,0 +1,90 @@
+//! A consumer that reads the stream itself: this process is the owner, and gives the events to its own handlers.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use tokio::time::sleep_until;
+use waljet_fault::Fault;
+use waljet_stream::Event;
+
+use super::delivery::{Delivery, Outcome};
+use crate::owner::keeper::Job;
+use crate::owner::outlet::{End, Outlet};
+use crate::owner::ownership::Ownership;
+use crate::owner::rules::Flow;
+use crate::owner::service::{Service, stopped};
+
+/// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
+pub(crate) async fn run(mut service: Service, deliveries: mpsc::Sender<Delivery>) -> Result<(), Fault> {
+    let mut may_add = true;
+    loop {
+        let mut stop = service.stop.clone();
+        let (ownership, takeover) = tokio::select! {
+            takeover = service.stand_by(may_add, || ()) => takeover?,
+            () = stopped(&mut stop) => return Ok(()),
+            () = deliveries.closed() => return Ok(()),
+        };
+        may_add = false;
+        let owned = takeover.owned;
+        let guard = Box::pin(service.keeper.guard(owned));
+        let own = async {
+            let Some((takeover, flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
+            let handlers = LocalHandlers::new(deliveries.clone(), ownership.clone());
+            service.own(ownership, &takeover, flow, handlers).await
+        };
+        let end = tokio::select! {
+            end = own => end,
+            () = guard => Ok(End::TakenOver),
+        };
+        if let Ok(End::TakenOver) = end {
+            tracing::warn!(
+                consumer = service.name,
+                "not the owner any more: disconnected, taken over, rewound or removed"
+            );
+            continue;
+        }
+        service.release([Job::Release(owned)]).await;
+        return end.map(drop).map_err(|halt| halt.fault);
+    }
+}
+
+/// The handlers of this process.
+struct LocalHandlers {
+    deliveries: mpsc::Sender<Delivery>,
+    ownership: Arc<Ownership>,
+    /// What became of the first event of a lane.
+    reports: mpsc::Sender<(Arc<str>, Outcome)>,
+    outcomes: mpsc::Receiver<(Arc<str>, Outcome)>,
+}
+
+impl LocalHandlers {
+    fn new(deliveries: mpsc::Sender<Delivery>, ownership: Arc<Ownership>) -> Self {
+        // Each event that is processed has one outcome.
+        let (reports, outcomes) = mpsc::channel(deliveries.max_capacity() + 1);
+        Self { deliveries, ownership, reports, outcomes }
+    }
+}
+
+impl Outlet for LocalHandlers {
+    async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+        let since = self.ownership.since;
+        let start = flow.next_start().filter(|_| may_start);
+        let can_start = start.is_some_and(|at| at <= since.elapsed());
+        tokio::select! {
+            Some((key, outcome)) = self.outcomes.recv() => match outcome {
+                Outcome::Succeeded => flow.succeeded(&key, 1),
+                Outcome::Failed(failure, reason) => flow.failed(&key, failure, reason, since.elapsed()),
+                Outcome::TakenOver => return Err(End::TakenOver),
+            },
+            permit = self.deliveries.reserve(), if can_start => {
+                let permit = permit.map_err(|_| End::Stopped)?;
+                if let Some(work) = flow.start(since.elapsed()) {
+                    permit.send(Delivery::of_owner(work, self.ownership.clone(), self.reports.clone()));
+                }
+            }
+            () = sleep_until(since + start.unwrap_or_default()), if start.is_some() && !can_start => {}
+            () = self.deliveries.closed() => return Err(End::Stopped),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,241 @@
+//! Stands by until it is the owner, then connects stream, rules and handlers.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use waljet_fault::{Fault, Repeats};
+use waljet_stream::{Event, Refused};
+
+use super::database::{STAND_BY, Takeover};
+use super::keeper::{Job, Reply};
+use super::outlet::{End, Outlet};
+use super::ownership::Ownership;
+use super::rules::gap::{Gap, Seen, can_begin};
+use super::rules::{Flow, Position};
+use super::service::{Service, Start};
+use super::session::Session;
+use crate::error::{EVENTS_EXPIRED, REMOVED, SETTINGS, STREAM, STREAM_RECREATED, STREAM_WENT_BACK};
+
+/// The pause after the broker gave no answer.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// Why an owner cannot continue.
+#[derive(Debug)]
+pub(crate) struct Halt {
+    pub(crate) fault: Fault,
+    /// The id with which the gap can be accepted.
+    pub(crate) gap: Option<String>,
+}
+
+impl From<Fault> for Halt {
+    fn from(fault: Fault) -> Self {
+        Self { fault, gap: None }
+    }
+}
+
+impl Service {
+    /// Does the last jobs of an owner. If one fails, the next owner only waits a little longer.
+    pub(crate) async fn release(&self, jobs: impl IntoIterator<Item = Job>) {
+        for job in jobs {
+            let _ = timeout(AGAIN, self.perform(job)).await;
+        }
+    }
+
+    async fn perform(&self, job: Job) -> Result<Reply, Fault> {
+        self.keeper.clone().perform(job).await
+    }
+
+    /// Waits until nobody owns the consumer, and takes it.
+    pub(crate) async fn stand_by(
+        &self,
+        mut may_add: bool,
+        on_other_owner: impl Fn(),
+    ) -> Result<(Arc<Ownership>, Takeover), Fault> {
+        let mut is_logged = false;
+        loop {
+            let since = Instant::now();
+            match self.perform(Job::Look(self.name.clone())).await? {
+                Reply::Listing(Some(listing)) if listing.free => {
+                    let (subjects, abandoned) = (self.broker.subjects.clone(), self.abandoned);
+                    let job = Job::TakeOver { consumer: listing.consumer, subjects, abandoned };
+                    if let Reply::Takeover(Some(takeover)) = self.perform(job).await? {
+                        let (stream, after) = (&self.broker.stream, takeover.position.sequence);
+                        tracing::info!(consumer = self.name, stream, after, "owner of the consumer");
+                        return Ok((Arc::new(Ownership::new(takeover.owned, since)), takeover));
+                    }
+                }
+                Reply::Listing(None) if may_add => {
+                    self.add().await?;
+                    may_add = false;
+                    continue;
+                }
+                Reply::Listing(None) => {
+                    let what = format!("consumer {:?} was removed from the database", self.name);
+                    return Err(Fault::new(REMOVED, what).hint(
+                        "if you start it again, it is a new consumer and processes the events of the stream again",
+                    ));
+                }
+                _ => {
+                    on_other_owner();
+                    if !std::mem::replace(&mut is_logged, true) {
+                        tracing::info!(consumer = self.name, "another process is the owner, standing by");
+                    }
+                }
+            }
+            // It exists. If it is removed now, adding it again would repeat all effects.
+            may_add = false;
+            sleep(STAND_BY).await;
+        }
+    }
+
+    async fn add(&self) -> Result<(), Fault> {
+        let seen = self.look(Position::default()).await?;
+        let beginning = Position { sequence: seen.first - 1, stored_at: 0 };
+        let position = match self.start {
+            Start::First => beginning,
+            Start::New => seen.last,
+            Start::At(time) => self.last_before(time).await?.unwrap_or(beginning),
+        };
+        let loss = match self.origin {
+            Some(origin) => origin.loss(&seen, self.last_before(origin.time).await?.is_some()),
+            None => None,
+        };
+        // At a position before the loss, each owner finds the gap.
+        let (created, position) = loss.unwrap_or((seen.created, position));
+        let (name, stream) = (self.name.clone(), self.broker.stream.clone());
+        self.perform(Job::Add { name, stream, created, position }).await.map(drop)
+    }
+
+    /// Returns the last message that was stored before a time, if the stream still has one.
+    async fn last_before(&self, time: i64) -> Result<Option<Position>, Fault> {
+        let time = Position { sequence: 0, stored_at: time };
+        let found = until_answered(&self.broker.stream, || self.broker.position_at(time)).await?;
+        Ok((found.stored_at < time.stored_at).then_some(found))
+    }
+
+    /// Asks the stream until it answers.
+    async fn look(&self, position: Position) -> Result<Seen, Fault> {
+        until_answered(&self.broker.stream, || self.broker.inspect(position)).await
+    }
+
+    /// Checks that the stream continues at the position, and reads what is finished. `None` if there is another owner.
+    pub(crate) async fn open(&self, mut takeover: Takeover) -> Result<Option<(Takeover, Flow<Event>)>, Halt> {
+        if takeover.stream != self.broker.stream {
+            let (name, stream) = (&self.name, &takeover.stream);
+            let what =
+                format!("consumer {name:?} reads stream {stream:?}, but its service names {:?}", self.broker.stream);
+            return Err(Fault::new(SETTINGS, what).hint("give the consumer of the other stream another name").into());
+        }
+        let seen = self.look(takeover.position).await?;
+        if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
+            let id = gap_id(gap, takeover.position, seen.created);
+            if !self.accepted.contains(&id) {
+                return Err(self.halt(gap, Some(id)));
+            }
+            let position = until_answered(&self.broker.stream, || self.broker.position_at(takeover.position)).await?;
+            tracing::warn!(
+                consumer = self.name,
+                gap = id,
+                after = position.sequence,
+                "the gap was accepted, continuing after it"
+            );
+            (takeover.created, takeover.position) = (seen.created, position);
+            if let Reply::NotOwner = self.perform(Job::MoveTo(takeover.owned, takeover.created, position)).await? {
+                return Ok(None);
+            }
+        }
+        let Reply::Opened(opened) = self.perform(Job::Open(takeover.owned, takeover.position)).await? else {
+            return Ok(None);
+        };
+        Ok(Some((takeover, Flow::new(opened, self.limits))))
+    }
+
+    /// Gives the events to an outlet, for as long as this process is the owner.
+    pub(crate) async fn own(
+        &mut self,
+        ownership: Arc<Ownership>,
+        takeover: &Takeover,
+        flow: Flow<Event>,
+        outlet: impl Outlet,
+    ) -> Result<End, Halt> {
+        let session = Session::new(self, ownership, takeover, (flow, outlet));
+        match Box::pin(session.run(self)).await? {
+            End::Gap(gap) => Err(self.halt(gap, None)),
+            End::Removed { from, to } => {
+                Err(self.halt(Gap::Expired { from, to }, Some(removed_id(takeover.created, to))))
+            }
+            end => Ok(end),
+        }
+    }
+
+    /// Returns whether the loss of removed messages up to this sequence was accepted.
+    pub(crate) fn accepts_removed(&self, created: i64, sequence: u64) -> bool {
+        let end = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
+        self.accepted.iter().filter_map(end).any(|end: u64| end >= sequence)
+    }
+
+    /// Reports a gap. It has an id only if the consumer's position is known to be affected.
+    fn halt(&self, gap: Gap, id: Option<String>) -> Halt {
+        let stream = &self.broker.stream;
+        let (code, what) = match gap {
+            Gap::Recreated => (STREAM_RECREATED, format!("stream {stream:?} was deleted and created again")),
+            Gap::WentBack => (STREAM_WENT_BACK, format!("stream {stream:?} has lost its newest messages")),
+            Gap::Expired { from, to } => (
+                EVENTS_EXPIRED,
+                format!(
+                    "stream {stream:?} has lost messages {from} to {to}, which consumer {:?} had not read",
+                    self.name
+                ),
+            ),
+        };
+        let hint = match &id {
+            Some(id) => format!(
+                "publish them again with `waljet replay`, and continue with `.accept_gap({id:?}).replay(\"RUN\")`"
+            ),
+            None => "publish them again with `waljet replay`, and start the consumer again".to_owned(),
+        };
+        let hint = format!(
+            "{hint}; an event that a replay or a catch-up publishes again has its effect again, after later events"
+        );
+        Halt { fault: Fault::new(code, format!("events may be missing: {what}")).hint(hint), gap: id }
+    }
+}
+
+/// Names the messages that were removed from the middle of a stream, up to a sequence.
+fn removed_id(created: i64, to: u64) -> String {
+    format!("removed-{created}-{to}")
+}
+
+/// Names a gap, so that accepting it accepts no other one.
+fn gap_id(gap: Gap, position: Position, created: i64) -> String {
+    match gap {
+        Gap::Recreated => format!("recreated-{created}"),
+        Gap::WentBack => format!("went-back-{}", position.sequence),
+        Gap::Expired { .. } => format!("expired-{}", position.sequence),
+    }
+}
+
+async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(
+    stream: &str,
+    ask: impl Fn() -> F,
+) -> Result<T, Fault> {
+    let mut failures = Repeats::default();
+    loop {
+        match ask().await {
+            Ok(answer) => return Ok(answer),
+            Err(Refused::NotFound) => {
+                let hint = "create it with `waljet init`, and start the consumer again: it then reports the gap";
+                return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
+            }
+            Err(refused) => {
+                let fault = refused.fault("look at the stream");
+                if failures.should_log(fault.code, Instant::now().into_std()) {
+                    tracing::warn!(code = %fault.code, error = fault.summary(), stream, "trying again");
+                }
+                sleep(AGAIN).await;
+            }
+        }
+    }
+}

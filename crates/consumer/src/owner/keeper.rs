@@ -1,0 +1,330 @@
+//! Does what the owner needs from the database, one thing after the other, however long the database is unavailable.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use waljet_fault::{Fault, Repeats};
+use waljet_stream::Event;
+
+use super::database::{
+    Abandoned, Census, Declaration, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, Takeover, add, look, prepare, take_over,
+};
+use super::rules::{Command, Loaded, Opened, Position, Ticket};
+use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
+use crate::sql::{Connection, Pool, SqlError, error_text};
+
+/// How long one thing may take. A server that needs longer does not answer.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The pauses between two tries.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+
+/// Each statement has to see what was committed before it, whatever the database's default is. If the connection is
+/// lost and the server does not notice, the locks of the transaction must not stay.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'";
+/// A handler's transaction may have locked the row of an event. Waiting for it would hold back the heartbeat.
+const IMPATIENT: &str = "SET LOCAL lock_timeout = '100ms'; SAVEPOINT unchanged";
+/// The SQLSTATE of a statement that an administrator or a time limit has cancelled.
+const CANCELLED: &str = "57014";
+
+/// What the database has to do. Each can be done twice without harm.
+#[derive(Debug)]
+pub(crate) enum Job {
+    Prepare,
+    Look(String),
+    Add {
+        name: String,
+        stream: String,
+        created: i64,
+        position: Position,
+    },
+    TakeOver {
+        consumer: i32,
+        subjects: Vec<String>,
+        abandoned: Abandoned,
+    },
+    Open(Owned, Position),
+    MoveTo(Owned, i64, Position),
+    Settle {
+        owned: Owned,
+        from: Position,
+        to: Position,
+        keep: Vec<u64>,
+    },
+    Command(Owned, Command<Event>),
+    /// Look for stored events whose time has come; with `true`, also for those whose predecessor is gone.
+    Due(Owned, bool),
+    Release(Owned),
+    /// Become able to issue tickets, beginning at this position.
+    Issue(Owned, Position),
+    Declaration(Owned),
+    /// Find out which of these events are done.
+    Check(Owned, Vec<Ticket>),
+    /// End the transactions of the tasks up to `last` that are not `open`.
+    EndOthers {
+        issuer: Issuer,
+        open: Vec<u64>,
+        last: u64,
+    },
+    Report {
+        owned: Owned,
+        census: Census,
+        gap: Option<String>,
+    },
+}
+
+/// What came of it.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Listing(Option<Listing>),
+    Takeover(Option<Takeover>),
+    Opened(Opened),
+    Settled(Position),
+    Stored,
+    Loaded(Arc<str>, Loaded<Event>),
+    Due(Vec<Arc<str>>),
+    Issuer(Issuer),
+    Declaration(Declaration),
+    Committed(HashSet<Ticket>),
+    /// A row is locked, so nothing was changed. The job has to be done again.
+    Locked(Option<Box<Job>>),
+    Done,
+    /// The tables need a newer program.
+    Refused(Box<Fault>),
+    NotOwner,
+}
+
+/// Does jobs on a connection of its own. So busy handlers cannot hold back the heartbeat, and the end of this
+/// connection shows other processes that the owner is gone.
+#[derive(Clone)]
+pub(crate) struct Keeper {
+    pool: Arc<dyn Pool>,
+    connection: Arc<Mutex<Option<Box<dyn Connection>>>>,
+    outages: Arc<Mutex<Repeats>>,
+}
+
+impl Keeper {
+    pub(crate) fn new(pool: impl Pool) -> Self {
+        Self { pool: Arc::new(pool), connection: Arc::default(), outages: Arc::default() }
+    }
+
+    /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
+    pub(crate) async fn prepare(&self) -> Result<(), Fault> {
+        let reply = self.perform_once(&Job::Prepare).await.map_err(|cause| {
+            let hint =
+                "check its URL; a role that may not create schema waljet needs the grants in waljet_consumer::SCHEMA";
+            Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause)
+        })?;
+        if let Reply::Refused(fault) = reply { Err(*fault) } else { Ok(()) }
+    }
+
+    /// Lets the server end this owner's transactions if the process freezes. Never ends.
+    pub(crate) fn guard(&self, owned: Owned) -> impl Future<Output = ()> + use<> {
+        crate::owner::database::watchdog::guard(self.pool.clone(), owned)
+    }
+
+    /// Does a job, and tries again for as long as the database is unavailable.
+    pub(crate) async fn perform(self, job: Job) -> Result<Reply, Fault> {
+        let mut pause = PAUSES.0;
+        loop {
+            match self.perform_once(&job).await {
+                Ok(Reply::Locked(_)) => return Ok(Reply::Locked(Some(Box::new(job)))),
+                Ok(Reply::NotOwner) => return Ok(Reply::NotOwner),
+                Ok(reply) => {
+                    if self.outages.lock().await.is_over() {
+                        tracing::info!("the consumer's database is available again");
+                    }
+                    job.log_dead_letters();
+                    return Ok(reply);
+                }
+                Err(error) if error.is_temporary || error.state.as_deref() == Some(CANCELLED) => {
+                    let (code, error) = (DATABASE_UNAVAILABLE, error_text(&error));
+                    if self.outages.lock().await.should_log(code, Instant::now()) {
+                        tracing::warn!(%code, error, "the consumer's database is unavailable; retrying");
+                    }
+                }
+                Err(cause) => {
+                    return Err(Fault::new(DATABASE, "the database refused a statement of the consumer").cause(cause));
+                }
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(PAUSES.1);
+        }
+    }
+
+    async fn perform_once(&self, job: &Job) -> Result<Reply, SqlError> {
+        let performed = async {
+            // After a failure, or if this future is dropped, the connection is closed. That ends its transaction.
+            let kept = self.connection.lock().await.take();
+            let mut connection = match kept {
+                Some(connection) => connection,
+                // After a crash or a failover, the database may lack effects that this process counts as committed.
+                // Only the stored position is right then, and a new owner begins there.
+                None if job.owned().is_some() && !matches!(job, Job::Release(_)) => return Ok(Reply::NotOwner),
+                None => self.pool.dedicated().await?,
+            };
+            let reply = if job.only_reads() {
+                perform(&mut *connection, job).await?
+            } else {
+                in_transaction(&mut *connection, job).await?
+            };
+            *self.connection.lock().await = Some(connection);
+            Ok(reply)
+        };
+        timeout(TIMEOUT, performed).await.map_err(|_| SqlError::no_answer())?
+    }
+}
+
+impl fmt::Debug for Keeper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keeper").finish_non_exhaustive()
+    }
+}
+
+impl Job {
+    /// The reason is left out: a handler's error may contain values of the event.
+    fn log_dead_letters(&self) {
+        let tried: Vec<_> = match self {
+            Self::Command(_, Command::Store(events)) => {
+                events.iter().filter_map(|event| event.tried.as_ref()).collect()
+            }
+            Self::Command(_, Command::Postpone(_, tried)) => vec![tried],
+            _ => return,
+        };
+        for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
+            let hint = "waljet dead-letters list --consumer NAME";
+            let code = "consumer-handler";
+            tracing::error!(code, attempts = dead.attempts, hint, "an event is a dead letter of a consumer");
+        }
+    }
+
+    /// Returns the owner, if only the owner may do this.
+    fn owned(&self) -> Option<Owned> {
+        match self {
+            Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
+            Self::Open(owned, _)
+            | Self::MoveTo(owned, ..)
+            | Self::Settle { owned, .. }
+            | Self::Command(owned, _)
+            | Self::Due(owned, _)
+            | Self::Release(owned)
+            | Self::Issue(owned, _)
+            | Self::Declaration(owned)
+            | Self::Check(owned, _)
+            | Self::EndOthers { issuer: Issuer { owned, .. }, .. }
+            | Self::Report { owned, .. } => Some(*owned),
+        }
+    }
+
+    /// Returns whether it needs no transaction. What a former owner reads does no harm: none of its claims succeeds.
+    fn only_reads(&self) -> bool {
+        matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..) | Self::Command(_, Command::Load(_)))
+    }
+}
+
+async fn in_transaction(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
+    tx.rows(BEGIN, &[]).await?;
+    let is_owner = match job.owned() {
+        Some(owned) => owned.lock(tx).await?,
+        None => true,
+    };
+    let reply = if !is_owner {
+        Reply::NotOwner
+    } else if matches!(job, Job::Command(..)) {
+        tx.rows(IMPATIENT, &[]).await?;
+        match perform(tx, job).await {
+            Err(error) if error.state.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
+                tx.rows("ROLLBACK TO unchanged", &[]).await.map(|_| Reply::Locked(None))?
+            }
+            reply => reply?,
+        }
+    } else {
+        perform(tx, job).await?
+    };
+    tx.rows("COMMIT", &[]).await.map(|_| reply)
+}
+
+async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> {
+    let done = |()| Reply::Done;
+    match job {
+        Job::Prepare => Ok(prepare(tx).await?.map_or(Reply::Done, |fault| Reply::Refused(Box::new(fault)))),
+        Job::Look(name) => look(tx, name).await.map(Reply::Listing),
+        Job::Add { name, stream, created, position } => add(tx, name, stream, *created, *position).await.map(done),
+        Job::TakeOver { consumer, subjects, abandoned } => {
+            take_over(tx, *consumer, subjects, *abandoned).await.map(Reply::Takeover)
+        }
+        Job::Open(owned, position) => owned.open(tx, *position).await.map(Reply::Opened),
+        Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
+        Job::Settle { owned, from, to, keep } => {
+            owned.settle(tx, (*from, *to), keep).await.map(|()| Reply::Settled(*to))
+        }
+        Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
+        Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
+        Job::Command(owned, Command::Load(key)) => Ok(Reply::Loaded(key.clone(), owned.load(tx, key).await?)),
+        Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),
+        Job::Command(owned, Command::Wake) => owned.wake_unserved(tx).await.map(done),
+        Job::Due(owned, wake) => {
+            if *wake {
+                owned.wake(tx).await?;
+            }
+            owned.due(tx).await.map(Reply::Due)
+        }
+        Job::Release(owned) => owned.release(tx).await.map(done),
+        Job::Issue(owned, position) => Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer),
+        Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
+        Job::Check(owned, events) => owned.committed(tx, events).await.map(Reply::Committed),
+        Job::EndOthers { issuer, open, last } => issuer.end_others(tx, open, *last).await.map(done),
+        Job::Report { owned, census, gap } => owned.report(tx, census, gap.as_deref()).await.map(done),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    use futures_util::future::BoxFuture;
+    use tracing::instrument::WithSubscriber;
+    use tracing::{Metadata, span};
+
+    use super::*;
+
+    /// Does not answer three times, and then refuses.
+    struct Unavailable(AtomicU32);
+
+    impl Pool for Unavailable {
+        fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
+            let error = if self.0.fetch_add(1, Relaxed) < 3 { SqlError::no_answer() } else { SqlError::unexpected() };
+            Box::pin(async { Err(error) })
+        }
+    }
+
+    struct Log(std::sync::mpsc::SyncSender<String>);
+
+    impl tracing::Subscriber for Log {
+        fn event(&self, event: &tracing::Event<'_>) {
+            self.0.send(format!("{event:?}")).unwrap();
+        }
+        fn enabled(&self, _: &Metadata<'_>) -> bool {
+            true
+        }
+        fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+            span::Id::from_u64(1)
+        }
+        fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+        fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+        fn enter(&self, _: &span::Id) {}
+        fn exit(&self, _: &span::Id) {}
+    }
+
+    #[tokio::test]
+    async fn an_outage_is_logged_once_with_its_code() {
+        let (log, lines) = std::sync::mpsc::sync_channel(1000);
+        let looked = Keeper::new(Unavailable(AtomicU32::new(0))).perform(Job::Look("billing".to_owned()));
+        assert!(looked.with_subscriber(Log(log)).await.is_err());
+        let lines: Vec<_> = lines.try_iter().collect();
+        assert!(matches!(&lines[..], [line] if line.contains("consumer-database-unavailable")), "{lines:?}");
+    }
+}

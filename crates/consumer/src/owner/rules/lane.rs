@@ -1,0 +1,128 @@
+//! The events of one aggregate, one after the other.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::{Position, Tried, Tries};
+
+/// Names an event while it is processed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum Ticket {
+    /// It comes from the stream.
+    Stream(Position),
+    /// It was stored to be tried later, in the row with this number.
+    Stored(i64),
+}
+
+/// A message that was read from the stream.
+#[derive(Debug)]
+pub(crate) struct Arrived<M> {
+    pub(crate) position: Position,
+    pub(crate) id: Arc<str>,
+    /// What keeps its order: aggregate type and id.
+    pub(crate) key: Arc<str>,
+    /// The key that the event has without its aggregate type: older messages do not state it.
+    pub(crate) short_key: Option<Arc<str>>,
+    /// Its type, such as `order.created`.
+    pub(crate) kind: Arc<str>,
+    /// A copy by `waljet replay` that nobody asked for.
+    pub(crate) ignored: bool,
+    pub(crate) size: usize,
+    pub(crate) message: Arc<M>,
+}
+
+/// An event that has to be stored, to be tried later.
+#[derive(Debug)]
+pub(crate) struct Waiting<M> {
+    pub(crate) position: Position,
+    pub(crate) key: Arc<str>,
+    pub(crate) size: usize,
+    pub(crate) message: Arc<M>,
+    /// `None` if it only waits behind an earlier event of its key.
+    pub(crate) tried: Option<Tried>,
+}
+
+/// An event that comes from the database.
+#[derive(Debug)]
+pub(crate) struct StoredEvent<M> {
+    pub(crate) row: i64,
+    pub(crate) attempts: u32,
+    pub(crate) kind: Arc<str>,
+    pub(crate) size: usize,
+    pub(crate) message: Arc<M>,
+}
+
+/// The first stored events of a key.
+#[derive(Debug)]
+pub(crate) enum Loaded<M> {
+    /// These can be processed now, in this order.
+    Events(Vec<StoredEvent<M>>),
+    /// The first one is a dead letter, or has to wait.
+    Blocked,
+    /// There are none.
+    Nothing,
+}
+
+/// An event in memory.
+#[derive(Debug)]
+pub(crate) struct Item<M> {
+    pub(crate) ticket: Ticket,
+    pub(crate) kind: Arc<str>,
+    pub(crate) size: usize,
+    pub(crate) message: Arc<M>,
+    pub(crate) tries: Tries,
+    /// It was in a batch that failed.
+    pub(crate) is_single: bool,
+}
+
+/// What happens in a lane right now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum State {
+    /// Nothing.
+    #[default]
+    Idle,
+    /// Its first event can start.
+    Ready,
+    /// So many of its first events are with a handler.
+    Running(usize),
+    /// Its first event has failed, and is tried again at this time.
+    Paused(super::Time),
+}
+
+/// The events of one key, in order.
+#[derive(Debug)]
+pub(super) struct Lane<M> {
+    pub(super) events: VecDeque<Item<M>>,
+    pub(super) state: State,
+    /// Set while the database has events of this key. They come before all that arrive, which are stored, too.
+    pub(super) held: Option<Held>,
+    /// Its events go to the database when the handler has ended.
+    pub(super) is_in_the_way: bool,
+}
+
+impl<M> Lane<M> {
+    pub(super) fn bytes(&self) -> usize {
+        self.events.iter().map(|item| item.size).sum()
+    }
+
+    pub(super) fn begins_with(&self, ticket: Option<Ticket>) -> bool {
+        self.events.front().is_some_and(|first| Some(first.ticket) == ticket)
+    }
+}
+
+/// A lane whose first events are in the database.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Held {
+    /// Events that are not stored yet.
+    pub(super) unstored: usize,
+    /// The database was asked for the first events.
+    pub(super) loading: bool,
+    /// Its first event is on its way to the database, and can be tried as soon as it is there.
+    pub(super) load_again: bool,
+}
+
+impl<M> Default for Lane<M> {
+    fn default() -> Self {
+        Self { events: VecDeque::new(), state: State::Idle, held: None, is_in_the_way: false }
+    }
+}

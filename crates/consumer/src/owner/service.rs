@@ -1,0 +1,51 @@
+//! What a consumer of this process needs beside its handlers.
+
+use std::future::pending;
+
+use tokio::sync::watch;
+use waljet_stream::Broker;
+
+use super::database::Abandoned;
+use super::keeper::Keeper;
+use super::rules::{Limits, Origin};
+
+/// The settings, and the ways to stream and database.
+#[derive(Debug)]
+pub(crate) struct Service {
+    pub(crate) name: String,
+    pub(crate) limits: Limits,
+    pub(crate) start: Start,
+    /// Set if the consumer's events count from a time at which nobody read the stream for it.
+    pub(crate) origin: Option<Origin>,
+    pub(crate) abandoned: Abandoned,
+    /// Runs of `waljet replay` whose copies are processed.
+    pub(crate) replays: Vec<String>,
+    /// The gaps that were accepted.
+    pub(crate) accepted: Vec<String>,
+    pub(crate) keeper: Keeper,
+    pub(crate) broker: Broker,
+    pub(crate) stop: watch::Receiver<bool>,
+}
+
+/// Where a consumer begins that the database does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    First,
+    New,
+    /// With the messages that were stored after this time, in microseconds since 2000.
+    At(i64),
+}
+
+/// Names this process, for whoever looks at a table or a log.
+pub(crate) fn process_name() -> String {
+    // Most shells do not export the variable.
+    let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
+    format!("{}:{}", host.trim(), std::process::id())
+}
+
+/// Waits until the service wants to stop.
+pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
+    if stop.wait_for(|stop| *stop).await.is_err() {
+        pending::<()>().await;
+    }
+}

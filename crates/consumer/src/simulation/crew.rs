@@ -1,0 +1,220 @@
+//! Workers that die, freeze, time out, answer falsely, or lack handlers, and a broker that loses their messages.
+
+use std::mem::take;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use super::database::{Claim, Database, Transaction};
+use super::stream::Message;
+use crate::dispatcher::rules::{Answer, Assignment, Handler, Inbox, Request};
+use crate::owner::rules::Failure;
+
+const WORKERS: usize = 3;
+
+/// What has to happen in a run of all seeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Incident {
+    Died,
+    FrozeBeforeClaim,
+    FrozeAfterClaim,
+    FalseDone,
+    FalseFailure,
+    CommittedAfterTimeout,
+    CommittedBatch,
+    RefusedAsDone,
+    RefusedAsStale,
+    TransactionEnded,
+    LostMessage,
+}
+
+impl Incident {
+    pub(super) const COUNT: usize = Self::LostMessage as usize + 1;
+}
+
+#[derive(Debug)]
+struct Task {
+    /// Its owner's epoch, and its number.
+    id: (u64, u64),
+    claims: Vec<Transaction>,
+    events: Vec<(usize, u32)>,
+    is_claimed: bool,
+    /// It has timed out and was answered, but its thread still runs.
+    is_abandoned: bool,
+}
+
+#[derive(Debug)]
+struct Worker {
+    inbox: Inbox,
+    concurrency: usize,
+    handlers: Vec<Handler>,
+    tasks: Vec<Task>,
+    answers: Vec<((u64, u64), Answer)>,
+    is_frozen: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Crew {
+    workers: Vec<Worker>,
+    started: usize,
+    is_calm: bool,
+    pub(super) incidents: Vec<Incident>,
+}
+
+impl Crew {
+    pub(super) fn new(random: &mut Rng) -> Self {
+        let mut crew = Self { workers: Vec::new(), started: 0, is_calm: false, incidents: Vec::new() };
+        (0..WORKERS).for_each(|_| crew.start_any(random));
+        crew
+    }
+
+    /// The faults end, and each type has a handler.
+    pub(super) fn calm_down(&mut self) {
+        self.is_calm = true;
+        self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
+        self.start(2, vec![Handler { types: vec!["*".to_owned()], timeout: Duration::from_secs(30), batch: 1 }]);
+    }
+
+    fn start_any(&mut self, random: &mut Rng) {
+        let mut handlers = Vec::new();
+        for pattern in ["order.paid", "order.*", "user.created", "late"] {
+            let timeout = Duration::from_secs(if random.u8(..12) == 0 { 600 } else { 5 });
+            let handler = Handler { types: vec![pattern.to_owned()], timeout, batch: random.usize(1..5) };
+            handlers.extend((random.u8(..5) < 3).then_some(handler));
+        }
+        self.start(random.usize(1..4), handlers);
+    }
+
+    fn start(&mut self, concurrency: usize, handlers: Vec<Handler>) {
+        self.started += 1;
+        let (inbox, tasks, answers) = (self.started.to_string().into(), Vec::new(), Vec::new());
+        self.workers.push(Worker { inbox, concurrency, handlers, tasks, answers, is_frozen: false });
+    }
+
+    /// Something happens to a worker.
+    pub(super) fn happen(&mut self, database: &mut Database, random: &mut Rng) {
+        let index = random.usize(..self.workers.len());
+        let worker = &mut self.workers[index];
+        match random.u8(..10) {
+            0 | 1 => {
+                let tasks = self.workers.swap_remove(index).tasks;
+                tasks.iter().flat_map(|task| &task.claims).for_each(|claim| _ = database.roll_back(*claim));
+                self.incidents.push(Incident::Died);
+                self.start_any(random);
+            }
+            2..5 => {
+                worker.is_frozen = true;
+                let incident = |task: &Task| {
+                    if task.is_claimed { Incident::FrozeAfterClaim } else { Incident::FrozeBeforeClaim }
+                };
+                self.incidents.extend(worker.tasks.iter().map(incident));
+            }
+            5 => worker.concurrency = random.usize(..3),
+            _ => worker.is_frozen = false,
+        }
+    }
+
+    /// Returns the requests that reach the owner with this epoch.
+    pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(Inbox, Request)> {
+        let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
+        let mut requests = Vec::new();
+        for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
+            let answers = take(&mut worker.answers).into_iter().filter_map(|(id, answer)| Some((number(id)?, answer)));
+            let request = Request {
+                concurrency: worker.concurrency,
+                handlers: worker.handlers.clone(),
+                working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(|task| number(task.id)).collect(),
+                answers: answers.collect(),
+            };
+            if self.is_calm || random.u8(..30) > 0 {
+                requests.push((worker.inbox.clone(), request));
+            }
+        }
+        requests
+    }
+
+    /// Takes a task. Returns false if the broker says that nobody listens.
+    pub(super) fn receive(&mut self, epoch: u64, assignment: &Assignment<Message>, random: &mut Rng) -> bool {
+        let Some(worker) = self.workers.iter_mut().find(|worker| worker.inbox == assignment.inbox) else {
+            return random.bool();
+        };
+        let (Assignment { task, events, .. }, handler) = (assignment, &worker.handlers[assignment.handler]);
+        assert!(events.len() <= handler.batch);
+        assert!(events.iter().all(|work| waljet_event::matches_pattern(&handler.types[0], &work.kind)));
+        if !self.is_calm && random.u8(..40) == 0 {
+            self.incidents.push(Incident::LostMessage);
+            return true;
+        }
+        worker.tasks.push(Task {
+            id: (epoch, *task),
+            claims: events.iter().map(|work| Transaction { epoch, task: *task, ticket: work.ticket }).collect(),
+            events: events.iter().filter_map(|work| work.message.event).collect(),
+            is_claimed: false,
+            is_abandoned: false,
+        });
+        true
+    }
+
+    /// Takes one task a step further.
+    pub(super) fn step(&mut self, database: &mut Database, random: &mut Rng) {
+        let index = random.usize(..self.workers.len());
+        let worker = &mut self.workers[index];
+        if worker.is_frozen || worker.tasks.is_empty() {
+            return;
+        }
+        let index = random.usize(..worker.tasks.len());
+        let task = &mut worker.tasks[index];
+        let dice = if self.is_calm { u8::MAX } else { random.u8(..30) };
+        if task.is_abandoned && dice > 1 && !self.is_calm {
+            return;
+        }
+        if dice == 2 {
+            task.is_abandoned = true;
+            return worker.answers.push((task.id, Answer::Failed(Failure::TimedOut, String::new())));
+        }
+        let Some(answer) = task.step(database, dice, &mut self.incidents) else { return };
+        let task = worker.tasks.swap_remove(index);
+        worker.answers.extend((!task.is_abandoned).then_some((task.id, answer)));
+    }
+}
+
+impl Task {
+    /// Claims, fails or commits. Returns the answer if it has ended.
+    fn step(&mut self, database: &mut Database, dice: u8, incidents: &mut Vec<Incident>) -> Option<Answer> {
+        let failed = |failure| Some(Answer::Failed(failure, String::new()));
+        if !self.is_claimed {
+            if dice == 3 {
+                return Some(Answer::Returned);
+            }
+            let claim = database.claim(&self.claims);
+            self.is_claimed = claim == Claim::New;
+            incidents.push(match claim {
+                Claim::New | Claim::Waits => return None,
+                Claim::Done => Incident::RefusedAsDone,
+                Claim::TakenOver => Incident::RefusedAsStale,
+            });
+            return failed(Failure::Worker);
+        }
+        // One event in seven cannot be processed until the chaos is over.
+        let is_poison =
+            dice < u8::MAX && self.events.iter().any(|event| (event.0 + event.1 as usize).is_multiple_of(7));
+        if is_poison || (3..7).contains(&dice) {
+            self.claims.iter().for_each(|claim| _ = database.roll_back(*claim));
+            incidents.extend((dice == 3).then_some(Incident::FalseDone));
+            return match dice {
+                3 => Some(Answer::Done),
+                4 => failed(Failure::Server),
+                5 => failed(Failure::Rejected),
+                _ => failed(Failure::Event),
+            };
+        }
+        if !self.claims.iter().zip(&self.events).all(|(claim, event)| database.commit(*claim, *event)) {
+            incidents.push(Incident::TransactionEnded);
+            return failed(Failure::Server);
+        }
+        incidents.extend(self.is_abandoned.then_some(Incident::CommittedAfterTimeout));
+        incidents.extend((self.events.len() > 1).then_some(Incident::CommittedBatch));
+        incidents.extend((dice == 7).then_some(Incident::FalseFailure));
+        if dice == 7 { failed(Failure::Rejected) } else { Some(Answer::Done) }
+    }
+}

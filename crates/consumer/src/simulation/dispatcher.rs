@@ -1,0 +1,69 @@
+//! The part of a process that gives events to workers. Each answer of the database arrives in a later step.
+
+use std::collections::HashSet;
+
+use super::crew::Crew;
+use super::database::Database;
+use super::stream::Message;
+use crate::dispatcher::rules::Dispatch;
+use crate::owner::database::Declaration;
+use crate::owner::rules::{Flow, Ticket, Time};
+
+/// A batch has room for three events.
+const BYTES: usize = 3;
+
+#[derive(Debug)]
+pub(super) struct Dispatcher {
+    epoch: u64,
+    pub(super) rules: Dispatch<Message>,
+    committed: Option<HashSet<Ticket>>,
+    declaration: Option<Declaration>,
+}
+
+fn declaration(database: &Database) -> Declaration {
+    Declaration { types: database.types.clone(), attempts: 5 }
+}
+
+impl Dispatcher {
+    pub(super) fn new(epoch: u64, flow: &mut Flow<Message>, database: &Database) -> Self {
+        Self { epoch, rules: Dispatch::new(flow, declaration(database)), committed: None, declaration: None }
+    }
+
+    pub(super) fn step(
+        &mut self,
+        flow: &mut Flow<Message>,
+        (database, crew): (&mut Database, &mut Crew),
+        now: Time,
+        random: &mut fastrand::Rng,
+    ) {
+        match random.u8(..16) {
+            0..6 => {
+                for (inbox, request) in crew.requests(self.epoch, random) {
+                    self.rules.hear(flow, &inbox, request, now);
+                }
+                for assignment in self.rules.assign(flow, now, BYTES) {
+                    if !crew.receive(self.epoch, &assignment, random) {
+                        self.rules.undelivered(assignment.task);
+                    }
+                }
+            }
+            6..12 => {
+                if let Some(committed) = self.committed.take() {
+                    self.rules.checked(flow, &committed, now);
+                } else if let Some(tickets) = self.rules.check(flow) {
+                    self.committed = Some(tickets.into_iter().filter(|ticket| database.is_done(*ticket)).collect());
+                }
+            }
+            12..15 => match self.declaration.take() {
+                Some(declaration) => drop(self.rules.declared(flow, declaration)),
+                None => self.declaration = self.rules.needs_declaration(flow, 1).then(|| declaration(database)),
+            },
+            _ => {
+                self.rules.beat(flow, now);
+                if let Some(open) = self.rules.open_tasks(flow) {
+                    database.end_others(self.epoch, &open);
+                }
+            }
+        }
+    }
+}
