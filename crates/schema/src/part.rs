@@ -1,4 +1,6 @@
 //! The parts of the schema, each with its migrations. A new migration is one more line at the end of a list.
+//!
+//! To read what the migrations lead to, see the folder `schema` of the repository.
 
 /// Makes a part from the files in `migrations/`.
 macro_rules! part {
@@ -35,6 +37,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0013_consumer_discarded",
     "0017_workers",
     "0020_first_declaration",
+    "0021_claim_names",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -47,6 +50,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0017_workers.up.sql"),
     "\n",
     include_str!("../migrations/0020_first_declaration.up.sql"),
+    "\n",
+    include_str!("../migrations/0021_claim_names.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.
