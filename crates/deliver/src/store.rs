@@ -1,4 +1,4 @@
-//! The tables of `migrations/0008_deliver.up.sql`, with the columns of later migrations if they exist.
+//! The tables of `schema/webhooks.sql`. A database with an older version of them lacks some columns.
 //!
 //! Each change is one statement in one message. So a process that freezes never holds a lock that its successor needs.
 

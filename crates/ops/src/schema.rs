@@ -1,21 +1,49 @@
 //! SQL for the migration tool of a service: the outbox table, and the parts of schema `waljet` that a service uses.
 //!
-//! The script reads the version of each part, and applies only what is missing. So it can run twice, and in any
-//! database. It has neither slot nor publication: a transaction cannot create a slot, and `waljet init` adds them.
+//! The command has no connection, so the script itself reads the version of each part:
+//!
+//! | the database has | the script runs |
+//! | --- | --- |
+//! | nothing of the part | today's definitions, from `schema/PART.sql` |
+//! | an older version | today's functions and views, then the missing steps from `schema/upgrades/PART.sql` |
+//! | this version or a newer one | nothing |
+//!
+//! So it can run twice, and in any database. It has neither slot nor publication: a transaction cannot create a slot,
+//! and `waljet init` adds them.
 
 use std::fmt::Write as _;
 
 use waljet_config::error::CONFIG_VALUE;
 use waljet_job::{Failure, halt};
-use waljet_schema::{CONSUMERS, INBOX, LOCK, Part, WEBHOOKS};
+use waljet_schema::{LOCK, Part};
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
+
+const INBOX: PartFiles = PartFiles {
+    part: waljet_schema::INBOX,
+    definitions: include_str!("../../../schema/inbox.sql"),
+    upgrades: include_str!("../../../schema/upgrades/inbox.sql"),
+};
+const CONSUMERS: PartFiles = PartFiles {
+    part: waljet_schema::CONSUMERS,
+    definitions: include_str!("../../../schema/consumers.sql"),
+    upgrades: include_str!("../../../schema/upgrades/consumers.sql"),
+};
+const WEBHOOKS: PartFiles = PartFiles {
+    part: waljet_schema::WEBHOOKS,
+    definitions: include_str!("../../../schema/webhooks.sql"),
+    upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
+};
 
 /// It needs a privilege even if the schema exists, so the script has a condition instead.
 const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 
-/// The releases before this one, each with the versions of the parts that it printed.
-const RELEASES: [(&str, &[(&str, usize)]); 1] = [("0.1.0", &[("inbox", 1), ("webhooks", 1)])];
+/// What the title of a section of the definitions begins with.
+const HEADING: &str = "-- ==== ";
+
+/// The releases, each with the versions of the parts that it printed.
+const RELEASES: [(&str, &[(&str, usize)]); 2] =
+    [("0.1.0", &[("inbox", 1), ("webhooks", 1)]), ("0.2.0", &[("inbox", 3), ("consumers", 4), ("webhooks", 4)])];
 
 /// What a service uses waljet for.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +56,15 @@ pub struct Purposes {
     pub webhooks: bool,
 }
 
-/// Writes the script. With `since`, it has only what has changed after that release.
+/// A part with its generated files.
+#[derive(Clone, Copy)]
+struct PartFiles {
+    part: Part,
+    definitions: &'static str,
+    upgrades: &'static str,
+}
+
+/// Writes the script. With `since`, it has only the migrations after that release.
 ///
 /// # Errors
 ///
@@ -38,14 +74,15 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
     let after = since.map(|since| format!(", after {since}")).unwrap_or_default();
     let mut text = format!("-- waljet {this}{after}. This can run in a transaction, and more than once.\n");
     if purposes.outbox && since.is_none() {
-        let create = format!("IF to_regclass('public.outbox') IS NULL THEN EXECUTE $sql$\n{OUTBOX}$sql$; END IF;");
-        let _ =
-            write!(text, "\nDO $outbox$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{create}\nEND $outbox$;\n");
+        let create = only_if("to_regclass('public.outbox') IS NULL", OUTBOX);
+        let _ = write!(text, "\nDO $outbox$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{create}END $outbox$;\n");
     }
-    for (wanted, part) in [(purposes.consumer, INBOX), (purposes.consumer, CONSUMERS), (purposes.webhooks, WEBHOOKS)] {
-        let known = since.map_or(Ok(0), |release| version_in(release, part))?;
-        if wanted && known < part.latest() {
-            text.push_str(&upgrade(part, known));
+    for (wanted, files) in [(purposes.consumer, INBOX), (purposes.consumer, CONSUMERS), (purposes.webhooks, WEBHOOKS)] {
+        let known = since.map_or(Ok(0), |release| version_in(release, files.part))?;
+        if wanted && known == 0 {
+            text.push_str(&install_or_upgrade(files));
+        } else if wanted && known < files.part.latest() {
+            text.push_str(&migrations_after(files.part, known));
         }
     }
     Ok(text)
@@ -53,10 +90,10 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
 
 /// Writes the statements for a service that processes events.
 pub(crate) fn of_consumer() -> String {
-    upgrade(INBOX, 0) + &upgrade(CONSUMERS, 0)
+    install_or_upgrade(INBOX) + &install_or_upgrade(CONSUMERS)
 }
 
-/// Returns the version of a part in the SQL of a release.
+/// Returns the version of a part in the SQL of a release; 0 if it did not print the part.
 fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
     let this = env!("CARGO_PKG_VERSION");
     match RELEASES.iter().find(|(name, _)| *name == release) {
@@ -65,44 +102,73 @@ fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
         }
         None if release == this => Ok(part.latest()),
         None => {
-            let known = RELEASES.map(|(name, _)| name).join(", ");
+            let earlier: Vec<&str> = RELEASES.iter().map(|(name, _)| *name).filter(|name| *name != this).collect();
+            let known = earlier.join(", ");
             let what = format!("--since is {release:?}, expected one of the releases {known} and {this}");
             Err(Failure::usage([halt(CONFIG_VALUE, what).hint("without --since, the script upgrades any release")]))
         }
     }
 }
 
-/// Writes one statement that applies the migrations of a part after version `known`.
-fn upgrade(part: Part, known: usize) -> String {
-    let (name, query) = (part.name, part.query());
-    let mut steps = String::new();
-    for (version, sql) in part.migrations().filter(|(version, _)| *version > known) {
-        let _ = writeln!(
-            steps,
-            "IF installed < {version} THEN EXECUTE $sql$\n{}$sql$; END IF;",
-            sql.replace(CREATE_SCHEMA, "")
-        );
+/// Writes one statement that brings a part from any version, or from none, to today's.
+fn install_or_upgrade(PartFiles { part, definitions, upgrades }: PartFiles) -> String {
+    let definitions = without_first_paragraph(definitions).replace(CREATE_SCHEMA, "");
+    let mut sections = definitions.split(HEADING);
+    let mut body = format!("\n{}\n", sections.next().unwrap_or_default().trim_end());
+    body.push_str("\nIF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;\n");
+    for section in sections {
+        let sql = format!("{HEADING}{}\n", section.trim_end());
+        // The other sections would undo what an operator has set, such as grants and row-level security. Views are
+        // replaced before the steps change their tables. A query takes its locks in this order, too, and another
+        // order could end in a deadlock.
+        if section.starts_with("Functions") || section.starts_with("Views") {
+            let _ = write!(body, "\nEXECUTE $sql$\n{sql}$sql$;\n");
+        } else {
+            let _ = write!(body, "\n{}", only_if("installed = 0", &sql));
+        }
     }
+    let steps = without_first_paragraph(upgrades);
+    let _ = write!(body, "\nIF installed > 0 THEN\n{HEADING}Only for an older database ====\n\n{steps}END IF;\n\n");
+    block(part, &format!("IF installed >= {} THEN RETURN; END IF;", part.latest()), &body)
+}
+
+/// Writes one statement that applies the migrations of a part after version `known`.
+fn migrations_after(part: Part, known: usize) -> String {
+    let later = part.migrations().filter(|(version, _)| *version > known);
+    let steps: String = later.map(|(version, sql)| only_if(&format!("installed < {version}"), sql)).collect();
     // A service that has never used the part has nothing to upgrade.
-    let absent = match known {
-        0 => "IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;".to_owned(),
-        _ => format!(
-            "IF installed < {known} THEN RAISE WARNING 'part {name} of schema waljet is not installed; to add it, run \
-             waljet schema without --since'; RETURN; END IF;"
-        ),
-    };
+    let early_return = format!(
+        "IF installed < {known} THEN RAISE WARNING 'part {} of schema waljet is not installed; to add it, run waljet \
+         schema without --since'; RETURN; END IF;",
+        part.name
+    );
+    block(part, &early_return, &steps)
+}
+
+/// Writes a block of PL/pgSQL in which the variable `installed` has the database's version of the part, or 0.
+fn block(part: Part, early_return: &str, body: &str) -> String {
+    let (name, query) = (part.name, part.query());
     // The tool goes on in the same transaction, so it gets its search path back.
     format!(
         "\nDO ${name}$\n#variable_conflict use_column\nDECLARE installed integer; path constant text := \
          current_setting('search_path'); BEGIN\n\
          PERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
          installed := split_part(({query}), ' ', 1);\n\
-         {absent}\n\
+         {early_return}\n\
          PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);\n\
-         {steps}\
+         {body}\
          PERFORM set_config('search_path', path, true);\n\
          END ${name}$;\n"
     )
+}
+
+fn only_if(condition: &str, sql: &str) -> String {
+    format!("IF {condition} THEN EXECUTE $sql$\n{sql}$sql$; END IF;\n")
+}
+
+/// The first paragraph of a generated file only says that it is generated.
+fn without_first_paragraph(file: &str) -> &str {
+    file.split_once("\n\n").map_or(file, |(_, rest)| rest)
 }
 
 #[cfg(test)]
@@ -124,9 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn no_migration_ends_the_quotes_around_it() {
-        for part in [INBOX, CONSUMERS, WEBHOOKS] {
-            assert!(!part.sql.contains("$sql$") && !part.sql.contains(&format!("${}$", part.name)), "{}", part.name);
+    fn the_script_has_only_the_last_definition_of_what_migrations_have_replaced() {
+        let script = script(Purposes { outbox: true, consumer: true, webhooks: true }, None).unwrap();
+        for object in ["FUNCTION waljet.claim(", "FUNCTION waljet.forget(", "VIEW waljet.target_status "] {
+            let definitions = script.lines().filter(|line| line.starts_with("CREATE") && line.contains(object));
+            assert_eq!(definitions.count(), 1, "{object}");
+        }
+    }
+
+    #[test]
+    fn no_file_ends_the_quotes_around_it() {
+        for PartFiles { part, definitions, .. } in [INBOX, CONSUMERS, WEBHOOKS] {
+            for sql in [part.sql, definitions] {
+                assert!(!sql.contains("$sql$") && !sql.contains(&format!("${}$", part.name)), "{}", part.name);
+                // A database with another encoding rejects characters that it does not have, even in comments.
+                assert!(sql.is_ascii(), "{}", part.name);
+            }
         }
     }
 }

@@ -6,8 +6,8 @@ use waljet_testbed::{Rig, connect, wait_for};
 
 use super::{as_role, is_true};
 
-/// Inbox, webhooks and consumers as format 2 has them. A released migration is never changed.
-const FORMAT_2: &str = concat!(
+/// Version 1 of inbox, webhooks and consumers, which has no function that states the version.
+const VERSION_1: &str = concat!(
     include_str!("../../../migrations/0007_consumer.up.sql"),
     include_str!("../../../migrations/0008_deliver.up.sql"),
     include_str!("../../../migrations/0010_consumer_tables.up.sql"),
@@ -32,13 +32,13 @@ async fn holds(rig: &Rig, role: &str, condition: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn format_2_is_upgraded_and_only_a_version_for_a_newer_program_is_refused() -> Result<()> {
+async fn version_1_is_upgraded_and_only_a_version_for_a_newer_program_is_refused() -> Result<()> {
     let rig = oldest().await?;
     rig.init().await?;
     let before = "DROP FUNCTION IF EXISTS waljet.relay_version; CREATE ROLE billing;
         GRANT USAGE ON SCHEMA waljet TO billing; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA waljet TO billing;
         SELECT waljet.first_time('billing', 'm')";
-    sql_on(&rig, &format!("{FORMAT_2}{before}")).await?;
+    sql_on(&rig, &format!("{VERSION_1}{before}")).await?;
     ensure!(run(&rig, "check").await?.contains("part inbox of schema waljet has version 1"));
     let output = run(&rig, "init").await?;
     ensure!(output.matches("replaced  part").count() == 4, "{output}");
@@ -66,7 +66,7 @@ async fn nothing_in_the_schema_of_a_service_belongs_to_a_superuser() -> Result<(
     let mut rig = newest().await?;
     rig.allow_webhooks()?;
     sql_on(&rig, "CREATE ROLE shop; REVOKE EXECUTE ON FUNCTION pg_current_wal_insert_lsn FROM PUBLIC").await?;
-    for existing in ["", FORMAT_2] {
+    for existing in ["", VERSION_1] {
         let schema = "DROP SCHEMA IF EXISTS waljet CASCADE; CREATE SCHEMA waljet AUTHORIZATION shop;";
         sql_on(&rig, &format!("{schema}{existing}")).await?;
         ensure!(run(&rig, "init --consumer --grant-to shop").await?.contains("is the owner of schema waljet"));

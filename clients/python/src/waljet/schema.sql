@@ -63,241 +63,54 @@ installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_na
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
                     )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
-IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+IF installed >= 3 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-IF installed < 1 THEN EXECUTE $sql$
--- What makes the effect of an event happen once: a service calls waljet.first_time in the transaction that has the effect, and
--- acknowledges the message after the commit. The database is the consumer's own, which need not be that of the outbox.
+
+-- Part inbox: makes the effect of an event happen once, for a service that reads the stream by itself.
 --
--- A service needs no right to the table, but
---   GRANT USAGE ON SCHEMA waljet TO billing;
---   GRANT EXECUTE ON FUNCTION waljet.first_time(text, text, text), waljet.first_time(text, uuid, text),
---       waljet.forget(text, interval, integer) TO billing;
+-- The service calls waljet.first_time_exact in the transaction that has the effect, and acknowledges the message after
+-- the commit. The database is the consumer's own, which need not be that of the outbox.
 
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
 
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
 
--- Compared byte by byte, so that a new version of the system's language rules cannot break the unique index.
+-- The ids of the events that each consumer has processed. They are compared byte by byte, so that a new version of the
+-- system's language rules cannot break the unique index.
 CREATE TABLE waljet.inbox (
     consumer text COLLATE "C" NOT NULL,
     event_id text COLLATE "C" NOT NULL,
     at       timestamptz      NOT NULL DEFAULT now(),
     PRIMARY KEY (consumer, event_id)
 );
-
 -- For clean-up, which otherwise reads the whole table for each batch.
 CREATE INDEX inbox_at ON waljet.inbox (consumer, at);
-
--- Grants decide who may use it. Some databases turn this on for every new table, and then only its owner sees a row.
-ALTER TABLE waljet.inbox DISABLE ROW LEVEL SECURITY;
-
--- Never STRICT: NULL would read as "already processed". The texts that come in may have any collation, and some cannot be searched.
-CREATE FUNCTION waljet.first_time(consumer text, event_id text, replay text DEFAULT NULL) RETURNS boolean
-    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-    -- What stands between the id of an event and the run of waljet replay that made a copy of it.
-    mark constant text := ':replay:';
-    id text := event_id;
-BEGIN
-    IF coalesce(consumer, '') = '' COLLATE "C" THEN
-        RAISE EXCEPTION 'waljet.first_time: the name of the consumer is empty' USING ERRCODE = 'invalid_parameter_value',
-            HINT = 'Each service that has effects of its own needs a name, such as billing.';
-    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
-        RAISE EXCEPTION 'waljet.first_time: the id of the event is empty' USING ERRCODE = 'invalid_parameter_value',
-            HINT = 'It is the header Nats-Msg-Id of the message.';
-    ELSIF octet_length(consumer) + octet_length(event_id) > 2500 THEN
-        RAISE EXCEPTION 'waljet.first_time: the name of the consumer and the id of the event have % bytes, at most 2500 are possible',
-            octet_length(consumer) + octet_length(event_id) USING ERRCODE = 'invalid_parameter_value';
-    END IF;
-    IF strpos(event_id COLLATE "C", mark COLLATE "C") > 1 THEN
-        id := split_part(event_id COLLATE "C", mark COLLATE "C", 1);
-        IF right(event_id, length(mark || replay)) = mark || replay COLLATE "C" THEN
-            id := id || mark || replay;
-        END IF;
-    END IF;
-    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
-    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, id) ON CONFLICT DO NOTHING;
-    RETURN FOUND;
-END
-$$;
-
--- For drivers that send a uuid as such.
-CREATE FUNCTION waljet.first_time(consumer text, event_id uuid, replay text DEFAULT NULL) RETURNS boolean
-    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-    RETURN waljet.first_time($1, $2::text, $3);
-END
-$$;
-
--- Removes one batch, since a function cannot commit: call it in a transaction of its own, until it returns less than at_most. The age of
--- an id is that against the newest one, so that a consumer which stood still for long has forgotten nothing.
-CREATE FUNCTION waljet.forget(consumer text, older_than interval, at_most integer DEFAULT 5000) RETURNS integer
-    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-    removed integer;
-BEGIN
-    IF coalesce(consumer, '') = '' COLLATE "C" THEN
-        RAISE EXCEPTION 'waljet.forget: the name of the consumer is empty' USING ERRCODE = 'invalid_parameter_value';
-    ELSIF older_than IS NULL OR older_than < interval '0' THEN
-        RAISE EXCEPTION 'waljet.forget: older_than is %, expected an interval such as 7 days', coalesce(older_than::text, 'NULL')
-            USING ERRCODE = 'invalid_parameter_value';
-    ELSIF at_most IS NULL OR at_most < 1 THEN
-        RAISE EXCEPTION 'waljet.forget: at_most is %, expected a number from 1', coalesce(at_most::text, 'NULL')
-            USING ERRCODE = 'invalid_parameter_value';
-    END IF;
-    -- Two that clean up at once take different rows.
-    DELETE FROM waljet.inbox old WHERE old.ctid = ANY (ARRAY(
-        SELECT i.ctid FROM waljet.inbox i
-        WHERE i.consumer = $1 AND i.at < (SELECT max(newest.at) FROM waljet.inbox newest WHERE newest.consumer = $1) - $2
-        ORDER BY i.at LIMIT $3 FOR UPDATE SKIP LOCKED));
-    GET DIAGNOSTICS removed = ROW_COUNT;
-    RETURN removed;
-END
-$$;
-
--- Whoever may call them decides which events a service takes for processed.
-REVOKE EXECUTE ON FUNCTION waljet.first_time(text, text, text), waljet.first_time(text, uuid, text),
-    waljet.forget(text, interval, integer) FROM PUBLIC;
-
 COMMENT ON TABLE waljet.inbox IS 'The events that each consumer has processed.';
 COMMENT ON COLUMN waljet.inbox.consumer IS 'The service that processed the event.';
 COMMENT ON COLUMN waljet.inbox.event_id IS 'The id of the event: the header Nats-Msg-Id, without what waljet replay adds to it.';
 COMMENT ON COLUMN waljet.inbox.at IS 'When the transaction began that processed it.';
-COMMENT ON FUNCTION waljet.first_time(text, text, text) IS 'Marks an event as processed in this transaction; false where it already was.';
-COMMENT ON FUNCTION waljet.first_time(text, uuid, text) IS 'Marks an event as processed in this transaction; false where it already was.';
-COMMENT ON FUNCTION waljet.forget(text, interval, integer) IS 'Removes one batch of old ids, and returns their number.';
-$sql$; END IF;
-IF installed < 2 THEN EXECUTE $sql$
--- Adds waljet.first_time_exact, which takes an id as it is. waljet.first_time cuts it at ":replay:", which the id of an
--- event may contain. Both write to the same table. A role that gets its privileges later needs, too:
---   GRANT EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) TO billing;
 
--- Never STRICT: NULL would read as "already processed".
-CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id text) RETURNS boolean
-    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-    bytes constant integer := octet_length(consumer) + octet_length(event_id);
-BEGIN
-    IF coalesce(consumer, '') = '' COLLATE "C" THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time_exact: the name of the consumer is empty',
-            HINT = 'Each service that has effects of its own needs a name, such as billing.';
-    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time_exact: the id of the event is empty',
-            HINT = 'It is the header Waljet-Replay-Id if the message has it, and Nats-Msg-Id otherwise.';
-    ELSIF bytes > 2500 THEN
-        RAISE invalid_parameter_value USING MESSAGE = format('waljet.first_time_exact: the name of the consumer and '
-            'the id of the event have %s bytes, at most 2500 are possible', bytes);
-    END IF;
-    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
-    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING;
-    RETURN FOUND;
-END
-$$;
-
--- For drivers that send a uuid as such.
-CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id uuid) RETURNS boolean
-    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-    RETURN waljet.first_time_exact($1, $2::text);
-END
-$$;
-
-COMMENT ON FUNCTION waljet.first_time_exact(text, text) IS 'Marks exactly this id as processed; false if it was.';
-COMMENT ON FUNCTION waljet.first_time_exact(text, uuid) IS 'Marks exactly this id as processed; false if it was.';
-
--- Whoever may call waljet.first_time may call these.
-REVOKE EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) FROM PUBLIC;
-DO $$
-DECLARE
-    caller text;
-BEGIN
-    FOR caller IN
-        SELECT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
-        FROM pg_proc p, aclexplode(p.proacl) a
-        WHERE p.pronamespace = 'waljet'::regnamespace AND p.proname = 'first_time'
-    LOOP
-        EXECUTE 'GRANT EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) TO '
-            || caller;
-    END LOOP;
-END
-$$;
-
-CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
-
--- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
--- objects were created by a role with more privileges, they now go to the owner of the schema.
-DO $$
-DECLARE
-    names constant text := '^(inbox|inbox_version|first_time|first_time_exact|forget)$';
-    statement text;
-BEGIN
-    FOR statement IN
-        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
-        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
-              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
-              UNION ALL
-              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
-        ) AS o (kind, name, owner, namespace)
-        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
-        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
-        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
-    LOOP
-        EXECUTE statement;
-    END LOOP;
-END
-$$;
-$sql$; END IF;
-IF installed < 3 THEN EXECUTE $sql$
--- Makes each transaction that marks an event durable, and adds two checks for consumers. A role that gets its
--- privileges later needs, too:
---   GRANT EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) TO billing;
-
--- No unique index: two transactions that clean up at once would wait for each other.
-CREATE TABLE IF NOT EXISTS waljet.inbox_forgotten (
+-- The consumers of which waljet.forget has removed ids. It has no unique index: two transactions that clean up at once
+-- would wait for each other.
+CREATE TABLE waljet.inbox_forgotten (
     consumer text COLLATE "C" NOT NULL,
     since    timestamptz      NOT NULL DEFAULT now()
 );
+COMMENT ON TABLE waljet.inbox_forgotten IS 'The consumers of which waljet.forget has removed ids.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.inbox DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.inbox_forgotten DISABLE ROW LEVEL SECURITY;
+$sql$; END IF;
 
--- Never STRICT: NULL would read as "already processed".
-CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id text) RETURNS boolean
-    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-    bytes constant integer := octet_length(consumer) + octet_length(event_id);
-BEGIN
-    IF coalesce(consumer, '') = '' COLLATE "C" THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the name of the consumer is empty',
-            HINT = 'Each service that has effects of its own needs a name, such as billing.';
-    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the id of the event is empty',
-            HINT = 'It is the header Waljet-Replay-Id if the message has it, and Nats-Msg-Id otherwise.';
-    ELSIF bytes > 2500 THEN
-        RAISE invalid_parameter_value USING MESSAGE = format('waljet.first_time: the name of the consumer and '
-            'the id of the event have %s bytes, at most 2500 are possible', bytes);
-    END IF;
-    -- The message is acknowledged after the commit. If a crash then undid the commit, the event would not come again.
-    IF current_setting('synchronous_commit') = 'off' THEN
-        SET LOCAL synchronous_commit = on;
-    END IF;
-    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
-    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING;
-    RETURN FOUND;
-END
-$$;
+EXECUTE $sql$
+-- ==== Functions ====
 
--- The texts that come in may have any collation, and some cannot be searched.
+-- Like waljet.first_time_exact, but a copy that `waljet replay` has made counts as its original, unless it is from the
+-- run that `replay` names. For this the id is cut at ":replay:". If the ids of events can contain that text, use
+-- waljet.first_time_exact. The texts that come in may have any collation, and some collations cannot be searched.
 CREATE OR REPLACE FUNCTION waljet.first_time(consumer text, event_id text, replay text DEFAULT NULL) RETURNS boolean
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -316,9 +129,22 @@ BEGIN
     RETURN waljet.first_time_exact($1, id);
 END
 $$;
+COMMENT ON FUNCTION waljet.first_time(text, text, text) IS 'Marks an event as processed in this transaction; false where it already was.';
 
--- Removes one batch, since a function cannot commit. The age of an id is that against the newest one, so that a
--- consumer which stood still for long has forgotten nothing.
+-- For drivers that send a uuid as such.
+CREATE OR REPLACE FUNCTION waljet.first_time(consumer text, event_id uuid, replay text DEFAULT NULL) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.first_time($1, $2::text, $3);
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time(text, uuid, text) IS 'Marks an event as processed in this transaction; false where it already was.';
+
+-- Removes one batch of old ids, since a function cannot commit: call it in a transaction of its own, until it returns
+-- less than at_most. The age of an id is counted from the newest one, so a consumer that stood still has forgotten
+-- nothing.
 CREATE OR REPLACE FUNCTION waljet.forget(consumer text, older_than interval, at_most integer DEFAULT 5000)
     RETURNS integer
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
@@ -348,6 +174,48 @@ BEGIN
     RETURN removed;
 END
 $$;
+COMMENT ON FUNCTION waljet.forget(text, interval, integer) IS 'Removes one batch of old ids, and returns their number.';
+
+-- Marks an event as processed in this transaction, and returns false if it was processed before. The function must
+-- never be STRICT: a result of NULL would read as "already processed".
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id text) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    bytes constant integer := octet_length(consumer) + octet_length(event_id);
+BEGIN
+    IF coalesce(consumer, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the name of the consumer is empty',
+            HINT = 'Each service that has effects of its own needs a name, such as billing.';
+    ELSIF coalesce(event_id, '') = '' COLLATE "C" THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.first_time: the id of the event is empty',
+            HINT = 'It is the header Waljet-Replay-Id if the message has it, and Nats-Msg-Id otherwise.';
+    ELSIF bytes > 2500 THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.first_time: the name of the consumer and '
+            'the id of the event have %s bytes, at most 2500 are possible', bytes);
+    END IF;
+    -- The message is acknowledged after the commit. If a crash then undid the commit, the event would not come again.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        SET LOCAL synchronous_commit = on;
+    END IF;
+    -- Waits for a transaction that has inserted the same id, and inserts if that one is rolled back.
+    INSERT INTO waljet.inbox (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time_exact(text, text) IS 'Marks exactly this id as processed; false if it was.';
+
+-- For drivers that send a uuid as such.
+CREATE OR REPLACE FUNCTION waljet.first_time_exact(consumer text, event_id uuid) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    RETURN waljet.first_time_exact($1, $2::text);
+END
+$$;
+COMMENT ON FUNCTION waljet.first_time_exact(text, uuid) IS 'Marks exactly this id as processed; false if it was.';
 
 -- The last statement before COMMIT. After an error that the service has caught, the server refuses every statement but
 -- COMMIT, which rolls back and succeeds. After a ROLLBACK of the service, the mark is gone.
@@ -365,6 +233,7 @@ BEGIN
     RETURN true;
 END
 $$;
+COMMENT ON FUNCTION waljet.check_marked(text, text) IS 'Fails if the transaction that marked an event was rolled back.';
 
 -- For a service that is about to read a stream from its beginning. No time tells which of those events are forgotten
 -- ones: a catch-up stores old events with new times. So this names an event after which nothing is forgotten.
@@ -394,11 +263,107 @@ BEGIN
         'waljet seek --event %L --consumer %1$L', $1, middle);
 END
 $$;
-
-COMMENT ON TABLE waljet.inbox_forgotten IS 'The consumers of which waljet.forget has removed ids.';
-COMMENT ON FUNCTION waljet.check_marked(text, text) IS 'Fails if the transaction that marked an event was rolled back.';
 COMMENT ON FUNCTION waljet.check_start(text) IS 'Fails if waljet.forget has removed ids of the consumer.';
 
+CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+-- Whoever may call these functions decides which events a service takes for processed. A service needs no privilege on
+-- the tables, but USAGE on the schema and EXECUTE on the functions: `waljet init --consumer --grant-to ROLE` grants
+-- both.
+
+REVOKE EXECUTE ON FUNCTION waljet.first_time(text, text, text), waljet.first_time(text, uuid, text),
+    waljet.forget(text, interval, integer) FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) FROM PUBLIC;
+$sql$; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{check_marked, check_start, first_time, first_time_exact,
+        forget, inbox, inbox_forgotten, inbox_version}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+-- Whoever may call waljet.first_time may call these.
+REVOKE EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) FROM PUBLIC;
+DO $$
+DECLARE
+    caller text;
+BEGIN
+    FOR caller IN
+        SELECT CASE WHEN a.grantee = 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.pronamespace = 'waljet'::regnamespace AND p.proname = 'first_time'
+    LOOP
+        EXECUTE 'GRANT EXECUTE ON FUNCTION waljet.first_time_exact(text, text), waljet.first_time_exact(text, uuid) TO '
+            || caller;
+    END LOOP;
+END
+$$;
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(inbox|inbox_version|first_time|first_time_exact|forget)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+-- No unique index: two transactions that clean up at once would wait for each other.
+CREATE TABLE IF NOT EXISTS waljet.inbox_forgotten (
+    consumer text COLLATE "C" NOT NULL,
+    since    timestamptz      NOT NULL DEFAULT now()
+);
+ALTER TABLE waljet.inbox_forgotten DISABLE ROW LEVEL SECURITY;
+COMMENT ON TABLE waljet.inbox_forgotten IS 'The consumers of which waljet.forget has removed ids.';
 -- Whoever may call waljet.first_time may call these. They belong to the owner of the table, who could otherwise replace
 -- it, and so choose the code that they run with the privileges of another role.
 REVOKE EXECUTE ON FUNCTION waljet.check_marked(text, text), waljet.check_start(text) FROM PUBLIC;
@@ -419,10 +384,9 @@ BEGIN
     EXECUTE 'ALTER FUNCTION waljet.check_start(text) OWNER TO ' || owner;
 END
 $$;
-
-CREATE OR REPLACE FUNCTION waljet.inbox_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
 $sql$; END IF;
+END IF;
+
 PERFORM set_config('search_path', path, true);
 END $inbox$;
 
@@ -447,28 +411,59 @@ installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_na
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
                     )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
-IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+IF installed >= 5 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-IF installed < 1 THEN EXECUTE $sql$
--- What the crate waljet-consumer keeps beside the effects of events. A role that may not create it needs, from one that may:
---   GRANT USAGE ON SCHEMA waljet TO billing;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON waljet.consumer, waljet.consumer_position, waljet.consumer_done, waljet.consumer_event TO billing;
---   GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer) TO billing;
--- Times without a zone are microseconds since 2000-01-01 00:00 UTC, by the clock of the NATS server.
 
+-- Part consumers: where each consumer is in the stream, which of its events have failed, and what its workers have
+-- declared.
+--
+-- One process at a time owns a consumer: a service with the crate waljet-consumer, or `waljet dispatch`. The crate
+-- claims an event with waljet.begin_event, and the workers of a dispatcher with waljet.claim. Times of type bigint are
+-- microseconds since 2000-01-01 00:00 UTC, by the clock of the NATS server.
 
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+
+EXECUTE $sql$
+-- ==== Functions for defaults ====
+
+-- Returns up to where the relays of this database have filled their streams. With this, the first dispatcher of a
+-- consumer finds out whether the stream has lost events since the declaration. A consumer's database need not have a
+-- relay.
+CREATE OR REPLACE FUNCTION waljet.stream_marks() RETURNS jsonb
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The owner of a table chooses the code that reading it runs, so it must have the caller's privileges already.
+    IF EXISTS (
+        SELECT FROM pg_class WHERE oid = to_regclass('waljet.checkpoint')
+            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+    ) THEN
+        RETURN (
+            SELECT jsonb_agg(jsonb_build_object('stream', stream, 'created', stream_created, 'sequence', stream_sequence))
+            FROM waljet.checkpoint WHERE (stream, stream_created, stream_sequence) IS NOT NULL
+        );
+    END IF;
+    RETURN NULL;
+END
+$$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
 
 -- Written only when another process becomes the owner. Names are compared byte by byte, so that a new version of the system's language rules
 -- cannot break the index.
 CREATE TABLE waljet.consumer (
-    id             integer GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    id             integer          GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     name           text COLLATE "C" NOT NULL UNIQUE,
     stream         text             NOT NULL,
     stream_created bigint           NOT NULL,
     epoch          bigint           NOT NULL DEFAULT 0,
     owner          text,
-    subjects       bytea            NOT NULL DEFAULT '>' -- UTF-8, separated by blanks
+    subjects       bytea            NOT NULL DEFAULT '>'  -- UTF-8, separated by blanks
 );
+COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
 
 -- Written every few seconds, through a connection that its owner keeps. Another process can take over when that has ended.
 CREATE TABLE waljet.consumer_position (
@@ -478,6 +473,7 @@ CREATE TABLE waljet.consumer_position (
     seen_at   timestamptz NOT NULL,
     backend   integer
 ) WITH (fillfactor = 10);
+COMMENT ON TABLE waljet.consumer_position IS 'Up to where in the stream each consumer has finished all events.';
 
 -- A row for each event that is finished while an earlier one is not. No foreign key: it would lock the consumer's row for each event.
 CREATE TABLE waljet.consumer_done (
@@ -486,45 +482,92 @@ CREATE TABLE waljet.consumer_done (
     stored_at bigint  NOT NULL,
     PRIMARY KEY (consumer, sequence, stored_at)
 );
+COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
 
 -- Events that failed, with the later ones of their aggregates.
 CREATE TABLE waljet.consumer_event (
     number     bigint           GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     consumer   integer          NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
-    sequence   bigint,                             -- NULL if the stream has given it to another message
+    sequence   bigint,  -- NULL if the stream has given it to another message
     key        text COLLATE "C" NOT NULL,
     event_id   text             NOT NULL,
-    head       bytea            NOT NULL,          -- id, subject and headers, as JSON in UTF-8
+    head       bytea            NOT NULL,  -- id, subject and headers, as JSON in UTF-8
     payload    bytea            NOT NULL,
     attempts   integer          NOT NULL DEFAULT 0,
     due        timestamptz,
     dead       boolean          NOT NULL DEFAULT false,
     reason     text,
-    history    bytea            NOT NULL DEFAULT '', -- what operators did, a line of JSON for each
+    history    bytea            NOT NULL DEFAULT '',  -- what operators did, a line of JSON for each
     stored_at  timestamptz      NOT NULL DEFAULT now(),
     changed_at timestamptz      NOT NULL DEFAULT now()
 );
 CREATE INDEX consumer_event_key ON waljet.consumer_event (consumer, key, number);
 CREATE INDEX consumer_event_due ON waljet.consumer_event (consumer, due) WHERE due IS NOT NULL;
+COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';
 
--- What `waljet dead-letters discard` has removed from that table, without the payloads.
+-- What `waljet dead-letters discard` has removed from waljet.consumer_event, without the payloads.
 CREATE TABLE waljet.consumer_discarded (
     LIKE waljet.consumer_event,
     PRIMARY KEY (number),
     FOREIGN KEY (consumer) REFERENCES waljet.consumer ON DELETE CASCADE
 );
+CREATE INDEX consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+COMMENT ON TABLE waljet.consumer_discarded IS 'Events that an operator has discarded: who did it, and why.';
+COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
 
--- Grants decide who may use them. Some databases turn this on for every new table, and then only its owner sees a row.
+-- What workers have declared with waljet.add_consumer. A dispatcher adds the row of waljet.consumer, because only it
+-- knows the stream.
+CREATE TABLE waljet.consumer_declaration (
+    name              text COLLATE "C" PRIMARY KEY,
+    identity          uuid             NOT NULL DEFAULT gen_random_uuid(),
+    consumer          integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
+    attempts          integer          NOT NULL,
+    declared_at       timestamptz      NOT NULL,  -- the last time; workers repeat it while no dispatcher answers
+    accepted_gaps     text[]           NOT NULL DEFAULT '{}',
+    replays           text[]           NOT NULL DEFAULT '{}',
+
+    first_declared_at timestamptz      NOT NULL DEFAULT statement_timestamp(),
+    stream_marks      jsonb            DEFAULT waljet.stream_marks()
+);
+COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
+
+CREATE TABLE waljet.consumer_type (
+    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern text COLLATE "C" NOT NULL,
+    since   timestamptz,  -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern)
+);
+COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+
+-- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
+CREATE TABLE waljet.consumer_dispatch (
+    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers  integer NOT NULL DEFAULT 0,
+    unserved text[]  NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
+    gap      text  -- the id of the gap at which the consumer has stopped
+);
+COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
 ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_position DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_done DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_event DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.consumer_discarded DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Functions ====
 
 -- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
 -- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
 -- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
-CREATE FUNCTION waljet.begin_event(consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer) RETURNS integer
+CREATE OR REPLACE FUNCTION waljet.begin_event(consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer) RETURNS integer
     LANGUAGE plpgsql VOLATILE
     SET search_path = pg_catalog, pg_temp
 AS $$
@@ -564,74 +607,8 @@ BEGIN
 END
 $$;
 
-COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
-COMMENT ON TABLE waljet.consumer_position IS 'Up to where in the stream each consumer has finished all events.';
-COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
-COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';
-COMMENT ON TABLE waljet.consumer_discarded IS 'Events that an operator has discarded: who did it, and why.';
-$sql$; END IF;
-IF installed < 2 THEN EXECUTE $sql$
--- Lets a consumer delete its discarded events when dead_letter.keep is over. For this its role needs, too:
---   GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO billing;
-
-CREATE INDEX IF NOT EXISTS consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
-
-COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
-
--- The roles of today's consumers get this privilege.
-DO $$
-DECLARE
-    service regrole;
-BEGIN
-    FOR service IN
-        SELECT a.grantee FROM pg_class c, aclexplode(c.relacl) a
-        WHERE c.oid = 'waljet.consumer_event'::regclass AND a.privilege_type = 'DELETE'
-            AND a.grantee NOT IN (0, c.relowner)
-    LOOP
-        EXECUTE format('GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO %s', service);
-    END LOOP;
-END
-$$;
-
-CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
-$sql$; END IF;
-IF installed < 3 THEN EXECUTE $sql$
--- Lets workers declare a consumer, and claim the events that `waljet dispatch` gives them. A worker's role needs:
---   GRANT USAGE ON SCHEMA waljet TO billing;
---   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) TO billing;
-
--- A dispatcher adds the row of waljet.consumer, because only it knows the stream.
-CREATE TABLE IF NOT EXISTS waljet.consumer_declaration (
-    name          text COLLATE "C" PRIMARY KEY,
-    identity      uuid             NOT NULL DEFAULT gen_random_uuid(),
-    consumer      integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
-    attempts      integer          NOT NULL,
-    declared_at   timestamptz      NOT NULL, -- the last time; workers repeat it while no dispatcher answers
-    accepted_gaps text[]           NOT NULL DEFAULT '{}',
-    replays       text[]           NOT NULL DEFAULT '{}'
-);
-
-CREATE TABLE IF NOT EXISTS waljet.consumer_type (
-    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
-    pattern text COLLATE "C" NOT NULL,
-    since   timestamptz, -- NULL: from the first event of the stream
-    PRIMARY KEY (name, pattern)
-);
-
--- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
-CREATE TABLE IF NOT EXISTS waljet.consumer_dispatch (
-    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
-    workers  integer NOT NULL DEFAULT 0,
-    unserved text[]  NOT NULL DEFAULT '{}', -- declared types for which no worker has a handler
-    gap      text                           -- the id of the gap at which the consumer has stopped
-);
-
-ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
-ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
-ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
-
--- A copy of the database on the same server has the same identities, but gets other subjects.
+-- Returns the subject at which the workers of a consumer ask for tasks. A copy of the database on the same server has
+-- the same identities, but gets other subjects.
 CREATE OR REPLACE FUNCTION waljet.work_subject(identity uuid) RETURNS text
     LANGUAGE sql STABLE
     SET search_path = pg_catalog, pg_temp
@@ -640,6 +617,7 @@ AS $$
     FROM pg_database WHERE datname = current_database()
 $$;
 
+-- A worker calls this at its start. It declares a consumer or adds types to it, and returns the consumer's subject.
 CREATE OR REPLACE FUNCTION waljet.add_consumer(
     name text, types text[], start text DEFAULT 'first', attempts integer DEFAULT 15
 ) RETURNS text
@@ -687,6 +665,8 @@ BEGIN
     RETURN waljet.work_subject(declared);
 END
 $$;
+COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer) IS
+    'Declares a consumer, or adds types to it. Returns the subject at which its workers ask for events.';
 
 -- COMMIT reads each open cursor WITH HOLD to its end. That of waljet.claim calls this.
 CREATE OR REPLACE FUNCTION waljet.refuse_commit() RETURNS boolean
@@ -698,8 +678,50 @@ BEGIN
 END
 $$;
 
--- A ticket is a list of numbers: consumer, epoch, the owner's lock, task, time limit in milliseconds, and how many
--- events are from the stream. Then their sequences, their times, and the numbers of rows of waljet.consumer_event.
+-- Makes the effect of an event happen once, however many workers get the event.
+--
+-- One dispatcher at a time owns a consumer. It gives workers tasks, each with one or more events and a ticket. A worker
+-- calls this function with the ticket, runs its handler in the same transaction, and commits. The function marks the
+-- events as done, so the mark and the handler's effect are committed together or not at all.
+--
+-- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,1,77,851040000000000':
+--
+--   1                consumer_id     the consumer's row in waljet.consumer
+--   4                owner_epoch     the epoch of that row; each new owner raises it by one
+--   8231907          owner_lock      a random number, on which the owner's connection holds an exclusive advisory lock
+--   19               task            the number of the task
+--   31000            time_limit_ms   for each later statement and each pause of the transaction
+--   1                stream_count    how many of the events come straight from the stream
+--   77               sequences       for each of those, its sequence in the stream
+--   851040000000000  stored_at       for each of those, when the stream stored it, which tells two events apart if a
+--                                    stream that lost messages has used a sequence again
+--   (none here)      row_numbers     the rest: for each event that waits in waljet.consumer_event, such as a retry,
+--                                    the number of its row
+--
+-- THE MARK. An event can have several tickets: if a worker seems dead, another one gets the event, and the first may
+-- still wake up. For an event from the stream, the mark is a new row in waljet.consumer_done. The owner keeps that row
+-- as long as one of its tickets for the event may still be claimed. For an event that waits, the mark is that its row
+-- is deleted. Only one transaction can insert or delete the same row. A second one waits for the end of the first, and
+-- gets the event only if the first was rolled back.
+--
+-- THE FENCE refuses the tickets of a former owner. That is needed because a new owner deletes old marks, and goes on to
+-- later events of the same aggregate. The fence has three parts, which are numbered below.
+--
+-- THE OUTCOMES. After an error, the transaction can only roll back, which also undoes the marks of this call.
+--
+--   true    All events of the ticket belong to this transaction. The result is never false.
+--   WJ001   Another transaction has committed at least one of the events, or an operator has removed its row.
+--   WJ002   The ticket is from a former owner, or for another database. The present owner hands the events out again,
+--           unless they are done.
+--   22023   The text is no ticket.
+--
+-- Above READ COMMITTED, PostgreSQL may report a serialization failure (40001) instead of WJ001 or WJ002.
+--
+-- With guard => true, COMMIT fails with WJ003 unless the worker has run CLOSE waljet_guard. So a handler that commits
+-- by itself, in the middle of its work, commits nothing.
+--
+-- The function runs for every task. Its settings make a session plan each statement once, and use the indexes even if
+-- the tables were almost empty at that time.
 CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false) RETURNS boolean
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -708,90 +730,205 @@ CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false
     SET jit = off
 AS $$
 DECLARE
-    t bigint[];
-    consumer_id integer;
-    streamed integer;
-    stored integer;
-    claimed integer := 0;
-    deleted integer;
+    -- If the text has other characters, this and all values below are NULL.
+    numbers constant bigint[] :=
+        CASE WHEN translate(ticket, '0123456789,-', '') = '' THEN string_to_array(ticket, ',') END;
+    consumer_id   constant integer  := numbers[1];
+    owner_epoch   constant bigint   := numbers[2];
+    owner_lock    constant bigint   := numbers[3];
+    task          constant bigint   := numbers[4];
+    time_limit_ms constant bigint   := numbers[5];
+    stream_count  constant integer  := numbers[6];
+    waiting_count constant integer  := cardinality(numbers) - 6 - 2 * stream_count;
+    sequences     constant bigint[] := numbers[7 : 6 + stream_count];
+    stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
+    row_numbers bigint[];
+    inserted integer := 0;
+    deleted integer := 0;
     setting text;
 BEGIN
-    IF translate(ticket, '0123456789,-', '') = '' THEN
-        t := string_to_array(ticket, ',');
-        consumer_id := t[1];
-        streamed := t[6];
-        stored := cardinality(t) - 6 - 2 * streamed;
-    END IF;
-    IF (streamed >= 0 AND stored >= 0 AND streamed + stored > 0) IS NOT TRUE THEN
+    IF (stream_count >= 0 AND waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
         RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
     END IF;
-    -- The server ends what the worker has given up. A shorter limit stays.
+
+    -- The server ends a transaction that its worker has given up. If the session has a shorter limit, that one stays.
     FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
-        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND t[5] * interval '1 ms' THEN
-            setting := set_config(setting, t[5]::text, true);
+        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND time_limit_ms * interval '1 ms' THEN
+            -- An assignment costs less than PERFORM.
+            setting := set_config(setting, time_limit_ms::text, true);
         END IF;
     END LOOP;
-    -- A new owner waits for this lock, and with it for the end of this transaction.
+
+    -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
+    -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
     IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
         PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
     END IF;
-    -- Epochs repeat after a restore and in a copy, but only the owner's connection holds the first lock. By the second
-    -- one, the dispatcher finds this transaction if it has to end it.
-    IF NOT pg_try_advisory_xact_lock_shared(t[3])
-        AND pg_try_advisory_xact_lock_shared((t[3] >> 32)::integer, t[4]::integer)
+
+    -- Fence 2: the ticket's owner is still connected to this database. Its connection holds owner_lock, so the attempt
+    -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
+    IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
+        -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
+        AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
     THEN
-        -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Above READ
+        -- COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. Then locking the row
+        -- fails.
         IF current_setting('transaction_isolation') <> 'read committed' THEN
             PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
         END IF;
-        IF streamed = 1 THEN
+
+        -- The two branches do the same. The first is faster, and most tickets have one event.
+        IF stream_count = 1 THEN
             INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
-            SELECT c.id, t[7], t[8] FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = t[2]
+            SELECT c.id, sequences[1], stored_at[1] FROM waljet.consumer c
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
             ON CONFLICT DO NOTHING;
-            claimed := FOUND::integer;
-        ELSIF streamed > 1 THEN
+            inserted := FOUND::integer;
+        ELSIF stream_count > 1 THEN
             INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
-            SELECT c.id, t[6 + i], t[6 + streamed + i] FROM waljet.consumer c, generate_series(1, streamed) i
-            WHERE c.id = consumer_id AND c.epoch = t[2]
+            SELECT c.id, sequences[i], stored_at[i] FROM waljet.consumer c, generate_series(1, stream_count) i
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
             ON CONFLICT DO NOTHING;
-            GET DIAGNOSTICS claimed = ROW_COUNT;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
         END IF;
-        IF stored > 0 THEN
-            -- "+ 0" leaves the planner only the primary key.
+        IF waiting_count > 0 THEN
+            row_numbers := numbers[7 + 2 * stream_count :];
+            -- "+ 0" keeps the planner from using an index on the consumer, so it uses the primary key.
             DELETE FROM waljet.consumer_event e
-            WHERE e.number = ANY (t[7 + 2 * streamed:]) AND e.consumer + 0 = consumer_id
-                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = t[2]);
+            WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id
+                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch);
             GET DIAGNOSTICS deleted = ROW_COUNT;
-            claimed := claimed + deleted;
         END IF;
-        IF claimed = streamed + stored THEN
+
+        IF inserted = stream_count AND deleted = waiting_count THEN
             IF guard THEN
+                -- COMMIT reads a cursor WITH HOLD that is still open, and so calls the function that raises WJ003.
                 EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
             END IF;
             RETURN true;
-        ELSIF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = t[2]) THEN
+        END IF;
+        -- An event was not marked. If the epoch is right, another transaction was first.
+        IF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch) THEN
             RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
         END IF;
     END IF;
+    -- Fence 2 or fence 3 has refused the ticket.
     RAISE SQLSTATE 'WJ002' USING
         MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
 END
 $$;
-
-COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
-COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
-COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
-COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer) IS
-    'Declares a consumer, or adds types to it. Returns the subject at which its workers ask for events.';
 COMMENT ON FUNCTION waljet.claim(text, boolean) IS
     'Claims the events of a ticket for this transaction, or raises an error.';
 
+CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+-- The role of a worker needs:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) TO billing;
+-- The role of a service with the crate needs, if it does not own the tables:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE
+--       ON waljet.consumer, waljet.consumer_position, waljet.consumer_done, waljet.consumer_event TO billing;
+--   GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer) TO billing;
+
 REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
+$sql$; END IF;
 
-CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Owners ====
 
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{add_consumer, begin_event, claim, consumer,
+        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
+        consumer_event, consumer_position, consumer_type, consumers_version,
+        refuse_commit, stream_marks, work_subject}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+CREATE INDEX IF NOT EXISTS consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
+-- The roles of today's consumers get this privilege.
+DO $$
+DECLARE
+    service regrole;
+BEGIN
+    FOR service IN
+        SELECT a.grantee FROM pg_class c, aclexplode(c.relacl) a
+        WHERE c.oid = 'waljet.consumer_event'::regclass AND a.privilege_type = 'DELETE'
+            AND a.grantee NOT IN (0, c.relowner)
+    LOOP
+        EXECUTE format('GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO %s', service);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+-- A dispatcher adds the row of waljet.consumer, because only it knows the stream.
+CREATE TABLE IF NOT EXISTS waljet.consumer_declaration (
+    name          text COLLATE "C" PRIMARY KEY,
+    identity      uuid             NOT NULL DEFAULT gen_random_uuid(),
+    consumer      integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
+    attempts      integer          NOT NULL,
+    declared_at   timestamptz      NOT NULL, -- the last time; workers repeat it while no dispatcher answers
+    accepted_gaps text[]           NOT NULL DEFAULT '{}',
+    replays       text[]           NOT NULL DEFAULT '{}'
+);
+CREATE TABLE IF NOT EXISTS waljet.consumer_type (
+    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern text COLLATE "C" NOT NULL,
+    since   timestamptz, -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern)
+);
+-- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
+CREATE TABLE IF NOT EXISTS waljet.consumer_dispatch (
+    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers  integer NOT NULL DEFAULT 0,
+    unserved text[]  NOT NULL DEFAULT '{}', -- declared types for which no worker has a handler
+    gap      text                           -- the id of the gap at which the consumer has stopped
+);
+ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
+COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
 -- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
 -- objects were created by a role with more privileges, they now go to the owner of the schema.
 DO $$
@@ -816,40 +953,13 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+
 IF installed < 4 THEN EXECUTE $sql$
--- Lets a consumer's first dispatcher find out whether the stream has lost events since the declaration.
-
--- Up to where the relays of this database have filled their streams. A consumer's database need not have a relay.
-CREATE OR REPLACE FUNCTION waljet.stream_marks() RETURNS jsonb
-    LANGUAGE plpgsql STABLE
-    SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-    -- The owner of a table chooses the code that reading it runs, so it must have the caller's privileges already.
-    IF EXISTS (
-        SELECT FROM pg_class WHERE oid = to_regclass('waljet.checkpoint')
-            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
-    ) THEN
-        RETURN (
-            SELECT jsonb_agg(jsonb_build_object('stream', stream, 'created', stream_created, 'sequence', stream_sequence))
-            FROM waljet.checkpoint WHERE (stream, stream_created, stream_sequence) IS NOT NULL
-        );
-    END IF;
-    RETURN NULL;
-END
-$$;
-
 GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
-
 ALTER TABLE waljet.consumer_declaration
     ADD COLUMN IF NOT EXISTS first_declared_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     ADD COLUMN IF NOT EXISTS stream_marks jsonb DEFAULT waljet.stream_marks();
-
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
-
-CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
-
 -- All objects of this part have one owner, also if a role with more privileges runs this.
 DO $$
 BEGIN
@@ -858,6 +968,8 @@ BEGIN
 END
 $$;
 $sql$; END IF;
+END IF;
+
 PERFORM set_config('search_path', path, true);
 END $consumers$;
 
@@ -882,63 +994,86 @@ installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_na
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
                     )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
-IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+IF installed >= 4 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
-IF installed < 1 THEN EXECUTE $sql$
--- Webhooks. A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables belong
--- to `waljet deliver`. They have no foreign keys: a long transaction of the service must not block the deliverer.
 
+-- Part webhooks: the targets, and what the deliverer knows about each.
+--
+-- A service writes waljet.target, and reads the views waljet.target_status and waljet.target_delivery. All other tables
+-- belong to `waljet deliver`. They have no foreign keys: a long transaction of the service must not block the
+-- deliverer.
 
+IF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Tables ====
 
 -- Not owned by the table, so that not even TRUNCATE ... RESTART IDENTITY gives a new target the events of an old one.
 CREATE SEQUENCE waljet.target_id;
 
+-- A row for each endpoint that gets webhooks.
 CREATE TABLE waljet.target (
-    name           text    PRIMARY KEY
+    name             text        PRIMARY KEY
         CONSTRAINT name_has_1_to_200_printable_characters CHECK (name COLLATE "C" ~ '^[^[:cntrl:]]{1,200}$'),
-    url            text
+    url              text
         CONSTRAINT url_is_http_and_has_at_most_2048_characters CHECK (url COLLATE "C" ~* '^[[:space:]]*https?://' AND length(url) <= 2048),
-    events         text[]  NOT NULL DEFAULT '{*}'
+    events           text[]      NOT NULL DEFAULT '{*}'
         CONSTRAINT events_is_a_list_of_at_most_10000_characters CHECK (array_position(events, NULL) IS NULL AND length(events::text) <= 10000),
-    tenant_id      text,                                 -- NULL: the events of all tenants
-    "order"        text    NOT NULL DEFAULT 'aggregate' CONSTRAINT order_is_aggregate_or_none CHECK ("order" IN ('aggregate', 'none')),
-    rate           text
+    tenant_id        text,  -- NULL: the events of all tenants
+    "order"          text        NOT NULL DEFAULT 'aggregate' CONSTRAINT order_is_aggregate_or_none CHECK ("order" IN ('aggregate', 'none')),
+    rate             text
         CONSTRAINT rate_is_a_number_per_s_m_or_h CHECK (rate COLLATE "C" ~ '^[1-9][0-9]{0,8}(/(s|m|min|h))?$'),
-    concurrency    integer NOT NULL DEFAULT 10 CONSTRAINT concurrency_is_at_least_1 CHECK (concurrency >= 1),
-    body           text    NOT NULL DEFAULT 'envelope' CONSTRAINT body_is_envelope_or_raw CHECK (body IN ('envelope', 'raw')),
-    signature      text    NOT NULL DEFAULT 'hmac' CONSTRAINT signature_is_hmac_or_ed25519 CHECK (signature IN ('hmac', 'ed25519')),
-    paused         boolean NOT NULL DEFAULT false,
-    secret_version integer NOT NULL DEFAULT 1,
+    concurrency      integer     NOT NULL DEFAULT 10 CONSTRAINT concurrency_is_at_least_1 CHECK (concurrency >= 1),
+    body             text        NOT NULL DEFAULT 'envelope' CONSTRAINT body_is_envelope_or_raw CHECK (body IN ('envelope', 'raw')),
+    signature        text        NOT NULL DEFAULT 'hmac' CONSTRAINT signature_is_hmac_or_ed25519 CHECK (signature IN ('hmac', 'ed25519')),
+    paused           boolean     NOT NULL DEFAULT false,
+    secret_version   integer     NOT NULL DEFAULT 1,
     -- A target of the configuration file. Only `paused` and `secret_version` of its row are used.
-    configured     boolean NOT NULL DEFAULT false,
+    configured       boolean     NOT NULL DEFAULT false,
     CONSTRAINT url_is_required CHECK (configured = (url IS NULL)),
 
     -- A trigger sets these.
     id               bigint      NOT NULL UNIQUE CHECK (id > 0),
     created_at       timestamptz NOT NULL CHECK (created_at BETWEEN '1900-01-01' AND '9000-01-01'),
     created_lsn      pg_lsn      NOT NULL,
-    start_after      bigint      NOT NULL,               -- none of its events is at or before this sequence of the stream
-    previous_version integer,                            -- signs, too, for 24 hours after rotated_at
-    rotated_at       timestamptz          CHECK (rotated_at BETWEEN '1900-01-01' AND '9000-01-01')
+    start_after      bigint      NOT NULL,  -- none of its events is at or before this sequence of the stream
+    previous_version integer,  -- signs, too, for 24 hours after rotated_at
+    rotated_at       timestamptz CHECK (rotated_at BETWEEN '1900-01-01' AND '9000-01-01'),
+
+    final_statuses   integer[]
+        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
+            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
+            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
+    schema_versions  integer[]   -- NULL: all versions
+        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
+            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
+    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
+    created_xmin     bigint,
+
+    -- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
+    credentials      text
 );
 
 -- Who delivers, and up to where the stream was read. One row.
 CREATE TABLE waljet.delivery (
     installation   uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
     owner          text,
-    token          uuid,                                 -- new at each takeover
-    saves          bigint      NOT NULL DEFAULT 0,       -- shows the owner whether the database has lost one
+    token          uuid,  -- new at each takeover
+    saves          bigint      NOT NULL DEFAULT 0,  -- shows the owner whether the database has lost one
     lease_until    timestamptz NOT NULL DEFAULT '-infinity',
     stream_created timestamptz,
     began_after    bigint      NOT NULL DEFAULT 0,
     head           bigint      NOT NULL DEFAULT 0,
-    head_stored_at timestamptz
+    head_stored_at timestamptz,
+
+    -- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
+    applied        bigint      NOT NULL DEFAULT 0
 ) WITH (fillfactor = 10);
 CREATE UNIQUE INDEX delivery_has_one_row ON waljet.delivery ((true));
 
 CREATE TABLE waljet.target_state (
     target            bigint      PRIMARY KEY,
-    behind            jsonb,                             -- its own position, if it has events at or before the head that have no row
+    behind            jsonb,  -- its own position, if it has events at or before the head that have no row
     filter            bigint      NOT NULL,
     blocked           boolean     NOT NULL,
     expired           bigint      NOT NULL,
@@ -977,11 +1112,17 @@ CREATE TABLE waljet.target_event (
     -- A dead letter gets a copy of its message, which does not expire and can be edited.
     head           bytea,
     payload        bytea,
-    history        bytea       NOT NULL DEFAULT ''
+    history        bytea       NOT NULL DEFAULT '',
+
+    failing_ms     bigint      NOT NULL DEFAULT 0,  -- without the time in which its target was paused or down
+    suspect        boolean     NOT NULL DEFAULT false,  -- it was being sent at a crash
+    bytes          bigint  -- the memory that a request needs for it
 );
 CREATE UNIQUE INDEX target_event_open ON waljet.target_event (target, sequence) WHERE state <> 'discarded';
 CREATE INDEX target_event_to_copy ON waljet.target_event (number) WHERE state = 'dead' AND head IS NULL;
 CREATE INDEX target_event_discarded ON waljet.target_event (changed_at) WHERE state = 'discarded';
+CREATE INDEX target_event_failed ON waljet.target_event (number)
+    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
 
 -- The last deliveries of each target. A new one replaces the oldest.
 CREATE TABLE waljet.target_recent (
@@ -999,146 +1140,35 @@ CREATE TABLE waljet.target_recent (
 CREATE TABLE waljet.target_change (
     number   bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     target   bigint NOT NULL,
-    kind     text   NOT NULL CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard')),
-    sequence bigint NOT NULL DEFAULT 0
+    kind     text   NOT NULL,
+    sequence bigint NOT NULL DEFAULT 0,
+
+    event    jsonb,
+    CONSTRAINT target_change_kind_check CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard', 'event'))
 );
 
--- Grants decide who may use them. Some databases turn this on for every new table, and then only its owner sees a row.
+-- The targets that were deleted. A secret is derived from name and version, so the version has to outlive the row.
+CREATE TABLE waljet.target_removed (
+    name           text    PRIMARY KEY,
+    secret_version integer NOT NULL,
+    configured     boolean NOT NULL
+);
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
 ALTER TABLE waljet.target DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.delivery DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_state DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_event DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_recent DISABLE ROW LEVEL SECURITY;
 ALTER TABLE waljet.target_change DISABLE ROW LEVEL SECURITY;
-
-CREATE FUNCTION waljet.complete_target() RETURNS trigger
-    LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-    -- This fails for bytes that the deliverer could not read, which some encodings allow.
-    PERFORM convert_to(NEW::text, 'UTF8');
-    IF TG_OP = 'INSERT' THEN
-        -- A row with an id comes from a backup.
-        IF NEW.id IS NULL THEN
-            NEW.id := nextval('waljet.target_id');
-            NEW.created_at := clock_timestamp();
-            NEW.created_lsn := pg_current_wal_insert_lsn();
-            NEW.start_after := coalesce((SELECT head FROM waljet.delivery), 0);
-        END IF;
-        RETURN NEW;
-    END IF;
-    IF NEW.name <> OLD.name THEN
-        RAISE check_violation USING MESSAGE = format('target "%s" cannot be renamed: its secret is derived from its name', OLD.name),
-            HINT = 'Insert a new target, and delete this one when no events wait for it.';
-    END IF;
-    NEW.id := OLD.id;
-    NEW.created_at := OLD.created_at;
-    NEW.created_lsn := OLD.created_lsn;
-    NEW.start_after := OLD.start_after;
-    NEW.previous_version := CASE WHEN NEW.secret_version = OLD.secret_version THEN OLD.previous_version ELSE OLD.secret_version END;
-    NEW.rotated_at := CASE WHEN NEW.secret_version = OLD.secret_version THEN OLD.rotated_at ELSE clock_timestamp() END;
-    RETURN NEW;
-END $$;
-
-CREATE FUNCTION waljet.announce_target() RETURNS trigger
-    LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-    IF TG_OP = 'TRUNCATE' THEN
-        INSERT INTO waljet.target_change (target, kind) SELECT id, 'row' FROM waljet.target;
-    ELSE
-        INSERT INTO waljet.target_change (target, kind)
-        VALUES (coalesce(NEW.id, OLD.id), CASE WHEN NOT NEW.paused AND (OLD.paused OR NEW.url <> OLD.url) THEN 'resume' ELSE 'row' END);
-    END IF;
-    RETURN NULL;
-END $$;
-
-REVOKE ALL ON FUNCTION waljet.complete_target(), waljet.announce_target() FROM PUBLIC;
-
-CREATE TRIGGER complete BEFORE INSERT OR UPDATE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.complete_target();
-CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
-CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
--- Also with session_replication_role = replica, which tools for imports set.
-ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER announce, ENABLE ALWAYS TRIGGER announce_all;
-
-CREATE VIEW waljet.target_status AS
-SELECT t.name, t.tenant_id,
-    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
-        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
-    s.pause_cause,
-    coalesce(s.delivered, 0) AS delivered,
-    coalesce(s.failed, 0) AS failed_attempts,
-    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
-    e.dead_letters,
-    coalesce(s.expired, 0) AS expired,
-    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since) AS waiting_since,
-    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
-    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
-FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
-    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting, count(*) FILTER (WHERE state = 'dead') AS dead_letters,
-            min(stored_at) FILTER (WHERE head IS NULL) AS since
-        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e;
-
-CREATE VIEW waljet.target_delivery AS
-SELECT t.name AS target, t.tenant_id, d.*
-FROM waljet.target t, LATERAL (
-    SELECT event_id, event_type, state, changed_at AS at, attempts, status, reason, due AS next_try_at
-    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'
-    UNION ALL
-    SELECT event_id, event_type, 'delivered', at, attempts, status, NULL, NULL FROM waljet.target_recent WHERE target = t.id) d;
+ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
 $sql$; END IF;
-IF installed < 2 THEN EXECUTE $sql$
--- Keeps the targets of the configuration from the service, and lets the views obey row-level security. The triggers now
--- work in a logical subscriber, and on servers that do not tell their position in the WAL.
 
--- Whether this process applies a logical subscription that includes the table.
-CREATE OR REPLACE FUNCTION waljet.is_subscribed(relation regclass) RETURNS boolean
-    LANGUAGE plpgsql STABLE
-    SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-    IF current_setting('session_replication_role') <> 'replica' THEN
-        RETURN false;
-    END IF;
-    RETURN EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid())
-        AND EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = relation);
-END $$;
+EXECUTE $sql$
+-- ==== Functions ====
 
--- Runs as the caller, and before the trigger "complete", since triggers run in the order of their names. A role that
--- may write the deliverer's tables is the operator's. Any other is a service's.
-CREATE OR REPLACE FUNCTION waljet.authorize_target() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-    hint constant text := 'The operator changes it, in the configuration or with waljet targets.';
-BEGIN
-    IF has_table_privilege('waljet.delivery', 'UPDATE') THEN
-        RETURN CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
-    ELSIF TG_OP = 'TRUNCATE' THEN
-        IF row_security_active(TG_RELID) OR EXISTS (SELECT FROM waljet.target WHERE configured) THEN
-            RAISE insufficient_privilege USING HINT = 'Use DELETE.',
-                MESSAGE = format('role "%s" may not remove the targets of the configuration', current_user);
-        END IF;
-        RETURN NULL;
-    ELSIF OLD.configured THEN
-        -- No error: a statement for all of the service's targets still has to work.
-        RAISE WARNING 'target "%" belongs to the configuration, and was not changed', OLD.name USING HINT = hint;
-        RETURN NULL;
-    ELSIF TG_OP = 'DELETE' THEN
-        RETURN OLD;
-    ELSIF NEW.configured THEN
-        RAISE insufficient_privilege USING HINT = 'Give the target a url, and leave this column out.',
-            MESSAGE = format('role "%s" may not set column configured of target "%s"', current_user, NEW.name);
-    ELSIF TG_OP = 'INSERT' THEN
-        -- Only the operator restores a backup. With the id of a deleted target, a new one would get its events.
-        NEW.id := NULL;
-    END IF;
-    RETURN NEW;
-END $$;
-
+-- Sets the columns of a target that no service may choose, and notes when its secret is replaced.
 CREATE OR REPLACE FUNCTION waljet.complete_target() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -1186,6 +1216,7 @@ BEGIN
     RETURN NEW;
 END $$;
 
+-- Tells the deliverer of each change of a target, with a row in waljet.target_change.
 CREATE OR REPLACE FUNCTION waljet.announce_target() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -1203,6 +1234,52 @@ BEGIN
     RETURN NULL;
 END $$;
 
+-- Whether this process applies a logical subscription that includes the table.
+CREATE OR REPLACE FUNCTION waljet.is_subscribed(relation regclass) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    IF current_setting('session_replication_role') <> 'replica' THEN
+        RETURN false;
+    END IF;
+    RETURN EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid())
+        AND EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = relation);
+END $$;
+
+-- Runs as the caller, and before the trigger "complete", since triggers run in the order of their names. A role that
+-- may write the deliverer's tables is the operator's. Any other is a service's.
+CREATE OR REPLACE FUNCTION waljet.authorize_target() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    hint constant text := 'The operator changes it, in the configuration or with waljet targets.';
+BEGIN
+    IF has_table_privilege('waljet.delivery', 'UPDATE') THEN
+        RETURN CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        IF row_security_active(TG_RELID) OR EXISTS (SELECT FROM waljet.target WHERE configured) THEN
+            RAISE insufficient_privilege USING HINT = 'Use DELETE.',
+                MESSAGE = format('role "%s" may not remove the targets of the configuration', current_user);
+        END IF;
+        RETURN NULL;
+    ELSIF OLD.configured THEN
+        -- No error: a statement for all of the service's targets still has to work.
+        RAISE WARNING 'target "%" belongs to the configuration, and was not changed', OLD.name USING HINT = hint;
+        RETURN NULL;
+    ELSIF TG_OP = 'DELETE' THEN
+        RETURN OLD;
+    ELSIF NEW.configured THEN
+        RAISE insufficient_privilege USING HINT = 'Give the target a url, and leave this column out.',
+            MESSAGE = format('role "%s" may not set column configured of target "%s"', current_user, NEW.name);
+    ELSIF TG_OP = 'INSERT' THEN
+        -- Only the operator restores a backup. With the id of a deleted target, a new one would get its events.
+        NEW.id := NULL;
+    END IF;
+    RETURN NEW;
+END $$;
+
 -- A view reads its tables as its owner, but runs its functions as the caller. This one keeps the caller's search_path,
 -- on which a policy may rely.
 CREATE OR REPLACE FUNCTION waljet.target_is_visible(target text) RETURNS boolean
@@ -1212,129 +1289,8 @@ BEGIN
     RETURN EXISTS (SELECT FROM waljet.target t WHERE t.name OPERATOR(pg_catalog.=) $1);
 END $$;
 
-REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
--- Some databases do not grant this by default.
-GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
-
--- Without row-level security, a reader of the views needs no privilege on the table. The barrier keeps a condition of
--- the caller from seeing hidden rows.
-CREATE OR REPLACE VIEW waljet.target_status WITH (security_barrier) AS
-SELECT t.name, t.tenant_id,
-    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
-        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
-    s.pause_cause,
-    coalesce(s.delivered, 0) AS delivered,
-    coalesce(s.failed, 0) AS failed_attempts,
-    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
-    e.dead_letters,
-    coalesce(s.expired, 0) AS expired,
-    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since)
-        AS waiting_since,
-    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
-    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
-FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
-    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting,
-            count(*) FILTER (WHERE state = 'dead') AS dead_letters, min(stored_at) FILTER (WHERE head IS NULL) AS since
-        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e
-WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
-
-CREATE OR REPLACE VIEW waljet.target_delivery WITH (security_barrier) AS
-SELECT t.name AS target, t.tenant_id, d.*
-FROM waljet.target t, LATERAL (
-    SELECT event_id, event_type, state, changed_at AS at, attempts, status, reason, due AS next_try_at
-    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'
-    UNION ALL
-    SELECT event_id, event_type, 'delivered', at, attempts, status, NULL, NULL
-    FROM waljet.target_recent WHERE target = t.id) d
-WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
-
-CREATE OR REPLACE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
-    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
-CREATE OR REPLACE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
-
-CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 2, '0.1.0' $$;
-
--- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
--- objects were created by a role with more privileges, they now go to the owner of the schema.
-DO $$
-DECLARE
-    names constant text := '^(delivery|webhooks_version|is_subscribed|(authorize|complete|announce)_target|'
-        'target(_(id|state|event|recent|change|status|delivery|is_visible))?)$';
-    statement text;
-BEGIN
-    FOR statement IN
-        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
-        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
-              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
-              UNION ALL
-              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
-        ) AS o (kind, name, owner, namespace)
-        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
-        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
-        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
-    LOOP
-        EXECUTE statement;
-    END LOOP;
-END
-$$;
-$sql$; END IF;
-IF installed < 3 THEN EXECUTE $sql$
--- A target can name final statuses and schema versions. A secret that was replaced never signs again, a new URL ends
--- the pause after a 410, and a change applies to the events that are committed with it.
-
--- A failing event now has a copy, too, but it still waits.
-CREATE OR REPLACE VIEW waljet.target_status WITH (security_barrier) AS
-SELECT t.name, t.tenant_id,
-    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
-        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
-    s.pause_cause,
-    coalesce(s.delivered, 0) AS delivered,
-    coalesce(s.failed, 0) AS failed_attempts,
-    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
-    e.dead_letters,
-    coalesce(s.expired, 0) AS expired,
-    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since)
-        AS waiting_since,
-    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
-    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
-FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
-    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting,
-            count(*) FILTER (WHERE state = 'dead') AS dead_letters,
-            min(stored_at) FILTER (WHERE head IS NULL OR NOT was_dead) AS since
-        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e
-WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
-
-ALTER TABLE waljet.target
-    ADD COLUMN final_statuses integer[]
-        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
-            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
-            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
-    ADD COLUMN schema_versions integer[]                 -- NULL: all versions
-        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
-            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
-    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
-    ADD COLUMN created_xmin bigint;
-
--- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
-ALTER TABLE waljet.delivery ADD COLUMN applied bigint NOT NULL DEFAULT 0;
-
-ALTER TABLE waljet.target_event
-    ADD COLUMN failing_ms bigint NOT NULL DEFAULT 0,     -- without the time in which its target was paused or down
-    ADD COLUMN suspect boolean NOT NULL DEFAULT false,   -- it was being sent at a crash
-    ADD COLUMN bytes bigint;                             -- the memory that a request needs for it
-CREATE INDEX target_event_failed ON waljet.target_event (number)
-    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
-
--- A secret is derived from name and version, so the version has to outlive the row.
-CREATE TABLE waljet.target_removed (
-    name           text    PRIMARY KEY,
-    secret_version integer NOT NULL,
-    configured     boolean NOT NULL
-);
-ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
-
-CREATE FUNCTION waljet.remember_target() RETURNS trigger
+-- Keeps the secret version of a deleted target, so that a new target with its name gets another secret.
+CREATE OR REPLACE FUNCTION waljet.remember_target() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
 AS $$
@@ -1351,7 +1307,7 @@ BEGIN
 END $$;
 
 -- Runs after the trigger "authorize" and before "complete". So only a row from a backup has an id here.
-CREATE FUNCTION waljet.carry_over_target() RETURNS trigger
+CREATE OR REPLACE FUNCTION waljet.carry_over_target() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
 AS $$
@@ -1378,7 +1334,7 @@ BEGIN
 END $$;
 
 -- Setting paused to false means "try now", also if it was false.
-CREATE FUNCTION waljet.resume_target() RETURNS trigger
+CREATE OR REPLACE FUNCTION waljet.resume_target() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
 AS $$
@@ -1389,7 +1345,7 @@ END $$;
 
 -- A commit is in the WAL before others can see it, so its events can reach the deliverer before its change of a
 -- target. This lock is held from the start of the commit until it is visible. The deliverer tests it, and never waits.
-CREATE FUNCTION waljet.mark_target_commit() RETURNS trigger
+CREATE OR REPLACE FUNCTION waljet.mark_target_commit() RETURNS trigger
     LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp
 AS $$
@@ -1397,47 +1353,6 @@ BEGIN
     PERFORM pg_advisory_xact_lock_shared(6075997274842942538);
     RETURN NULL;
 END $$;
-
-REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
-    waljet.mark_target_commit() FROM PUBLIC;
-
-CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
-    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
-CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
-CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
-CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
-    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
-ALTER TABLE waljet.target
-    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
-CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
-    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
-
-CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;
-
--- The new objects go to the owner of the others, so that no function runs with more privileges than that role has.
-DO $$
-DECLARE
-    heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
-    object text;
-BEGIN
-    FOREACH object IN ARRAY ARRAY['TABLE waljet.target_removed', 'FUNCTION waljet.remember_target',
-        'FUNCTION waljet.carry_over_target', 'FUNCTION waljet.resume_target', 'FUNCTION waljet.mark_target_commit']
-    LOOP
-        EXECUTE format('ALTER %s OWNER TO %s', object, heir);
-    END LOOP;
-END
-$$;
-$sql$; END IF;
-IF installed < 4 THEN EXECUTE $sql$
--- Credentials of customers, the resend of one event, and checks of the values that are written into waljet.target.
-
--- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
-ALTER TABLE waljet.target ADD COLUMN IF NOT EXISTS credentials text;
-
-ALTER TABLE waljet.target_change ADD COLUMN IF NOT EXISTS event jsonb,
-    DROP CONSTRAINT IF EXISTS target_change_kind_check,
-    ADD CONSTRAINT target_change_kind_check CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard', 'event'));
 
 -- A trigger and not constraints, so that a row from before these checks can still be paused, and restored. It runs
 -- after "authorize" and before "complete", since triggers run in the order of their names.
@@ -1513,11 +1428,223 @@ BEGIN
     RETURN NEW;
 END $$;
 
-REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
+$sql$;
 
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Triggers ====
+
+-- Triggers run in the order of their names. So before a row of waljet.target is written, "authorize" runs first, then
+-- "carry_over", "check_values" and "complete".
+
+CREATE TRIGGER announce AFTER INSERT OR UPDATE OR DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER announce_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.announce_target();
+CREATE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
+CREATE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
+CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
+CREATE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
+CREATE TRIGGER complete BEFORE INSERT OR UPDATE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.complete_target();
+CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
+    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
+-- Also with session_replication_role = replica, which tools for imports set.
+ALTER TABLE waljet.target ENABLE ALWAYS TRIGGER complete, ENABLE ALWAYS TRIGGER announce, ENABLE ALWAYS TRIGGER announce_all;
+ALTER TABLE waljet.target
+    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+$sql$; END IF;
+
+EXECUTE $sql$
+-- ==== Views ====
+
+-- The state of each target. A failing event has a copy of its message, as a dead letter has, but it still waits.
+--
+-- Both views obey the row-level security of waljet.target. Without that, their reader needs no privilege on the table.
+-- The barrier keeps a condition of the caller from seeing hidden rows.
+CREATE OR REPLACE VIEW waljet.target_status WITH (security_barrier) AS
+SELECT t.name, t.tenant_id,
+    CASE WHEN t.paused THEN 'paused' WHEN s.failures_in_a_row >= 5 THEN 'unhealthy' WHEN s.blocked THEN 'blocked'
+        WHEN s.failures_in_a_row > 0 THEN 'failing' ELSE 'healthy' END AS state,
+    s.pause_cause,
+    coalesce(s.delivered, 0) AS delivered,
+    coalesce(s.failed, 0) AS failed_attempts,
+    coalesce((s.behind ->> 'events')::bigint, 0) + e.waiting AS waiting,
+    e.dead_letters,
+    coalesce(s.expired, 0) AS expired,
+    least(CASE WHEN (s.behind ->> 'events')::bigint > 0 THEN (s.behind ->> 'since')::timestamptz END, e.since)
+        AS waiting_since,
+    CASE WHEN s.not_before > now() AND NOT t.paused THEN s.not_before END AS next_request_at,
+    s.last_success_at, s.last_failure_at, s.last_reason, s.last_status
+FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id,
+    LATERAL (SELECT count(*) FILTER (WHERE state <> 'dead') AS waiting,
+            count(*) FILTER (WHERE state = 'dead') AS dead_letters,
+            min(stored_at) FILTER (WHERE head IS NULL OR NOT was_dead) AS since
+        FROM waljet.target_event WHERE target = t.id AND state <> 'discarded') e
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+
+-- The open events and the last deliveries of each target.
+CREATE OR REPLACE VIEW waljet.target_delivery WITH (security_barrier) AS
+SELECT t.name AS target, t.tenant_id, d.*
+FROM waljet.target t, LATERAL (
+    SELECT event_id, event_type, state, changed_at AS at, attempts, status, reason, due AS next_try_at
+    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'
+    UNION ALL
+    SELECT event_id, event_type, 'delivered', at, attempts, status, NULL, NULL
+    FROM waljet.target_recent WHERE target = t.id) d
+WHERE NOT row_security_active('waljet.target'::regclass) OR waljet.target_is_visible(t.name);
+$sql$;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Privileges ====
+
+-- Only the triggers call their functions. Every role may call the other two, which some databases do not grant by
+-- default.
+
+REVOKE ALL ON FUNCTION waljet.complete_target(), waljet.announce_target() FROM PUBLIC;
+REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
+REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
+    waljet.mark_target_commit() FROM PUBLIC;
+REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+$sql$; END IF;
+
+IF installed = 0 THEN EXECUTE $sql$
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{announce_target, authorize_target, carry_over_target, check_target,
+        complete_target, delivery, is_subscribed, mark_target_commit,
+        remember_target, resume_target, target, target_change,
+        target_delivery, target_event, target_id, target_is_visible,
+        target_recent, target_removed, target_state, target_status,
+        webhooks_version}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed > 0 THEN
+-- ==== Only for an older database ====
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
+-- Some databases do not grant this by default.
+GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
+CREATE OR REPLACE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
+CREATE OR REPLACE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(delivery|webhooks_version|is_subscribed|(authorize|complete|announce)_target|'
+        'target(_(id|state|event|recent|change|status|delivery|is_visible))?)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+ALTER TABLE waljet.target
+    ADD COLUMN final_statuses integer[]
+        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
+            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
+            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
+    ADD COLUMN schema_versions integer[]                 -- NULL: all versions
+        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
+            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
+    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
+    ADD COLUMN created_xmin bigint;
+-- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
+ALTER TABLE waljet.delivery ADD COLUMN applied bigint NOT NULL DEFAULT 0;
+ALTER TABLE waljet.target_event
+    ADD COLUMN failing_ms bigint NOT NULL DEFAULT 0,     -- without the time in which its target was paused or down
+    ADD COLUMN suspect boolean NOT NULL DEFAULT false,   -- it was being sent at a crash
+    ADD COLUMN bytes bigint;
+CREATE INDEX target_event_failed ON waljet.target_event (number)
+    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
+-- A secret is derived from name and version, so the version has to outlive the row.
+CREATE TABLE waljet.target_removed (
+    name           text    PRIMARY KEY,
+    secret_version integer NOT NULL,
+    configured     boolean NOT NULL
+);
+ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
+    waljet.mark_target_commit() FROM PUBLIC;
+CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
+CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
+    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
+ALTER TABLE waljet.target
+    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+-- The new objects go to the owner of the others, so that no function runs with more privileges than that role has.
+DO $$
+DECLARE
+    heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
+    object text;
+BEGIN
+    FOREACH object IN ARRAY ARRAY['TABLE waljet.target_removed', 'FUNCTION waljet.remember_target',
+        'FUNCTION waljet.carry_over_target', 'FUNCTION waljet.resume_target', 'FUNCTION waljet.mark_target_commit']
+    LOOP
+        EXECUTE format('ALTER %s OWNER TO %s', object, heir);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 4 THEN EXECUTE $sql$
+-- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
+ALTER TABLE waljet.target ADD COLUMN IF NOT EXISTS credentials text;
+ALTER TABLE waljet.target_change ADD COLUMN IF NOT EXISTS event jsonb,
+    DROP CONSTRAINT IF EXISTS target_change_kind_check,
+    ADD CONSTRAINT target_change_kind_check CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard', 'event'));
+REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
 CREATE OR REPLACE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
     FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
-
 -- The role of a deliverer may update single columns only. Whoever may replace a secret may import one, too.
 DO $$
 DECLARE
@@ -1532,9 +1659,8 @@ BEGIN
     END LOOP;
 END
 $$;
-
-CREATE OR REPLACE FUNCTION waljet.webhooks_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 4, '0.1.0' $$;
 $sql$; END IF;
+END IF;
+
 PERFORM set_config('search_path', path, true);
 END $webhooks$;

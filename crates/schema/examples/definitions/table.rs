@@ -1,0 +1,102 @@
+//! One table, into whose `CREATE TABLE` the later `ALTER TABLE` are merged.
+
+use crate::text::{Parenthesized, Piece, first_word, lines, split};
+
+/// The first words of the items of a table that are not columns.
+const NOT_COLUMNS: [&str; 6] = ["CONSTRAINT", "PRIMARY", "UNIQUE", "FOREIGN", "CHECK", "LIKE"];
+
+pub(crate) struct Table {
+    pub(crate) name: String,
+    /// The lines of its comment.
+    pub(crate) above: Vec<String>,
+    /// Its columns and constraints.
+    items: Vec<Piece>,
+    /// What follows the list, such as `WITH (fillfactor = 10)`.
+    options: String,
+    /// Its indexes, and the `COMMENT ON` for it and its columns.
+    pub(crate) statements: Vec<Piece>,
+}
+
+impl Table {
+    pub(crate) fn new(name: &str, create: &Piece) -> Self {
+        let Parenthesized { inside, after, .. } = Parenthesized::find(&create.code).unwrap();
+        let (above, items) = (create.above.clone(), split(inside.trim_start_matches('\n'), ','));
+        Self { name: name.to_owned(), above, items, options: after.to_owned(), statements: Vec::new() }
+    }
+
+    /// Applies the actions of the statement `alter`. The items that it adds form a paragraph.
+    pub(crate) fn alter(&mut self, alter: &Piece, actions: &str) {
+        let first_added = self.items.len();
+        for action in split(actions, ',') {
+            let after = |beginnings: &[&str]| beginnings.iter().find_map(|start| action.code.strip_prefix(start));
+            if let Some(name) = after(&["DROP CONSTRAINT IF EXISTS ", "DROP CONSTRAINT "]) {
+                self.drop_check_of_column(name);
+            } else if let Some(item) = after(&["ADD COLUMN IF NOT EXISTS ", "ADD COLUMN ", "ADD "]) {
+                self.items.push(Piece { code: item.to_owned(), ..action.clone() });
+            } else {
+                panic!("this action of ALTER TABLE has to be added to {}: {}", file!(), action.code);
+            }
+        }
+        if let [first, ..] = &mut self.items[first_added..] {
+            first.begins_paragraph = true;
+            first.above.splice(..0, alter.above.clone());
+        }
+        if let ([.., last], Some(comment)) = (&mut self.items[first_added..], &alter.beside) {
+            last.beside = Some(comment.clone());
+        }
+    }
+
+    /// Removes the `CHECK` at the end of a column, which PostgreSQL has named `TABLE_COLUMN_check`.
+    fn drop_check_of_column(&mut self, constraint: &str) {
+        let table = self.name.trim_start_matches("waljet.");
+        let has_it = |item: &&mut Piece| constraint == format!("{table}_{}_check", first_word(&item.code).0);
+        let Some(column) = self.items.iter_mut().find(has_it) else {
+            panic!("dropping a constraint such as {constraint} has to be added to {}", file!())
+        };
+        column.code.truncate(column.code.find(" CHECK (").unwrap());
+    }
+
+    pub(crate) fn write(&self) -> String {
+        let columns = || self.items.iter().filter_map(|item| Column::of(&item.code));
+        let name_width = columns().map(|column| column.name.len()).max().unwrap_or_default();
+        let type_width = columns().map(|column| column.data_type.len()).max().unwrap_or_default();
+        let mut text = format!("{}CREATE TABLE {} (\n", lines(&self.above, ""), self.name);
+        for (index, item) in self.items.iter().enumerate() {
+            let code = match Column::of(&item.code) {
+                Some(Column { name, data_type, rest }) => format!("{name:name_width$} {data_type:type_width$} {rest}"),
+                None => item.code.clone(),
+            };
+            // A constraint on the next line must leave no blanks at the end of this one.
+            let code = code.lines().map(str::trim_end).collect::<Vec<_>>().join("\n");
+            let paragraph = if item.begins_paragraph { "\n" } else { "" };
+            let comma = if index + 1 < self.items.len() { "," } else { "" };
+            let beside = item.beside.as_ref().map(|comment| format!("  {comment}")).unwrap_or_default();
+            text += &format!("{paragraph}{}    {code}{comma}{beside}\n", lines(&item.above, "    "));
+        }
+        text += &format!("){};\n", self.options);
+        let (comments, indexes): (Vec<_>, Vec<_>) =
+            self.statements.iter().partition(|statement| statement.code.starts_with("COMMENT"));
+        text.extend(indexes.into_iter().chain(comments).map(Piece::statement));
+        text
+    }
+}
+
+/// The definition of a column, in the parts that are aligned with those of the other columns.
+struct Column<'a> {
+    name: &'a str,
+    data_type: &'a str,
+    rest: &'a str,
+}
+
+impl<'a> Column<'a> {
+    fn of(item: &'a str) -> Option<Self> {
+        const COLLATION: &str = " COLLATE \"C\"";
+        let (name, definition) = first_word(item);
+        let mut type_length = first_word(definition).0.len();
+        if definition[type_length..].starts_with(COLLATION) {
+            type_length += COLLATION.len();
+        }
+        let (data_type, rest) = definition.split_at(type_length);
+        (!NOT_COLUMNS.contains(&name)).then(|| Self { name, data_type, rest: rest.trim_start_matches(' ') })
+    }
+}

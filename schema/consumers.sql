@@ -1,0 +1,450 @@
+-- Generated from migrations/ and schema/notes.txt. Do not edit: see schema/README.md.
+
+-- Part consumers: where each consumer is in the stream, which of its events have failed, and what its workers have
+-- declared.
+--
+-- One process at a time owns a consumer: a service with the crate waljet-consumer, or `waljet dispatch`. The crate
+-- claims an event with waljet.begin_event, and the workers of a dispatcher with waljet.claim. Times of type bigint are
+-- microseconds since 2000-01-01 00:00 UTC, by the clock of the NATS server.
+
+CREATE SCHEMA IF NOT EXISTS waljet;
+
+-- ==== Functions for defaults ====
+
+-- Returns up to where the relays of this database have filled their streams. With this, the first dispatcher of a
+-- consumer finds out whether the stream has lost events since the declaration. A consumer's database need not have a
+-- relay.
+CREATE OR REPLACE FUNCTION waljet.stream_marks() RETURNS jsonb
+    LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+    -- The owner of a table chooses the code that reading it runs, so it must have the caller's privileges already.
+    IF EXISTS (
+        SELECT FROM pg_class WHERE oid = to_regclass('waljet.checkpoint')
+            AND pg_has_role(relowner, current_user, 'USAGE') AND has_table_privilege(oid, 'SELECT')
+    ) THEN
+        RETURN (
+            SELECT jsonb_agg(jsonb_build_object('stream', stream, 'created', stream_created, 'sequence', stream_sequence))
+            FROM waljet.checkpoint WHERE (stream, stream_created, stream_sequence) IS NOT NULL
+        );
+    END IF;
+    RETURN NULL;
+END
+$$;
+
+-- ==== Tables ====
+
+-- Written only when another process becomes the owner. Names are compared byte by byte, so that a new version of the system's language rules
+-- cannot break the index.
+CREATE TABLE waljet.consumer (
+    id             integer          GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    name           text COLLATE "C" NOT NULL UNIQUE,
+    stream         text             NOT NULL,
+    stream_created bigint           NOT NULL,
+    epoch          bigint           NOT NULL DEFAULT 0,
+    owner          text,
+    subjects       bytea            NOT NULL DEFAULT '>'  -- UTF-8, separated by blanks
+);
+COMMENT ON TABLE waljet.consumer IS 'The consumers of the crate waljet-consumer, with the process that owns each.';
+
+-- Written every few seconds, through a connection that its owner keeps. Another process can take over when that has ended.
+CREATE TABLE waljet.consumer_position (
+    consumer  integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    done_to   bigint      NOT NULL,
+    stored_at bigint      NOT NULL,
+    seen_at   timestamptz NOT NULL,
+    backend   integer
+) WITH (fillfactor = 10);
+COMMENT ON TABLE waljet.consumer_position IS 'Up to where in the stream each consumer has finished all events.';
+
+-- A row for each event that is finished while an earlier one is not. No foreign key: it would lock the consumer's row for each event.
+CREATE TABLE waljet.consumer_done (
+    consumer  integer NOT NULL,
+    sequence  bigint  NOT NULL,
+    stored_at bigint  NOT NULL,
+    PRIMARY KEY (consumer, sequence, stored_at)
+);
+COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
+
+-- Events that failed, with the later ones of their aggregates.
+CREATE TABLE waljet.consumer_event (
+    number     bigint           GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    consumer   integer          NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    sequence   bigint,  -- NULL if the stream has given it to another message
+    key        text COLLATE "C" NOT NULL,
+    event_id   text             NOT NULL,
+    head       bytea            NOT NULL,  -- id, subject and headers, as JSON in UTF-8
+    payload    bytea            NOT NULL,
+    attempts   integer          NOT NULL DEFAULT 0,
+    due        timestamptz,
+    dead       boolean          NOT NULL DEFAULT false,
+    reason     text,
+    history    bytea            NOT NULL DEFAULT '',  -- what operators did, a line of JSON for each
+    stored_at  timestamptz      NOT NULL DEFAULT now(),
+    changed_at timestamptz      NOT NULL DEFAULT now()
+);
+CREATE INDEX consumer_event_key ON waljet.consumer_event (consumer, key, number);
+CREATE INDEX consumer_event_due ON waljet.consumer_event (consumer, due) WHERE due IS NOT NULL;
+COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';
+
+-- What `waljet dead-letters discard` has removed from waljet.consumer_event, without the payloads.
+CREATE TABLE waljet.consumer_discarded (
+    LIKE waljet.consumer_event,
+    PRIMARY KEY (number),
+    FOREIGN KEY (consumer) REFERENCES waljet.consumer ON DELETE CASCADE
+);
+CREATE INDEX consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+COMMENT ON TABLE waljet.consumer_discarded IS 'Events that an operator has discarded: who did it, and why.';
+COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
+
+-- What workers have declared with waljet.add_consumer. A dispatcher adds the row of waljet.consumer, because only it
+-- knows the stream.
+CREATE TABLE waljet.consumer_declaration (
+    name              text COLLATE "C" PRIMARY KEY,
+    identity          uuid             NOT NULL DEFAULT gen_random_uuid(),
+    consumer          integer          UNIQUE REFERENCES waljet.consumer ON DELETE CASCADE,
+    attempts          integer          NOT NULL,
+    declared_at       timestamptz      NOT NULL,  -- the last time; workers repeat it while no dispatcher answers
+    accepted_gaps     text[]           NOT NULL DEFAULT '{}',
+    replays           text[]           NOT NULL DEFAULT '{}',
+
+    first_declared_at timestamptz      NOT NULL DEFAULT statement_timestamp(),
+    stream_marks      jsonb            DEFAULT waljet.stream_marks()
+);
+COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
+
+CREATE TABLE waljet.consumer_type (
+    name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
+    pattern text COLLATE "C" NOT NULL,
+    since   timestamptz,  -- NULL: from the first event of the stream
+    PRIMARY KEY (name, pattern)
+);
+COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them gets, and since when.';
+
+-- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
+CREATE TABLE waljet.consumer_dispatch (
+    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers  integer NOT NULL DEFAULT 0,
+    unserved text[]  NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
+    gap      text  -- the id of the gap at which the consumer has stopped
+);
+COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.consumer DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_position DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_done DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_event DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_discarded DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_declaration DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_type DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.consumer_dispatch DISABLE ROW LEVEL SECURITY;
+
+-- ==== Functions ====
+
+-- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
+-- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
+-- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+CREATE OR REPLACE FUNCTION waljet.begin_event(consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer) RETURNS integer
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    setting text;
+BEGIN
+    IF $5 IS NOT NULL THEN
+        FOREACH setting IN ARRAY ARRAY['statement_timeout', 'idle_in_transaction_session_timeout'] LOOP
+            -- A shorter limit stays.
+            IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND $5 * interval '1 ms' THEN
+                setting := set_config(setting, $5::text, true);
+            END IF;
+        END LOOP;
+    END IF;
+    -- A new owner waits for this lock, and with it for the end of this transaction. 1463897418 is WALJ in ASCII.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, $1) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, $1);
+    END IF;
+    -- At other levels the snapshot may be older than the lock. This fails if the epoch has changed since.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        PERFORM FROM waljet.consumer c WHERE c.id = $1 FOR SHARE;
+    END IF;
+    IF $4 IS NULL THEN
+        DELETE FROM waljet.consumer_event e USING waljet.consumer c
+        WHERE e.number = $3 AND e.consumer = $1 AND c.id = $1 AND c.epoch = $2;
+    ELSE
+        INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+        SELECT $1, $3, $4 FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2
+        ON CONFLICT DO NOTHING;
+    END IF;
+    IF FOUND THEN
+        RETURN 1;
+    END IF;
+    PERFORM FROM waljet.consumer c WHERE c.id = $1 AND c.epoch = $2;
+    RETURN FOUND::integer - 1;
+END
+$$;
+
+-- Returns the subject at which the workers of a consumer ask for tasks. A copy of the database on the same server has
+-- the same identities, but gets other subjects.
+CREATE OR REPLACE FUNCTION waljet.work_subject(identity uuid) RETURNS text
+    LANGUAGE sql STABLE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT format('_WALJET_WORK.%s.%s', replace($1::text, '-', ''), oid)
+    FROM pg_database WHERE datname = current_database()
+$$;
+
+-- A worker calls this at its start. It declares a consumer or adds types to it, and returns the consumer's subject.
+CREATE OR REPLACE FUNCTION waljet.add_consumer(
+    name text, types text[], start text DEFAULT 'first', attempts integer DEFAULT 15
+) RETURNS text
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+AS $$
+#variable_conflict use_column
+DECLARE
+    wrong constant text := CASE
+        WHEN coalesce(octet_length($1), 0) NOT BETWEEN 1 AND 200 THEN
+            format('the name has %s bytes, expected 1 to 200', coalesce(octet_length($1), 0))
+        WHEN coalesce(cardinality($2), 0) NOT BETWEEN 1 AND 1000 THEN
+            format('there are %s types, expected 1 to 1000, such as order.created', coalesce(cardinality($2), 0))
+        WHEN EXISTS (SELECT FROM unnest($2) t WHERE coalesce(octet_length(t), 0) NOT BETWEEN 1 AND 255) THEN
+            'a type is empty or too long, expected 1 to 255 bytes'
+        WHEN coalesce($3, '') NOT IN ('first', 'new') THEN format('start is %L, expected first or new', $3)
+        WHEN coalesce($4, 0) < 1 THEN format('attempts is %L, expected at least 1', $4)
+    END;
+    counts_from timestamptz := clock_timestamp();
+    declared uuid;
+BEGIN
+    IF wrong IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'waljet.add_consumer: ' || wrong;
+    END IF;
+    -- If a crash lost the declaration, events of its types would be skipped.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    INSERT INTO waljet.consumer_declaration (name, attempts, declared_at) VALUES ($1, $4, counts_from)
+    ON CONFLICT DO NOTHING RETURNING identity INTO declared;
+    IF NOT FOUND THEN
+        UPDATE waljet.consumer_declaration SET attempts = $4, declared_at = counts_from WHERE name = $1
+        RETURNING identity INTO STRICT declared;
+    -- A consumer of the crate that becomes one of workers continues at its position.
+    ELSIF $3 = 'first' OR EXISTS (SELECT FROM waljet.consumer WHERE name = $1) THEN
+        counts_from := NULL;
+    END IF;
+    INSERT INTO waljet.consumer_type (name, pattern, since) SELECT $1, t, counts_from FROM unnest($2) t
+    ON CONFLICT DO NOTHING;
+    IF (SELECT count(*) FROM waljet.consumer_type WHERE name = $1) > 1000 THEN
+        RAISE invalid_parameter_value USING
+            MESSAGE = format('waljet.add_consumer: consumer %s would have more than 1000 types', $1),
+            HINT = 'Use patterns such as order.*, and remove old types with: waljet consumers drop-type NAME TYPE';
+    END IF;
+    RETURN waljet.work_subject(declared);
+END
+$$;
+COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer) IS
+    'Declares a consumer, or adds types to it. Returns the subject at which its workers ask for events.';
+
+-- COMMIT reads each open cursor WITH HOLD to its end. That of waljet.claim calls this.
+CREATE OR REPLACE FUNCTION waljet.refuse_commit() RETURNS boolean
+    LANGUAGE plpgsql VOLATILE
+AS $$
+BEGIN
+    RAISE SQLSTATE 'WJ003' USING MESSAGE = 'the handler has committed its transaction, so it was rolled back',
+        HINT = 'Remove the commit from the handler: the worker commits when the handler returns.';
+END
+$$;
+
+-- Makes the effect of an event happen once, however many workers get the event.
+--
+-- One dispatcher at a time owns a consumer. It gives workers tasks, each with one or more events and a ticket. A worker
+-- calls this function with the ticket, runs its handler in the same transaction, and commits. The function marks the
+-- events as done, so the mark and the handler's effect are committed together or not at all.
+--
+-- THE TICKET is a list of numbers, such as '1,4,8231907,19,31000,1,77,851040000000000':
+--
+--   1                consumer_id     the consumer's row in waljet.consumer
+--   4                owner_epoch     the epoch of that row; each new owner raises it by one
+--   8231907          owner_lock      a random number, on which the owner's connection holds an exclusive advisory lock
+--   19               task            the number of the task
+--   31000            time_limit_ms   for each later statement and each pause of the transaction
+--   1                stream_count    how many of the events come straight from the stream
+--   77               sequences       for each of those, its sequence in the stream
+--   851040000000000  stored_at       for each of those, when the stream stored it, which tells two events apart if a
+--                                    stream that lost messages has used a sequence again
+--   (none here)      row_numbers     the rest: for each event that waits in waljet.consumer_event, such as a retry,
+--                                    the number of its row
+--
+-- THE MARK. An event can have several tickets: if a worker seems dead, another one gets the event, and the first may
+-- still wake up. For an event from the stream, the mark is a new row in waljet.consumer_done. The owner keeps that row
+-- as long as one of its tickets for the event may still be claimed. For an event that waits, the mark is that its row
+-- is deleted. Only one transaction can insert or delete the same row. A second one waits for the end of the first, and
+-- gets the event only if the first was rolled back.
+--
+-- THE FENCE refuses the tickets of a former owner. That is needed because a new owner deletes old marks, and goes on to
+-- later events of the same aggregate. The fence has three parts, which are numbered below.
+--
+-- THE OUTCOMES. After an error, the transaction can only roll back, which also undoes the marks of this call.
+--
+--   true    All events of the ticket belong to this transaction. The result is never false.
+--   WJ001   Another transaction has committed at least one of the events, or an operator has removed its row.
+--   WJ002   The ticket is from a former owner, or for another database. The present owner hands the events out again,
+--           unless they are done.
+--   22023   The text is no ticket.
+--
+-- Above READ COMMITTED, PostgreSQL may report a serialization failure (40001) instead of WJ001 or WJ002.
+--
+-- With guard => true, COMMIT fails with WJ003 unless the worker has run CLOSE waljet_guard. So a handler that commits
+-- by itself, in the middle of its work, commits nothing.
+--
+-- The function runs for every task. Its settings make a session plan each statement once, and use the indexes even if
+-- the tables were almost empty at that time.
+CREATE OR REPLACE FUNCTION waljet.claim(ticket text, guard boolean DEFAULT false) RETURNS boolean
+    LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp
+    SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off
+    SET jit = off
+AS $$
+DECLARE
+    -- If the text has other characters, this and all values below are NULL.
+    numbers constant bigint[] :=
+        CASE WHEN translate(ticket, '0123456789,-', '') = '' THEN string_to_array(ticket, ',') END;
+    consumer_id   constant integer  := numbers[1];
+    owner_epoch   constant bigint   := numbers[2];
+    owner_lock    constant bigint   := numbers[3];
+    task          constant bigint   := numbers[4];
+    time_limit_ms constant bigint   := numbers[5];
+    stream_count  constant integer  := numbers[6];
+    waiting_count constant integer  := cardinality(numbers) - 6 - 2 * stream_count;
+    sequences     constant bigint[] := numbers[7 : 6 + stream_count];
+    stored_at     constant bigint[] := numbers[7 + stream_count : 6 + 2 * stream_count];
+    row_numbers bigint[];
+    inserted integer := 0;
+    deleted integer := 0;
+    setting text;
+BEGIN
+    IF (stream_count >= 0 AND waiting_count >= 0 AND stream_count + waiting_count > 0) IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('waljet.claim: %L is no ticket', left(ticket, 100));
+    END IF;
+
+    -- The server ends a transaction that its worker has given up. If the session has a shorter limit, that one stays.
+    FOREACH setting IN ARRAY '{statement_timeout,idle_in_transaction_session_timeout}'::text[] LOOP
+        IF current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND time_limit_ms * interval '1 ms' THEN
+            -- An assignment costs less than PERFORM.
+            setting := set_config(setting, time_limit_ms::text, true);
+        END IF;
+    END LOOP;
+
+    -- Fence 1: the owner cannot change before this transaction ends. A new owner needs this lock exclusively to raise
+    -- the epoch. 1463897418 is WALJ in ASCII. The attempt without waiting comes first only because it costs less.
+    IF NOT pg_try_advisory_xact_lock_shared(1463897418, consumer_id) THEN
+        PERFORM pg_advisory_xact_lock_shared(1463897418, consumer_id);
+    END IF;
+
+    -- Fence 2: the ticket's owner is still connected to this database. Its connection holds owner_lock, so the attempt
+    -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
+    IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
+        -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
+        AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
+    THEN
+        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Above READ
+        -- COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. Then locking the row
+        -- fails.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
+        END IF;
+
+        -- The two branches do the same. The first is faster, and most tickets have one event.
+        IF stream_count = 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, sequences[1], stored_at[1] FROM waljet.consumer c
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            inserted := FOUND::integer;
+        ELSIF stream_count > 1 THEN
+            INSERT INTO waljet.consumer_done (consumer, sequence, stored_at)
+            SELECT c.id, sequences[i], stored_at[i] FROM waljet.consumer c, generate_series(1, stream_count) i
+            WHERE c.id = consumer_id AND c.epoch = owner_epoch
+            ON CONFLICT DO NOTHING;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
+        END IF;
+        IF waiting_count > 0 THEN
+            row_numbers := numbers[7 + 2 * stream_count :];
+            -- "+ 0" keeps the planner from using an index on the consumer, so it uses the primary key.
+            DELETE FROM waljet.consumer_event e
+            WHERE e.number = ANY (row_numbers) AND e.consumer + 0 = consumer_id
+                AND EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch);
+            GET DIAGNOSTICS deleted = ROW_COUNT;
+        END IF;
+
+        IF inserted = stream_count AND deleted = waiting_count THEN
+            IF guard THEN
+                -- COMMIT reads a cursor WITH HOLD that is still open, and so calls the function that raises WJ003.
+                EXECUTE 'DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()';
+            END IF;
+            RETURN true;
+        END IF;
+        -- An event was not marked. If the epoch is right, another transaction was first.
+        IF EXISTS (SELECT FROM waljet.consumer c WHERE c.id = consumer_id AND c.epoch = owner_epoch) THEN
+            RAISE SQLSTATE 'WJ001' USING MESSAGE = 'waljet.claim: another ticket for this event was committed';
+        END IF;
+    END IF;
+    -- Fence 2 or fence 3 has refused the ticket.
+    RAISE SQLSTATE 'WJ002' USING
+        MESSAGE = 'waljet.claim: the ticket is from a former dispatcher, or for another database';
+END
+$$;
+COMMENT ON FUNCTION waljet.claim(text, boolean) IS
+    'Claims the events of a ticket for this transaction, or raises an error.';
+
+CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+
+-- ==== Privileges ====
+
+-- The role of a worker needs:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) TO billing;
+-- The role of a service with the crate needs, if it does not own the tables:
+--   GRANT USAGE ON SCHEMA waljet TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE
+--       ON waljet.consumer, waljet.consumer_position, waljet.consumer_done, waljet.consumer_event TO billing;
+--   GRANT SELECT (consumer, due), DELETE ON waljet.consumer_discarded TO billing;
+--   GRANT EXECUTE ON FUNCTION waljet.begin_event(integer, bigint, bigint, bigint, integer) TO billing;
+
+REVOKE EXECUTE ON FUNCTION waljet.add_consumer(text, text[], text, integer), waljet.claim(text, boolean) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.refuse_commit(), waljet.work_subject(uuid) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION waljet.stream_marks() TO PUBLIC;
+
+-- ==== Owners ====
+
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If a role
+-- with more privileges has created these objects, they go to the owner of the schema.
+DO $$
+DECLARE
+    names constant name[] := '{add_consumer, begin_event, claim, consumer,
+        consumer_declaration, consumer_discarded, consumer_dispatch, consumer_done,
+        consumer_event, consumer_position, consumer_type, consumers_version,
+        refuse_commit, stream_marks, work_subject}';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class WHERE relname = ANY (names)
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc
+              WHERE proname = ANY (names)
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;

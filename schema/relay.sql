@@ -1,0 +1,296 @@
+-- Generated from migrations/ and schema/notes.txt. Do not edit: see schema/README.md.
+
+-- Part relay: the checkpoint, the dead letters, the rounds of polling, and events without a table.
+--
+-- `waljet init` creates only those of these objects that the configuration needs. It also puts the configured prefix
+-- into waljet.message_prefix. For polling, it adds an index and a trigger to each outbox table: see `waljet init
+-- --print`.
+
+CREATE SCHEMA IF NOT EXISTS waljet;
+
+-- ==== Tables ====
+
+-- The stored checkpoint, one row for each slot. The relay writes it before it confirms a position to the server. So a
+-- slot that is past the checkpoint was moved, or dropped and created again, by somebody else. There is at most one
+-- write for each `checkpoint.interval`, and none while nothing happens.
+--
+-- A stream that lost its latest messages in a power failure may have used their sequences again; stream_event detects
+-- that. The columns from owner on are for a relay that polls.
+CREATE TABLE waljet.checkpoint (
+    slot            text        NOT NULL PRIMARY KEY,
+    system_id       numeric(20) NOT NULL,
+    timeline        bigint      NOT NULL,
+    publication     text,
+    confirmed_lsn   pg_lsn      NOT NULL,
+    stream          text,
+    stream_created  text,
+    stream_sequence numeric(20),
+    snapshot        text,
+    snapshot_after  pg_lsn,
+    gap             text,
+    updated_at      timestamptz NOT NULL DEFAULT now(),
+
+    stream_event    text,
+
+    owner           text,
+    owner_pid       integer,
+    owner_epoch     bigint,
+    tables          regclass[],
+    renewed_at      timestamptz,
+
+    partitions      regclass[]
+) WITH (fillfactor = 10);
+COMMENT ON TABLE waljet.checkpoint IS 'How far the relay of each slot has stored everything; written before the slot is moved.';
+COMMENT ON COLUMN waljet.checkpoint.slot IS 'The replication slot.';
+COMMENT ON COLUMN waljet.checkpoint.system_id IS 'The cluster that the position belongs to.';
+COMMENT ON COLUMN waljet.checkpoint.timeline IS 'Its timeline at that time.';
+COMMENT ON COLUMN waljet.checkpoint.confirmed_lsn IS 'Everything committed before it is stored in the stream.';
+COMMENT ON COLUMN waljet.checkpoint.stream IS 'The JetStream stream.';
+COMMENT ON COLUMN waljet.checkpoint.stream_created IS 'When the stream was created, as the broker writes it.';
+COMMENT ON COLUMN waljet.checkpoint.stream_sequence IS 'A sequence that the stream had reached.';
+COMMENT ON COLUMN waljet.checkpoint.snapshot IS 'What is visible in it is stored; what is not may not be.';
+COMMENT ON COLUMN waljet.checkpoint.snapshot_after IS 'The commits of all that is not visible in it are past this position.';
+COMMENT ON COLUMN waljet.checkpoint.publication IS 'What decided which rows were sent; when it changes, rows may have been skipped.';
+COMMENT ON COLUMN waljet.checkpoint.gap IS 'A gap that was found and is not accepted yet.';
+COMMENT ON COLUMN waljet.checkpoint.updated_at IS 'When this was written.';
+COMMENT ON COLUMN waljet.checkpoint.stream_event IS 'The last event that the stream acknowledged: its sequence and its position.';
+COMMENT ON COLUMN waljet.checkpoint.owner IS 'The relay that polls; NULL if none does.';
+COMMENT ON COLUMN waljet.checkpoint.owner_pid IS 'Its server process; NULL if a pooler gives it several.';
+COMMENT ON COLUMN waljet.checkpoint.owner_epoch IS 'How often the owner has changed.';
+COMMENT ON COLUMN waljet.checkpoint.renewed_at IS 'When the owner last renewed its lease.';
+COMMENT ON COLUMN waljet.checkpoint.tables IS 'The polled tables. The snapshot says nothing about the rows of others.';
+COMMENT ON COLUMN waljet.checkpoint.partitions IS 'The partitions that the polled tables had at the last round.';
+
+-- Dead letters: events that can never be published as they are, and later events of the same ordering key, which wait.
+-- The relay writes a dead letter before its event counts as done, and closes it when it is in the stream or was
+-- discarded. Operators use `waljet dead-letters`. Nothing is written here as long as every event can be published.
+CREATE TABLE waljet.dead_letter (
+    number          bigint      NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    slot            text        NOT NULL,
+    state           text        NOT NULL CHECK (state IN ('dead', 'parked', 'retry', 'stored', 'discarded')),
+    open            boolean     NOT NULL DEFAULT true,
+    reason          text        NOT NULL,
+    error           text        NOT NULL,
+    attempts        bigint      NOT NULL,
+    first_at        timestamptz NOT NULL,
+    last_at         timestamptz NOT NULL,
+    system_id       numeric(20) NOT NULL,
+    timeline        bigint      NOT NULL,
+    commit_lsn      pg_lsn      NOT NULL,
+    ordinal         numeric(20) NOT NULL,
+    commit_time     timestamptz NOT NULL,
+    event_id        text,
+    aggregate_type  text,
+    aggregate_id    text,
+    event_type      text,
+    tenant_id       text,
+    schema_version  text,
+    headers         text,
+    context         text,
+    payload_bytes   bigint,
+    payload_version integer     NOT NULL DEFAULT 0,
+    subject         text,
+    sent_after      numeric(20),
+    stream_sequence numeric(20),
+    history         jsonb       NOT NULL DEFAULT '[]',
+    UNIQUE (slot, system_id, commit_lsn, ordinal, commit_time)
+);
+CREATE INDEX dead_letter_open ON waljet.dead_letter (slot, number) WHERE open;
+CREATE INDEX dead_letter_asked ON waljet.dead_letter (slot, number) WHERE open AND state IN ('retry', 'discarded');
+COMMENT ON TABLE waljet.dead_letter IS 'Events that cannot be published, and those that wait behind them.';
+COMMENT ON COLUMN waljet.dead_letter.number IS 'The letter''s number; letters of one slot are numbered in the order of their events.';
+COMMENT ON COLUMN waljet.dead_letter.slot IS 'The replication slot whose relay set it aside.';
+COMMENT ON COLUMN waljet.dead_letter.state IS 'dead and parked wait; retry is wanted by an operator; stored and discarded are settled.';
+COMMENT ON COLUMN waljet.dead_letter.open IS 'Whether the relay still has to see to it.';
+COMMENT ON COLUMN waljet.dead_letter.reason IS 'The code of the fault, as in docs/errors.md; of a parked event, that of the letter before it.';
+COMMENT ON COLUMN waljet.dead_letter.error IS 'What was wrong, without a value of the row.';
+COMMENT ON COLUMN waljet.dead_letter.attempts IS 'How often it was sent or tried again.';
+COMMENT ON COLUMN waljet.dead_letter.commit_lsn IS 'Where its transaction was committed.';
+COMMENT ON COLUMN waljet.dead_letter.ordinal IS 'Its place among the changes of the transaction.';
+COMMENT ON COLUMN waljet.dead_letter.headers IS 'The row''s headers, a JSON object.';
+COMMENT ON COLUMN waljet.dead_letter.context IS 'Its table, where events come from several, and further columns of the row.';
+COMMENT ON COLUMN waljet.dead_letter.payload_bytes IS 'The size of the payload; NULL where that is NULL.';
+COMMENT ON COLUMN waljet.dead_letter.subject IS 'A subject that an operator has set.';
+COMMENT ON COLUMN waljet.dead_letter.sent_after IS 'A sequence that the stream had before it was sent.';
+COMMENT ON COLUMN waljet.dead_letter.stream_sequence IS 'Where it is in the stream.';
+COMMENT ON COLUMN waljet.dead_letter.history IS 'Who did what to it, when and why, and what was there before an edit.';
+
+-- Stored in parts, so that a payload of any size needs little memory. The first version is the row's original payload.
+CREATE TABLE waljet.dead_letter_payload (
+    number  bigint  NOT NULL REFERENCES waljet.dead_letter ON DELETE CASCADE,
+    version integer NOT NULL,
+    part    integer NOT NULL,
+    data    bytea   NOT NULL,
+    PRIMARY KEY (number, version, part)
+);
+COMMENT ON TABLE waljet.dead_letter_payload IS 'The payloads of dead letters.';
+
+-- Only one relay at a time handles the dead letters of a slot. A relay that was frozen and replaced must not store any more.
+CREATE TABLE waljet.dead_letter_relay (
+    slot  text NOT NULL PRIMARY KEY,
+    token text NOT NULL
+);
+COMMENT ON TABLE waljet.dead_letter_relay IS 'Which run of a relay stores the dead letters of a slot.';
+
+-- A round is written before its events are published, and deleted when they are stored. So every relay gives an event the same
+-- position, and everything that the round has seen is on disk.
+CREATE TABLE waljet.round (
+    slot     text        NOT NULL,
+    lsn      pg_lsn      NOT NULL,
+    found_at timestamptz NOT NULL,
+    snapshot text        NOT NULL,
+    counts   text        NOT NULL,
+    PRIMARY KEY (slot, lsn)
+);
+COMMENT ON TABLE waljet.round IS 'The rounds of a polling relay whose events are not confirmed yet.';
+COMMENT ON COLUMN waljet.round.lsn IS 'The position that is confirmed when its events are stored.';
+COMMENT ON COLUMN waljet.round.snapshot IS 'Its events are visible in this snapshot, and not in that of the round before.';
+COMMENT ON COLUMN waljet.round.counts IS 'The number of its rows in each table, as OID:rows.';
+
+-- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
+-- row.
+ALTER TABLE waljet.checkpoint DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.dead_letter DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.dead_letter_payload DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.dead_letter_relay DISABLE ROW LEVEL SECURITY;
+ALTER TABLE waljet.round DISABLE ROW LEVEL SECURITY;
+
+-- ==== Functions ====
+
+-- waljet.emit and waljet.emit_bytes write an event into the WAL, as a logical message of the transaction that calls
+-- them. It leaves no row, needs no clean-up, and is relayed if that transaction commits, in order with the rows of
+-- outbox tables. A producer needs GRANT USAGE ON SCHEMA waljet.
+
+-- The prefix that identifies these messages: outbox.message_prefix.
+CREATE OR REPLACE FUNCTION waljet.message_prefix() RETURNS text
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    RETURN 'outbox'::text;
+COMMENT ON FUNCTION waljet.message_prefix IS 'The prefix of these messages, as outbox.message_prefix has it.';
+
+-- Refuses what could not be published, so that the producer's transaction fails, not the relay.
+--
+-- It behaves the same in every session and database. Texts are compared byte by byte, whatever the locale of the
+-- database. Lengths and control characters are checked in UTF-8, in which texts are sent. No plain literal has a
+-- backslash, because its meaning would depend on standard_conforming_strings.
+CREATE OR REPLACE FUNCTION waljet.check_event(
+    aggregate_type text, aggregate_id text, event_type text, headers jsonb, tenant_id text
+) RETURNS void
+    LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    field record;
+    -- Finds a control character in the hexadecimal digits of UTF-8: below 20, 7f, or c2 before 80 to 9f.
+    control constant text := '^(..)*([01].|7f|c2[89])';
+BEGIN
+    FOR field IN
+        SELECT * FROM (VALUES ('aggregate_type', aggregate_type), ('aggregate_id', aggregate_id), ('event_type', event_type),
+                              ('tenant_id', tenant_id)) AS given (name, value)
+    LOOP
+        IF field.name <> 'tenant_id' AND btrim(coalesce(field.value, '')) = '' THEN
+            RAISE EXCEPTION 'an event needs %, which is empty', field.name USING ERRCODE = 'not_null_violation';
+        END IF;
+        -- Most are short and printable ASCII, which is always good.
+        CONTINUE WHEN field.value IS NULL OR octet_length(field.value) <= 100 AND field.value COLLATE "C" ~ '^[ -~]*$';
+        IF encode(convert_to(field.value, 'UTF8'), 'hex') COLLATE "C" ~ control THEN
+            RAISE EXCEPTION '% has a control character', field.name USING ERRCODE = 'check_violation';
+        END IF;
+        -- Two of them have to fit in a subject, where such characters take three bytes.
+        IF octet_length(convert_to(regexp_replace(field.value COLLATE "C", '[[:space:].*>%]', '%00', 'g'), 'UTF8')) > 400 THEN
+            RAISE EXCEPTION '% is too long for a part of a subject', field.name
+                USING ERRCODE = 'check_violation', HINT = 'at most 400 bytes, of which a dot, a blank, *, > and % take three';
+        END IF;
+    END LOOP;
+    IF headers IS NULL THEN
+        RETURN;
+    END IF;
+    IF jsonb_typeof(headers) <> 'object' THEN
+        RAISE EXCEPTION 'the headers are not a JSON object' USING ERRCODE = 'check_violation';
+    END IF;
+    FOR field IN SELECT key AS name, value FROM jsonb_each(headers) LOOP
+        IF field.name COLLATE "C" !~ '^[!-9;-~]+$' THEN
+            RAISE EXCEPTION 'header name % is empty or has characters other than visible ASCII without a colon', to_json(field.name)
+                USING ERRCODE = 'check_violation';
+        END IF;
+        IF lower(field.name COLLATE "C") ~ '^(nats-|waljet-|(status|description|kv-operation)$)' THEN
+            RAISE EXCEPTION 'header % is reserved', field.name USING ERRCODE = 'check_violation',
+                HINT = 'Nats-, Waljet-, Status, Description and KV-Operation are not for events';
+        END IF;
+        IF jsonb_typeof(field.value) IN ('object', 'array') THEN
+            RAISE EXCEPTION 'the value of header % is an object or an array, expected a string', field.name
+                USING ERRCODE = 'check_violation';
+        END IF;
+        IF (field.value #>> '{}') COLLATE "C" !~ '^[ -~]*$' AND encode(convert_to(field.value #>> '{}', 'UTF8'), 'hex') COLLATE "C" ~ control THEN
+            RAISE EXCEPTION 'the value of header % has a control character', field.name USING ERRCODE = 'check_violation';
+        END IF;
+    END LOOP;
+END
+$$;
+COMMENT ON FUNCTION waljet.check_event IS 'Refuses what could not be published.';
+
+-- Writes an event whose payload is JSON, and returns its id. NULL is an empty message.
+CREATE OR REPLACE FUNCTION waljet.emit(
+    aggregate_type text, aggregate_id text, event_type text, payload jsonb,
+    headers jsonb DEFAULT NULL, id uuid DEFAULT gen_random_uuid(), tenant_id text DEFAULT NULL, schema_version integer DEFAULT NULL
+) RETURNS uuid
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    event jsonb := jsonb_strip_nulls(jsonb_build_object('id', id, 'aggregate_type', aggregate_type, 'aggregate_id', aggregate_id,
+        'event_type', event_type, 'tenant_id', tenant_id, 'schema_version', schema_version));
+BEGIN
+    IF id IS NULL THEN
+        RAISE EXCEPTION 'an event needs id, which is empty' USING ERRCODE = 'not_null_violation';
+    END IF;
+    PERFORM waljet.check_event(aggregate_type, aggregate_id, event_type, headers, tenant_id);
+    IF headers IS NOT NULL THEN
+        event := event || jsonb_build_object('headers', headers);
+    END IF;
+    IF payload IS NOT NULL THEN
+        event := event || jsonb_build_object('payload', payload);
+    END IF;
+    -- As bytes, so that it is UTF-8 whatever the encoding of the database.
+    PERFORM pg_logical_emit_message(true, waljet.message_prefix(), convert_to(event::text, 'UTF8'));
+    RETURN id;
+END
+$$;
+COMMENT ON FUNCTION waljet.emit IS 'Writes an event with a JSON payload into the WAL, in this transaction.';
+
+-- Writes an event whose payload is any bytes, and returns its id. NULL is an empty message.
+CREATE OR REPLACE FUNCTION waljet.emit_bytes(
+    aggregate_type text, aggregate_id text, event_type text, payload bytea,
+    headers jsonb DEFAULT NULL, id uuid DEFAULT gen_random_uuid(), tenant_id text DEFAULT NULL, schema_version integer DEFAULT NULL
+) RETURNS uuid
+    LANGUAGE plpgsql VOLATILE
+    SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+    block text := concat(E'waljet/1\nid: ', id, E'\naggregate_type: ', aggregate_type, E'\naggregate_id: ', aggregate_id,
+        E'\nevent_type: ', event_type, E'\ntenant_id: ' || tenant_id, E'\nschema_version: ' || schema_version,
+        E'\nheaders: ' || headers::text, CASE WHEN payload IS NULL THEN E'\npayload: null' END, E'\n\n');
+BEGIN
+    IF id IS NULL THEN
+        RAISE EXCEPTION 'an event needs id, which is empty' USING ERRCODE = 'not_null_violation';
+    END IF;
+    PERFORM waljet.check_event(aggregate_type, aggregate_id, event_type, headers, tenant_id);
+    PERFORM pg_logical_emit_message(true, waljet.message_prefix(), convert_to(block, 'UTF8') || coalesce(payload, ''));
+    RETURN id;
+END
+$$;
+COMMENT ON FUNCTION waljet.emit_bytes IS 'Writes an event with a payload of any bytes into the WAL, in this transaction.';
+
+-- The relay finds new rows by their transaction ids. A row that brings another id, such as a copy of an old row, would never be
+-- found. The trigger calls this function only for such a row.
+CREATE OR REPLACE FUNCTION waljet.correct_xid() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+    RAISE WARNING 'column % of table % must contain the id of the inserting transaction, and was set to it [poll-xid]',
+        TG_ARGV[0], TG_TABLE_NAME USING HINT = 'Leave this column out of the INSERT.';
+    RETURN jsonb_populate_record(NEW, jsonb_build_object(TG_ARGV[0], pg_current_xact_id()::text));
+END
+$$;
+
+-- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
+-- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
+CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 3, '0.1.0' $$;

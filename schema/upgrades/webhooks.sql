@@ -1,0 +1,113 @@
+-- Generated from migrations/. Do not edit: see schema/README.md.
+
+-- Each step is a migration without its functions and views, because today's definitions have replaced those already.
+
+IF installed < 2 THEN EXECUTE $sql$
+REVOKE ALL ON FUNCTION waljet.authorize_target() FROM PUBLIC;
+-- Some databases do not grant this by default.
+GRANT EXECUTE ON FUNCTION waljet.target_is_visible(text), waljet.is_subscribed(regclass) TO PUBLIC;
+CREATE OR REPLACE TRIGGER authorize BEFORE INSERT OR UPDATE OR DELETE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.authorize_target();
+CREATE OR REPLACE TRIGGER authorize_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.authorize_target();
+-- The owner of a schema may replace its tables, and so choose the code that a SECURITY DEFINER function runs. If these
+-- objects were created by a role with more privileges, they now go to the owner of the schema.
+DO $$
+DECLARE
+    names constant text := '^(delivery|webhooks_version|is_subscribed|(authorize|complete|announce)_target|'
+        'target(_(id|state|event|recent|change|status|delivery|is_visible))?)$';
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT format('ALTER %s %s OWNER TO %I', o.kind, o.name, heir.rolname)
+        FROM (SELECT 'TABLE', oid::regclass::text, relowner, relnamespace FROM pg_class
+              WHERE relname ~ names AND relkind IN ('r', 'v', 'S')
+              UNION ALL
+              SELECT 'FUNCTION', oid::regprocedure::text, proowner, pronamespace FROM pg_proc WHERE proname ~ names
+        ) AS o (kind, name, owner, namespace)
+        JOIN pg_namespace n ON n.oid = o.namespace AND n.nspname = 'waljet' AND n.nspowner <> o.owner
+        JOIN pg_roles heir ON heir.oid = n.nspowner AND NOT heir.rolsuper
+        WHERE pg_has_role(o.owner, 'USAGE') AND pg_has_role(o.owner, heir.oid, 'USAGE')
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 3 THEN EXECUTE $sql$
+ALTER TABLE waljet.target
+    ADD COLUMN final_statuses integer[]
+        CONSTRAINT final_statuses_are_from_400_to_599_without_410_and_429 CHECK (
+            array_position(final_statuses, NULL) IS NULL AND cardinality(final_statuses) <= 200
+            AND 400 <= ALL (final_statuses) AND 599 >= ALL (final_statuses) AND NOT final_statuses && '{410,429}'),
+    ADD COLUMN schema_versions integer[]                 -- NULL: all versions
+        CONSTRAINT schema_versions_is_a_list_of_at_most_100_numbers CHECK (
+            array_position(schema_versions, NULL) IS NULL AND cardinality(schema_versions) <= 100),
+    -- A trigger sets it. All transactions with a lower id had ended when the row was inserted.
+    ADD COLUMN created_xmin bigint;
+-- The last row of waljet.target_change whose effect is saved. It shows whether the database has lost one.
+ALTER TABLE waljet.delivery ADD COLUMN applied bigint NOT NULL DEFAULT 0;
+ALTER TABLE waljet.target_event
+    ADD COLUMN failing_ms bigint NOT NULL DEFAULT 0,     -- without the time in which its target was paused or down
+    ADD COLUMN suspect boolean NOT NULL DEFAULT false,   -- it was being sent at a crash
+    ADD COLUMN bytes bigint;
+CREATE INDEX target_event_failed ON waljet.target_event (number)
+    WHERE reason IS NOT NULL AND head IS NULL AND state <> 'discarded';
+-- A secret is derived from name and version, so the version has to outlive the row.
+CREATE TABLE waljet.target_removed (
+    name           text    PRIMARY KEY,
+    secret_version integer NOT NULL,
+    configured     boolean NOT NULL
+);
+ALTER TABLE waljet.target_removed DISABLE ROW LEVEL SECURITY;
+REVOKE ALL ON FUNCTION waljet.remember_target(), waljet.carry_over_target(), waljet.resume_target(),
+    waljet.mark_target_commit() FROM PUBLIC;
+CREATE TRIGGER carry_over BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.carry_over_target();
+CREATE TRIGGER remember AFTER DELETE ON waljet.target FOR EACH ROW EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER remember_all BEFORE TRUNCATE ON waljet.target EXECUTE FUNCTION waljet.remember_target();
+CREATE TRIGGER resume AFTER UPDATE OF paused ON waljet.target
+    FOR EACH ROW WHEN (NOT OLD.paused AND NOT NEW.paused) EXECUTE FUNCTION waljet.resume_target();
+ALTER TABLE waljet.target
+    ENABLE ALWAYS TRIGGER carry_over, ENABLE ALWAYS TRIGGER remember, ENABLE ALWAYS TRIGGER remember_all;
+CREATE CONSTRAINT TRIGGER mark_commit AFTER INSERT ON waljet.target_change DEFERRABLE INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION waljet.mark_target_commit();
+-- The new objects go to the owner of the others, so that no function runs with more privileges than that role has.
+DO $$
+DECLARE
+    heir constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'waljet.target'::regclass);
+    object text;
+BEGIN
+    FOREACH object IN ARRAY ARRAY['TABLE waljet.target_removed', 'FUNCTION waljet.remember_target',
+        'FUNCTION waljet.carry_over_target', 'FUNCTION waljet.resume_target', 'FUNCTION waljet.mark_target_commit']
+    LOOP
+        EXECUTE format('ALTER %s OWNER TO %s', object, heir);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
+
+IF installed < 4 THEN EXECUTE $sql$
+-- Encrypted with the master key and bound to the target's id. Only waljet can make a value that it accepts.
+ALTER TABLE waljet.target ADD COLUMN IF NOT EXISTS credentials text;
+ALTER TABLE waljet.target_change ADD COLUMN IF NOT EXISTS event jsonb,
+    DROP CONSTRAINT IF EXISTS target_change_kind_check,
+    ADD CONSTRAINT target_change_kind_check CHECK (kind IN ('row', 'resume', 'resend', 'retry', 'discard', 'event'));
+REVOKE ALL ON FUNCTION waljet.check_target() FROM PUBLIC;
+CREATE OR REPLACE TRIGGER check_values BEFORE INSERT OR UPDATE ON waljet.target
+    FOR EACH ROW EXECUTE FUNCTION waljet.check_target();
+-- The role of a deliverer may update single columns only. Whoever may replace a secret may import one, too.
+DO $$
+DECLARE
+    role text;
+BEGIN
+    FOR role IN
+        SELECT DISTINCT acl.grantee::regrole::text FROM pg_attribute, aclexplode(attacl) acl
+        WHERE attrelid = 'waljet.target'::regclass AND attname = 'secret_version' AND acl.privilege_type = 'UPDATE'
+            AND acl.grantee <> 0
+    LOOP
+        EXECUTE format('GRANT UPDATE (credentials) ON waljet.target TO %s', role);
+    END LOOP;
+END
+$$;
+$sql$; END IF;
