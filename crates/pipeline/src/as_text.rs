@@ -5,10 +5,6 @@ use std::fmt::Display;
 use serde::{Serialize, Serializer};
 
 /// Serialises an optional value in its text form.
-///
-/// # Errors
-///
-/// Those of the serialiser.
 pub fn as_text<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
     value.as_ref().map(T::to_string).serialize(serializer)
 }

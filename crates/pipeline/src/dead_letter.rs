@@ -12,10 +12,10 @@
 //! requests this. So one process knows which keys are blocked, and a retried event keeps the order of its key. See
 //! `docs/contributing/decisions/0011`.
 
+mod loss_check;
 mod open;
 mod record;
 mod search;
-mod witness;
 mod worker;
 
 use std::collections::HashSet;
@@ -23,14 +23,14 @@ use std::fmt;
 use std::future::{Future, ready};
 use std::time::Duration;
 
-pub(crate) use open::OpenLetters;
+pub use loss_check::{Counted, LossChecked};
 pub use open::Waiting;
+pub(crate) use open::{Admission, OpenLetters};
 pub use record::{Change, DeadLetterRecord, Decision, Edit, HistoryEntry, Scope, TEXT_FIELDS};
 pub use search::LetterSearch;
 use serde::{Deserialize, Serialize};
 use waljet_event::{Lsn, OrderingKey, Position, Timestamp};
 use waljet_fault::{Code, Fault};
-pub use witness::{Counted, Witnessed};
 pub(crate) use worker::{Answer, Job, Worker};
 
 use crate::{IdDigest, RawEvent, StreamMark};
@@ -230,10 +230,6 @@ pub trait DeadLetters: Send + Sync + 'static {
     fn put(&self, dead_letters: &[DeadLetter]) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
     /// Reads the dead letters that an operator wants to retry or has discarded, and that are not settled.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the store.
     fn decisions(&self) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
     /// Reads complete dead letters, to send them. Stores the stream's last `sequence` with those that have none. Dead
@@ -249,10 +245,6 @@ pub trait DeadLetters: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Vec<(u64, DeadLetter)>, Fault>> + Send;
 
     /// Stores the results of dead letters.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the store.
     fn settle(&self, outcomes: &[(u64, Outcome)]) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Reads the state of the stream after the last dead letter was published. No position moves for a dead letter, and
@@ -264,36 +256,20 @@ pub trait DeadLetters: Send + Sync + 'static {
     fn published(&self) -> impl Future<Output = Result<Option<StreamMark>, Fault>> + Send;
 
     /// Stores that mark. It is stored before the results that it covers.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the store.
     fn set_published(&self, mark: &StreamMark) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Returns whether the store has lost dead letters. Those in the database go back together with their events.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the store.
     fn went_back(&self) -> impl Future<Output = Result<bool, Fault>> + Send {
         ready(Ok(false))
     }
 
     /// Continues with what the store has now: an operator has decided about its loss.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the store.
     fn accept_loss(&self) -> impl Future<Output = Result<(), Fault>> + Send {
         ready(Ok(()))
     }
 
     /// Removes dead letters that were settled more than `keep` ago, and payloads of those that were settled more than
     /// `keep_payload` ago.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the store.
     fn forget(&self, keep: Duration, keep_payload: Duration) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 

@@ -71,10 +71,6 @@ pub struct Metrics {
 
 impl Metrics {
     /// Creates and registers the metrics.
-    ///
-    /// # Errors
-    ///
-    /// The registry already contains one of the names.
     pub fn register(registry: &Registry) -> Result<Self, Error> {
         let counter = |name, help| registered(registry, IntCounter::new(name, help)?);
         let counters = |name, help, label| registered(registry, IntCounterVec::new(Opts::new(name, help), &[label])?);
@@ -175,10 +171,6 @@ impl Metrics {
     }
 
     /// Also counts stored events by further labels.
-    ///
-    /// # Errors
-    ///
-    /// The registry already contains the name.
     pub fn with_labels(self, registry: &Registry, options: LabelOptions) -> Result<Self, Error> {
         let by_label = if options.is_on() { Some(ByLabel::register(registry, options)?) } else { None };
         Ok(Self { by_label, ..self })

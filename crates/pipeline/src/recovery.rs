@@ -219,7 +219,7 @@ impl Recovery {
         let only_end_lost = (stream_lost || stored.as_ref().is_some_and(noted)) && history != Past::Lost;
         let visible = stored.as_ref().and_then(|stored| stored.visible.as_ref());
         let known = match held.as_deref().filter(|_| found.rows_have_xid) {
-            Some(_) if only_end_lost => remains::stored_before(site, visible, letters_lost).await?,
+            Some(_) if only_end_lost => remains::rows_that_count_as_published(site, visible, letters_lost).await?,
             Some(held) => rows::certainly_stored(site, held, may_be_of_another_history).await?,
             None => None,
         };

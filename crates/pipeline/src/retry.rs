@@ -1,4 +1,7 @@
-//! The backoff of all retries: exponential, with full jitter, capped, and reset after a stable period.
+//! The pauses of the relay between two attempts to reach a server.
+//!
+//! A pause is a random time up to a limit. The limit doubles with each failure, up to a maximum, and begins anew when
+//! a success has lasted. Consumers and webhooks have their own rules for retries.
 
 use std::time::Duration;
 

@@ -35,7 +35,7 @@ fn servers() -> Repair {
 
 /// Runs a relay for a while; returns the code that ended it.
 async fn relay(servers: &Repair) -> Option<Code> {
-    let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.witnessed());
+    let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.checked_dead_letters());
     let (_stop, stopped) = watch::channel(false);
     let running = Pipeline::new(parts, options(), monitor(WindowOptions::default()), 1).run(stopped);
     tokio::time::timeout(Duration::from_secs(30), running).await.ok()?.err().map(|fault| fault.code)

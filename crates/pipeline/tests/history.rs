@@ -58,7 +58,7 @@ struct Backup {
     deleted: HashSet<String>,
     messages: u64,
     checkpoints: MemoryCheckpoints,
-    witness: MemoryCheckpoints,
+    count_copy: MemoryCheckpoints,
     dead_letters: MemoryDeadLetters,
 }
 
@@ -152,7 +152,7 @@ impl World {
             return true;
         }
         let servers = &self.servers;
-        let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.witnessed());
+        let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.checked_dead_letters());
         let checkpoint_interval = Duration::from_millis(self.random.u64(1..1_000));
         let options = PipelineOptions { checkpoint_interval, ..options() };
         let pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), self.random.u64(..));
@@ -242,14 +242,14 @@ impl World {
 
     /// Takes a backup. The stream removes what is older than all backups: all of it, or a single message.
     fn back_up(&mut self) {
-        let Repair { database, broker, checkpoints, witness, dead_letters, .. } = &self.servers;
+        let Repair { database, broker, checkpoints, count_copy, dead_letters, .. } = &self.servers;
         self.backups.push(Backup {
             wal_end: database.wal_end(),
             slot: database.slot_confirmed(),
             deleted: database.deleted_rows(),
             messages: broker.mark().last_sequence,
             checkpoints: checkpoints.backup(),
-            witness: witness.backup(),
+            count_copy: count_copy.backup(),
             dead_letters: dead_letters.backup(),
         });
         if self.backups.len() <= BACKUPS {
@@ -298,7 +298,7 @@ impl World {
 
     /// Restores the stores of the database, or those of the broker.
     fn restore_stores(&mut self, backup: &Backup, of_database: bool) {
-        let Repair { broker, checkpoints, witness, dead_letters, .. } = &self.servers;
+        let Repair { broker, checkpoints, count_copy, dead_letters, .. } = &self.servers;
         let has_checkpoint = checkpoints.in_database() == of_database;
         let has_letters = self.letters_in_database == of_database;
         if has_checkpoint {
@@ -314,15 +314,15 @@ impl World {
         // back.
         let is_unwatched = self.letters_in_database || self.mistake == Some(Mistake::UnwatchedBucket);
         if if is_unwatched { has_letters } else { has_checkpoint } {
-            witness.restore(&backup.witness);
+            count_copy.restore(&backup.count_copy);
         }
     }
 
     async fn wipe_buckets(&mut self, backup: Backup) {
         let before = self.servers.checkpoints.stored();
-        let (checkpoints, witness) = (MemoryCheckpoints::new(0.0, 0), MemoryCheckpoints::new(0.0, 0));
+        let (checkpoints, count_copy) = (MemoryCheckpoints::new(0.0, 0), MemoryCheckpoints::new(0.0, 0));
         let dead_letters = MemoryDeadLetters::new(0.0, Duration::ZERO, 0);
-        self.restore_stores(&Backup { checkpoints, witness, dead_letters, ..backup }, false);
+        self.restore_stores(&Backup { checkpoints, count_copy, dead_letters, ..backup }, false);
         self.backups.clear();
         let Repair { database, checkpoints, .. } = &self.servers;
         // The store in JetStream answers so if it finds nothing for a slot that was read.

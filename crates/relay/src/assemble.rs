@@ -46,10 +46,6 @@ pub enum Gap {
 }
 
 /// Puts a relay together; connects to nothing.
-///
-/// # Errors
-///
-/// The metrics could not be registered.
 pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<Relay, Fault> {
     let (source, watch, store) = RelaySource::new(config);
     let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
@@ -109,10 +105,6 @@ struct RelayParts<S> {
 }
 
 /// Builds a relay from its parts; connects to nothing.
-///
-/// # Errors
-///
-/// The metrics could not be registered.
 fn assemble_with<S: Source>(
     config: &RelayOptions,
     parts: RelayParts<S>,
@@ -120,7 +112,7 @@ fn assemble_with<S: Source>(
     process: &ProcessState,
 ) -> Result<Relay<S>, Fault> {
     let registry = Registry::new();
-    let fault = |error| halt(START, "register the metrics").cause(error);
+    let fault = |error| halt(START, "could not register the metrics").cause(error);
     let metrics = Metrics::register(&registry).and_then(|metrics| metrics.with_labels(&registry, config.labels));
     let relay_metrics = RelayMetrics::register(&registry, config).map_err(fault)?;
     let database = config.source.connect.addresses();

@@ -33,7 +33,7 @@ impl Store {
     }
 
     /// Takes the place in the configured store that keeps the count of the dead letters in JetStream.
-    pub fn witness(config: &RelayOptions) -> Self {
+    pub fn for_dead_letter_count(config: &RelayOptions) -> Self {
         // No slot has a slash in its name.
         Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControl::default())
     }

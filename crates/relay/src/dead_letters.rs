@@ -7,7 +7,7 @@ use waljet_event::Position;
 use waljet_fault::{Check, Fault};
 use waljet_jetstream::DeadLetterBucket;
 use waljet_job::now;
-use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Outcome, Scope, Witnessed};
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, LossChecked, Outcome, Scope};
 use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, StreamMark};
 use waljet_postgres::DeadLetterTable;
 
@@ -20,7 +20,7 @@ pub enum RelayDeadLetters {
     /// Tables of the source database.
     Postgres(Box<DeadLetterTable>),
     /// A JetStream bucket.
-    Nats(Box<Witnessed<DeadLetterBucket, Store>>),
+    Nats(Box<LossChecked<DeadLetterBucket, Store>>),
     /// None: a replay leaves out what cannot be published.
     None(NoDeadLetters),
 }
@@ -35,7 +35,7 @@ impl RelayDeadLetters {
             DeadLetterStore::Nats => {
                 let (nats, stream) = (config.nats.clone(), &config.stream.stream);
                 let bucket = DeadLetterBucket::new(nats, stream, &config.source.slot, now);
-                Self::Nats(Box::new(Witnessed::new(bucket, Store::witness(config), stream, now)))
+                Self::Nats(Box::new(LossChecked::new(bucket, Store::for_dead_letter_count(config), stream, now)))
             }
         }
     }

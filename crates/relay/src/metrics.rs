@@ -18,10 +18,6 @@ pub(crate) struct RelayMetrics {
 
 impl RelayMetrics {
     /// Makes the gauges and registers them.
-    ///
-    /// # Errors
-    ///
-    /// The registry holds one of the names already.
     pub(crate) fn register(registry: &Registry, config: &RelayOptions) -> Result<Self, Error> {
         let info = |name, help, labels: &[(&str, &str)]| {
             let (names, values): (Vec<&str>, Vec<&str>) = labels.iter().copied().unzip();

@@ -76,10 +76,6 @@ impl RelayOptions {
 
     /// Returns the configuration for SQL queries: without optional columns that the preset names but the table does not
     /// have.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection.
     pub fn fitted(&self) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let mut options = self.clone();

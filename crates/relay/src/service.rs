@@ -66,10 +66,6 @@ pub struct Service<'a> {
 
 impl<'a> Service<'a> {
     /// Puts it together.
-    ///
-    /// # Errors
-    ///
-    /// The metrics could not be registered.
     pub fn new(config: &'a RelayOptions, on_gap: OnGap) -> Result<Self, Fault> {
         let process = ProcessState::default();
         process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));

@@ -63,10 +63,10 @@ impl Traces {
     ///
     /// The certificates cannot be read, or the thread cannot be started.
     fn start(options: &TracingOptions) -> Result<Self, Fault> {
-        let fault = |error: std::io::Error| halt(START, "start the thread that sends traces").cause(error);
+        let fault = |error: std::io::Error| halt(START, "could not start the thread that sends traces").cause(error);
         let metric = Opts::new("waljet_trace_spans_total", "Spans of traces, by whether the collector took them.");
-        let spans =
-            IntCounterVec::new(metric, &["outcome"]).map_err(|error| halt(START, "make a metric").cause(error))?;
+        let spans = IntCounterVec::new(metric, &["outcome"])
+            .map_err(|error| halt(START, "could not make a metric").cause(error))?;
         let [exported, dropped] = ["exported", "dropped"].map(|outcome| spans.with_label_values(&[outcome]));
         let (queue, records) = mpsc::channel(QUEUE);
         let (open, still_open) = watch::channel(());
@@ -89,10 +89,6 @@ impl Traces {
     }
 
     /// Makes traces of what a relay does.
-    ///
-    /// # Errors
-    ///
-    /// The metric could not be registered.
     pub fn follow(&self, relay: Relay) -> Result<Relay, Fault> {
         let recorder = self.recorder(&relay.views.registry)?;
         Ok(Relay { pipeline: relay.pipeline.observed_by(recorder), ..relay })
@@ -102,7 +98,7 @@ impl Traces {
     pub fn recorder(&self, registry: &Registry) -> Result<Arc<Recorder>, Fault> {
         registry
             .register(Box::new(self.spans.clone()))
-            .map_err(|error| halt(START, "register the metrics").cause(error))?;
+            .map_err(|error| halt(START, "could not register the metrics").cause(error))?;
         Ok(self.recorder.clone())
     }
 

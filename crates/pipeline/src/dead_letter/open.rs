@@ -28,8 +28,8 @@ pub(crate) struct OpenLetters {
     reasons: BTreeMap<String, Waiting>,
     /// How many are in the lane.
     in_lane: usize,
-    /// The last ticket that was issued.
-    tickets: u64,
+    /// How many admissions there were, which is the serial number of the last one.
+    admissions: u64,
 }
 
 /// How many events wait for the same reason.
@@ -50,13 +50,22 @@ struct Open {
     stage: Stage,
 }
 
+/// One entry of a dead letter into the lane. If it has to wait again while it is there, a later entry gets another
+/// serial number, and the copy that is still in the lane is not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Admission {
+    /// The number of the dead letter.
+    pub(crate) dead_letter: u64,
+    serial: u64,
+}
+
 /// How far a dead letter has returned to the lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Waiting,
     /// It is being read from the store.
     Leaving,
-    /// It is in the lane, with this ticket.
+    /// It is in the lane, by the admission with this serial number.
     InLane(u64),
     /// It is in the stream; the store does not have that result yet.
     Stored,
@@ -90,7 +99,7 @@ impl OpenLetters {
 
     /// Replaces everything by what the store contains.
     pub(crate) fn load(&mut self, open: Vec<OpenDeadLetter>) {
-        *self = Self { order: self.order, tickets: self.tickets, ..Self::default() };
+        *self = Self { order: self.order, admissions: self.admissions, ..Self::default() };
         open.into_iter().for_each(|dead_letter| self.insert(dead_letter));
     }
 
@@ -281,20 +290,21 @@ impl OpenLetters {
         true
     }
 
-    /// Notes that a dead letter enters the lane at an entry, and returns its ticket. `None` if it must not enter.
-    pub(crate) fn enter(&mut self, number: u64, entry: u64) -> Option<u64> {
+    /// Notes that a dead letter enters the lane at an entry. `None` if it must not enter.
+    pub(crate) fn enter(&mut self, number: u64, entry: u64) -> Option<Admission> {
         let dead_letter = self.dead_letters.get(&number).filter(|dead_letter| dead_letter.stage == Stage::Leaving)?;
         if let Some(queue) = dead_letter.key.and_then(|key| self.queues.get_mut(&key)) {
             queue.last_entry = entry;
         }
-        self.tickets += 1;
-        self.set_stage(number, Stage::InLane(self.tickets));
-        Some(self.tickets)
+        self.admissions += 1;
+        self.set_stage(number, Stage::InLane(self.admissions));
+        Some(Admission { dead_letter: number, serial: self.admissions })
     }
 
-    /// Returns whether the dead letter that entered the lane with this ticket must still be sent.
-    pub(crate) fn is_current(&self, number: u64, ticket: u64) -> bool {
-        self.dead_letters.get(&number).is_some_and(|dead_letter| dead_letter.stage == Stage::InLane(ticket))
+    /// Returns whether the dead letter that entered the lane by this admission must still be sent.
+    pub(crate) fn is_current(&self, admission: Admission) -> bool {
+        let dead_letter = self.dead_letters.get(&admission.dead_letter);
+        dead_letter.is_some_and(|dead_letter| dead_letter.stage == Stage::InLane(admission.serial))
     }
 
     /// Notes that a dead letter is in the stream. It is settled once the store has that result, too.
@@ -416,9 +426,9 @@ mod tests {
         open
     }
 
-    fn enter(open: &mut OpenLetters) -> Vec<(u64, u64)> {
+    fn enter(open: &mut OpenLetters) -> Vec<Admission> {
         let released: Vec<u64> = open.release(100, 1000);
-        released.into_iter().filter_map(|number| Some((number, open.enter(number, 7)?))).collect()
+        released.into_iter().filter_map(|number| open.enter(number, 7)).collect()
     }
 
     #[test]
@@ -435,7 +445,7 @@ mod tests {
         assert_eq!(enter(&mut open), []);
         assert!(open.decide(dead_letter(3, "a", DeadLetterState::Discarded)));
         open.settled(3);
-        assert_eq!(enter(&mut open), [(4, 3)]);
+        assert_eq!(enter(&mut open), [Admission { dead_letter: 4, serial: 3 }]);
         assert!(!open.has_ready());
         // Its last dead letter is in the lane, and new events follow it there.
         assert_eq!(open.park_reason(key("a"), 100), None);
@@ -459,25 +469,25 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_retry_a_dead_letter_waits_again_with_a_new_ticket() {
+    fn after_a_failed_retry_a_dead_letter_waits_again_with_a_new_admission() {
         let mut open = example(DeadLetterOrder::Park);
         open.decide(dead_letter(1, "a", DeadLetterState::Retry));
         let first = enter(&mut open);
         open.refused(1, "header-invalid");
-        assert!(first.iter().all(|(number, ticket)| !open.is_current(*number, *ticket)));
+        assert!(first.iter().all(|admission| !open.is_current(*admission)));
         assert_eq!(open.park_reason(key("a"), 100), Some("header-invalid"));
         assert!(enter(&mut open).is_empty());
         open.decide(dead_letter(1, "a", DeadLetterState::Retry));
         let second = enter(&mut open);
-        assert!(second.len() == 1 && second.iter().all(|(number, ticket)| open.is_current(*number, *ticket)));
-        assert!(first.iter().all(|(number, ticket)| !open.is_current(*number, *ticket)));
+        assert!(second.len() == 1 && second.iter().all(|admission| open.is_current(*admission)));
+        assert!(first.iter().all(|admission| !open.is_current(*admission)));
     }
 
     #[test]
     fn a_dead_letter_whose_key_was_edited_waits_with_the_new_key() {
         let mut open = example(DeadLetterOrder::Park);
         open.decide(dead_letter(1, "b", DeadLetterState::Retry));
-        let mut entered: Vec<u64> = enter(&mut open).into_iter().map(|(number, _)| number).collect();
+        let mut entered: Vec<u64> = enter(&mut open).into_iter().map(|admission| admission.dead_letter).collect();
         entered.sort_unstable();
         assert_eq!(entered, [1, 2], "the dead letter, and the event parked behind it with the old key");
         assert_eq!(open.len(), 5);

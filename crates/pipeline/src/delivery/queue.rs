@@ -308,8 +308,8 @@ impl Queue {
             self.confirm();
             return true;
         }
-        if let Some((dead_letter, _)) = self.window.get(number).and_then(|entry| entry.dead_letter) {
-            self.retry_refused(number, dead_letter, &fault);
+        if let Some(admission) = self.window.get(number).and_then(|entry| entry.dead_letter) {
+            self.retry_refused(number, admission.dead_letter, &fault);
             return true;
         }
         if let Some(entry) = self.window.get_mut(number) {

@@ -49,7 +49,8 @@ impl StoredIds {
     }
 }
 
-/// The digest of an id without leading and trailing blanks. Messages of format 1 may have been stored with such an id.
+/// The digest of an id without leading and trailing blanks; `None` if it has none. A stream may have messages that an
+/// older relay has stored with the id in this form, and these must be recognized, too.
 fn trimmed(id: &str, commit_lsn: Lsn) -> Option<IdDigest> {
     let trimmed = id.trim();
     (trimmed.len() < id.len()).then(|| IdDigest::of(trimmed).at(commit_lsn))

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use waljet_event::{Lsn, OrderingKey, Position, Timestamp};
 use waljet_fault::Fault;
 
+use crate::dead_letter::Admission;
 use crate::{LastCommit, OutboundMessage, RawEvent, RefusedEvent};
 
 /// The default maximum of unacknowledged events. The broker pauses between two batches, so that this number is an
@@ -47,8 +48,8 @@ pub(crate) struct Entry {
     pub(crate) raw: Option<Box<RawEvent>>,
     /// When its transaction was committed.
     pub(crate) commit_time: Timestamp,
-    /// For a returned dead letter: its number and its ticket.
-    pub(crate) dead_letter: Option<(u64, u64)>,
+    /// Set if it is a dead letter that has returned to the lane.
+    pub(crate) dead_letter: Option<Admission>,
     /// Whether it is on its way to the store of dead letters, and must not be sent.
     pub(crate) to_dead_letters: bool,
     /// Why it cannot be sent.
@@ -151,7 +152,7 @@ impl Window {
         &mut self,
         message: Arc<OutboundMessage>,
         place: Position,
-        dead_letter: (u64, u64),
+        admission: Admission,
         now: Instant,
     ) {
         let (size, commit_time, key) = (message.size(), message.commit_time, Some(message.key));
@@ -159,7 +160,7 @@ impl Window {
             key,
             message: Some(message),
             size,
-            dead_letter: Some(dead_letter),
+            dead_letter: Some(admission),
             ..Entry::new(place, commit_time, now)
         });
     }

@@ -288,10 +288,6 @@ impl fmt::Display for Template {
 
 impl Route {
     /// Reads a template, for all events.
-    ///
-    /// # Errors
-    ///
-    /// Says what is wrong with it.
     pub fn new(template: &str, unsafe_token: UnsafeToken) -> Result<Self, InvalidTemplate> {
         Ok(Self { template: template.parse()?, unsafe_token, tables: Vec::new(), rules: Vec::new() })
     }
@@ -318,10 +314,6 @@ impl Route {
     }
 
     /// Makes another route, with one template for all events.
-    ///
-    /// # Errors
-    ///
-    /// Says what is wrong with the template.
     pub fn with_template(&self, template: &str) -> Result<Self, InvalidTemplate> {
         Self::new(template, self.unsafe_token)
     }

@@ -46,10 +46,6 @@ pub type RowHeader<'a> = (Cow<'a, str>, Cow<'a, str>);
 ///
 /// Strings are used unchanged, numbers and booleans as JSON writes them. Null members are skipped. Of several members
 /// with the same name, the last one counts.
-///
-/// # Errors
-///
-/// The first rule that a member violates.
 pub fn parse_row_headers(json: &[u8]) -> Result<Vec<RowHeader<'_>>, HeaderError> {
     read_row_headers(json, &mut true)
 }
@@ -160,10 +156,6 @@ pub fn is_value(value: &str) -> bool {
 }
 
 /// Checks whether a row may set a header with this name.
-///
-/// # Errors
-///
-/// What is wrong with the name.
 pub fn check_name(name: &str) -> Result<(), HeaderError> {
     if name.is_empty() || !name.bytes().all(|b| b.is_ascii_graphic() && b != b':') {
         return Err(HeaderError::Name(shown(name)));

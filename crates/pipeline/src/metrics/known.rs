@@ -10,10 +10,6 @@ pub struct KnownGauge(GaugeVec);
 
 impl KnownGauge {
     /// Creates and registers the gauge.
-    ///
-    /// # Errors
-    ///
-    /// The registry already contains the name.
     pub fn register(registry: &Registry, name: &str, help: &str) -> Result<Self, Error> {
         registered(registry, GaugeVec::new(Opts::new(name, help), &[])?).map(Self)
     }

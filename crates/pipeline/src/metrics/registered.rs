@@ -4,10 +4,6 @@ use prometheus::core::Collector;
 use prometheus::{Error, Registry};
 
 /// Registers a metric, and returns it.
-///
-/// # Errors
-///
-/// The registry already contains its name.
 pub fn registered<M: Collector + Clone + 'static>(registry: &Registry, metric: M) -> Result<M, Error> {
     registry.register(Box::new(metric.clone()))?;
     Ok(metric)

@@ -30,7 +30,7 @@ impl Loss<'_> {
         found: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) {
-        let (stream, lost) = (site.names().0, self.messages());
+        let (stream, lost) = (site.stream_name(), self.messages());
         if lost == 0 {
             return;
         }
@@ -77,7 +77,7 @@ impl Loss<'_> {
         let start = Position { history: found.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };
         let present = site.ids_stored(&start).await?;
         let (mut certain, mut recent) = (0, HashSet::new());
-        site.writers(|id, transaction| {
+        site.transactions_of_rows(|id, transaction| {
             let shows = |snapshot: Option<&Visible>| snapshot.is_some_and(|snapshot| snapshot.shows(transaction));
             if present.contains(&id) || shows(stored) {
                 return;

@@ -52,14 +52,13 @@ pub struct KnownId {
 /// Facts about the rows of the tables and the events of the stream. Rows that are visible in `stored` are always left
 /// out.
 pub trait Rows {
-    /// Returns the names of the stream and of the tables, for messages.
-    fn names(&self) -> (&str, String);
+    /// Returns the name of the stream, for messages.
+    fn stream_name(&self) -> &str;
+
+    /// Returns the names of the tables, for messages.
+    fn table_names(&self) -> String;
 
     /// Checks that each table has a column with the order of its rows.
-    ///
-    /// # Errors
-    ///
-    /// A table has none.
     fn check_order(&self) -> Result<(), Fault>;
 
     /// Returns the broker.
@@ -69,7 +68,7 @@ pub trait Rows {
     fn remains(&self) -> impl Future<Output = Result<Remains, Fault>>;
 
     /// Reads the id of each row, with the transaction that wrote it.
-    fn writers(&self, each: impl FnMut(IdDigest, u64)) -> impl Future<Output = Result<(), Fault>>;
+    fn transactions_of_rows(&self, each: impl FnMut(IdDigest, u64)) -> impl Future<Output = Result<(), Fault>>;
 
     /// Reads the ids of the rows whose events are open dead letters.
     fn open_dead_letters(&self, stored: Option<&Visible>) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
@@ -94,8 +93,11 @@ pub trait Rows {
     fn repeated_id(&self, stored: Option<&Visible>) -> impl Future<Output = Result<Option<RowId>, Fault>>;
 
     /// Reads the rows whose ids are in the stream, oldest first. Uuids are left out: they are never used again.
-    fn known_ids(&self, stored: Option<&Visible>, each: impl FnMut(KnownId))
-    -> impl Future<Output = Result<(), Fault>>;
+    fn rows_with_ids_in_stream(
+        &self,
+        stored: Option<&Visible>,
+        each: impl FnMut(KnownId),
+    ) -> impl Future<Output = Result<(), Fault>>;
 }
 
 /// Returns the snapshot of a checkpoint, if every row that it shows is stored. Otherwise only the ids in the stream can
@@ -116,7 +118,7 @@ pub(super) async fn certainly_stored(
             return Ok(None);
         }
         warn!(
-            table = site.names().1,
+            table = site.table_names(),
             "rows were updated or copied from another cluster, and the stream no longer holds all events: rows whose \
              transaction id is covered by the checkpoint are treated as stored"
         );
@@ -150,7 +152,7 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
     if stored.is_some() || site.broker().is_whole().await? {
         return Ok(());
     }
-    let (stream, tables) = site.names();
+    let (stream, tables) = (site.stream_name(), site.table_names());
     let what = format!(
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows \
          of {tables} are stored"
@@ -213,7 +215,7 @@ impl ReusedIds<'_> {
                 rows += u64::from(first.get_or_insert_with(|| known.row.clone()).table == known.row.table);
             }
         };
-        site.known_ids(stored, count).await?;
+        site.rows_with_ids_in_stream(stored, count).await?;
         Ok(first.map(|RowId { table, id }| {
             let what = format!(
                 "{rows} rows of table {table} seem to be other events than those with the same ids in the stream, the \

@@ -10,7 +10,7 @@ use waljet_fault::Fault;
 
 use super::database::{OUTBOX, frame, frames, layout, snapshot};
 use super::{Broker, Database, MemoryCheckpoints, MemoryDeadLetters, Transaction, monitor, options};
-use crate::dead_letter::Witnessed;
+use crate::dead_letter::LossChecked;
 use crate::recovery::{
     KeptSlot, KnownId, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowId, Rows, ServerState,
     Site, SlotPosition, Snapshot,
@@ -46,7 +46,7 @@ pub struct Repair {
     /// The dead letters.
     pub dead_letters: MemoryDeadLetters,
     /// The copy of their count.
-    pub witness: MemoryCheckpoints,
+    pub count_copy: MemoryCheckpoints,
     /// The seed for the pauses of its pipelines.
     pub seed: u64,
     /// Its mistake, if it is wrong on purpose.
@@ -63,13 +63,14 @@ impl Repair {
     pub fn new(database: &Database, broker: &Broker, checkpoints: &MemoryCheckpoints, seed: u64) -> Self {
         let (database, broker) = (database.clone(), broker.clone());
         let checkpoints = checkpoints.of_another_process();
-        let (dead_letters, witness) = (MemoryDeadLetters::new(0.0, Duration::ZERO, 0), MemoryCheckpoints::new(0.0, 0));
+        let (dead_letters, count_copy) =
+            (MemoryDeadLetters::new(0.0, Duration::ZERO, 0), MemoryCheckpoints::new(0.0, 0));
         Self {
             database,
             broker,
             checkpoints,
             dead_letters,
-            witness,
+            count_copy,
             seed,
             flaw: None,
             stale_readings: Cell::new(0),
@@ -79,15 +80,11 @@ impl Repair {
 
     /// Returns the dead letters as a relay uses them.
     #[must_use]
-    pub fn witnessed(&self) -> Witnessed<MemoryDeadLetters, MemoryCheckpoints> {
-        Witnessed::new(self.dead_letters.clone(), self.witness.of_another_process(), "OUTBOX", || Timestamp(0))
+    pub fn checked_dead_letters(&self) -> LossChecked<MemoryDeadLetters, MemoryCheckpoints> {
+        LossChecked::new(self.dead_letters.clone(), self.count_copy.of_another_process(), "OUTBOX", || Timestamp(0))
     }
 
     /// Publishes the missing events. May be dropped at any time, like in a crash.
-    ///
-    /// # Errors
-    ///
-    /// The errors of the recovery.
     pub async fn run(&mut self, policy: Policy) -> Result<(), Fault> {
         let Some(recovery) = Box::pin(Recovery::prepare(self, policy)).await? else { return Ok(()) };
         let mut passes = Publisher {
@@ -95,7 +92,7 @@ impl Repair {
             broker: self.broker.clone(),
             store: recovery.pass_store(),
             dead_letters: self.dead_letters.clone(),
-            witness: self.witness.clone(),
+            count_copy: self.count_copy.clone(),
             ahead: recovery.dead_letters_ahead(),
             rows: std::mem::take(&mut self.rows),
             at: recovery.snapshot().at.lsn,
@@ -188,14 +185,18 @@ impl BrokerView for &Repair {
     }
 
     fn dead_letters(&self) -> impl DeadLetters {
-        self.witnessed()
+        self.checked_dead_letters()
     }
 }
 
 /// The simulated table has uuids and no copied rows.
 impl Rows for Repair {
-    fn names(&self) -> (&str, String) {
-        ("OUTBOX", "public.outbox".to_owned())
+    fn stream_name(&self) -> &str {
+        "OUTBOX"
+    }
+
+    fn table_names(&self) -> String {
+        "public.outbox".to_owned()
     }
 
     fn check_order(&self) -> Result<(), Fault> {
@@ -210,7 +211,7 @@ impl Rows for Repair {
         Ok(self.broker.remains(&self.dead_letters.sequences()))
     }
 
-    async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
+    async fn transactions_of_rows(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
         self.database.lock().rows().for_each(|(id, writer)| each(IdDigest::of(id), writer));
         Ok(())
     }
@@ -251,7 +252,7 @@ impl Rows for Repair {
         Ok(None)
     }
 
-    async fn known_ids(&self, _: Option<&Visible>, _: impl FnMut(KnownId)) -> Result<(), Fault> {
+    async fn rows_with_ids_in_stream(&self, _: Option<&Visible>, _: impl FnMut(KnownId)) -> Result<(), Fault> {
         Ok(())
     }
 }
@@ -262,7 +263,7 @@ struct Publisher {
     broker: Broker,
     store: PassStore,
     dead_letters: MemoryDeadLetters,
-    witness: MemoryCheckpoints,
+    count_copy: MemoryCheckpoints,
     ahead: HashSet<IdDigest>,
     rows: Vec<Option<String>>,
     at: Lsn,
@@ -299,9 +300,9 @@ impl Passes for Publisher {
             source,
             sink,
             checkpoints: self.store.clone(),
-            dead_letters: Witnessed::new(
+            dead_letters: LossChecked::new(
                 self.dead_letters.clone(),
-                self.witness.of_another_process(),
+                self.count_copy.of_another_process(),
                 "OUTBOX",
                 || Timestamp(0),
             ),

@@ -32,7 +32,7 @@ use crate::server::{Row, Shared, Snapshot};
 const SEEDS: u64 = 100;
 
 /// How long there are writers and faults.
-const TROUBLE: Duration = Duration::from_secs(25);
+const TIME_WITH_FAULTS: Duration = Duration::from_secs(25);
 
 /// What a poller did wrong in one run.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -90,11 +90,11 @@ impl World {
             own: Arc::new(Mutex::new(own)),
             broker: Broker::new(fence, faults, Duration::from_millis(window), random.u64(..)),
             dead_letters: MemoryDeadLetters::new(failing, Duration::from_millis(30), random.u64(..)),
-            until: Instant::now() + TROUBLE,
+            until: Instant::now() + TIME_WITH_FAULTS,
         }
     }
 
-    /// Runs one process after the other. They are killed or stopped as long as the trouble lasts.
+    /// Runs one process after the other. They are killed or stopped until the time with faults is over.
     async fn relay(self, mut random: Rng) {
         loop {
             let token = random.u64(..);
@@ -154,7 +154,7 @@ impl World {
 async fn run(seed: u64) -> ([Totals; 4], usize) {
     let mut random = Rng::with_seed(seed);
     let world = World::new(&mut random);
-    let (mut relays, mut trouble) = (JoinSet::new(), JoinSet::new());
+    let (mut relays, mut database_tasks) = (JoinSet::new(), JoinSet::new());
     relays.spawn(world.clone().relay(random.fork()));
     // The simulated store of dead letters does not tell two processes apart.
     if random.bool() {
@@ -163,14 +163,14 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
         world.broker.too_large((0..3).map(|_| format!("event-{}", random.u8(..))));
     }
     for _ in 0..6 {
-        trouble.spawn(writers::write(Arc::clone(&world.server), world.until, random.fork()));
+        database_tasks.spawn(writers::write(Arc::clone(&world.server), world.until, random.fork()));
     }
-    trouble.spawn(writers::crash(Arc::clone(&world.server), world.until, random.fork()));
+    database_tasks.spawn(writers::crash(Arc::clone(&world.server), world.until, random.fork()));
     let mut recipes = Recipes::default();
     while Instant::now() < world.until + Duration::from_secs(900) {
         sleep(Duration::from_millis(250)).await;
         relays.try_join_next().transpose().unwrap();
-        trouble.try_join_next().transpose().unwrap();
+        database_tasks.try_join_next().transpose().unwrap();
         recipes.poll(&world.server.lock().unwrap());
         if Instant::now() >= world.until {
             world.own.lock().unwrap().failing = 0.0;
@@ -186,7 +186,7 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
             world.broker.accept(&id);
             world.dead_letters.retry(number);
         }
-        if world.clean_up() && trouble.is_empty() && world.dead_letters.open() == 0 {
+        if world.clean_up() && database_tasks.is_empty() && world.dead_letters.open() == 0 {
             break;
         }
     }

@@ -1,4 +1,17 @@
-//! Reads what a recovery needs to know about the rows of the tables and the events of the stream.
+//! Answers the questions of a catch-up from the real servers: which rows are in the outbox tables, and which of their
+//! events are in the stream, in the slot, or among the dead letters.
+//!
+//! Nothing is decided here. [`waljet_pipeline::recovery`] asks the questions and draws the conclusions, so that the
+//! simulations can run the same rules. For example, it finds the missing events by taking the ids in the tables, and
+//! removing those that are stored and those that the slot will still send.
+//!
+//! Two things are the same in most answers:
+//!
+//! - Rows and messages are matched by the id of the event, which may differ from the row's id column: see [`EventIds`].
+//!   There can be millions, so only an [`IdDigest`] of each is kept.
+//! - `stored` is a snapshot of PostgreSQL. The events of the rows that it shows are known to be stored, so the queries
+//!   leave these rows out. Without a snapshot, or in a table without a column for the transaction id, all rows are
+//!   read.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,16 +32,27 @@ use super::site::{OLDER_TRANSACTIONS, Servers};
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
 
-/// One outbox table.
+/// What is needed to query one outbox table.
 struct Table<'a> {
+    /// The connection, the table, its columns, and which rows are left out.
     rows: RowOptions,
+    /// Makes the id of an event from the id of its row.
     event_ids: EventIds,
-    /// The row filter of the publication.
+    /// The column with the id of the transaction that wrote the row.
+    xid_column: Option<&'a str>,
+    /// The row filter of the publication. A row that does not pass it is no event.
     filter: Option<&'a str>,
 }
 
+/// What a catch-up needs to know about a dead letter.
+struct DeadLetterId {
+    event: IdDigest,
+    /// Its sequence in the stream, if a retry has published it.
+    published_at: Option<u64>,
+}
+
 impl Servers {
-    /// Describes the tables, and which of their rows are stored.
+    /// Describes each outbox table, without the rows that `stored` shows.
     fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<Table<'_>> {
         let tables = self.config.tables().zip(self.owner.filters());
         tables
@@ -41,22 +65,23 @@ impl Servers {
                     stored: table.columns.xid.clone().zip(stored.cloned()),
                 },
                 event_ids: self.config.outbox.event_ids(table),
+                xid_column: table.columns.xid.as_deref(),
                 filter: filter.as_deref(),
             })
             .collect()
     }
 
-    /// Reads the ids of dead letters, with their sequences in the stream. A store that does not exist has none.
-    async fn dead_letters(&self, scope: &Scope, mut each: impl FnMut(IdDigest, Option<u64>)) -> Result<(), Fault> {
+    /// Calls `each` for the dead letters in a scope that have an event id. A store that does not exist has none.
+    async fn for_each_dead_letter(&self, scope: &Scope, mut each: impl FnMut(DeadLetterId)) -> Result<(), Fault> {
         let each = |record: DeadLetterRecord| {
-            if let Some(id) = record.letter.event.id_digest() {
-                each(id, record.sequence);
+            if let Some(event) = record.letter.event.id_digest() {
+                each(DeadLetterId { event, published_at: record.sequence });
             }
         };
         let store = RelayDeadLetters::new(&self.config);
         match Box::pin(store.list(scope, each)).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(()),
-            // A role may lack the privileges for a table that was never used.
+            // A role may lack the privileges for a table that was never used. The check of the store then only warns.
             Err(_) if matches!(store.check().await.map(|check| check.finding), Some(Finding::Warning { .. })) => Ok(()),
             listed => listed,
         }
@@ -64,8 +89,12 @@ impl Servers {
 }
 
 impl Rows for Servers {
-    fn names(&self) -> (&str, String) {
-        (&self.config.stream.stream, self.config.table_names())
+    fn stream_name(&self) -> &str {
+        &self.config.stream.stream
+    }
+
+    fn table_names(&self) -> String {
+        self.config.table_names()
     }
 
     fn check_order(&self) -> Result<(), Fault> {
@@ -80,35 +109,46 @@ impl Rows for Servers {
         Broker::new(&self.config, self.owner.claim())
     }
 
+    /// Reads the events that the stream still has, and finds the published dead letters that it has lost.
     async fn remains(&self) -> Result<Remains, Fault> {
-        let mut published = HashMap::new();
-        self.dead_letters(&Scope::All, |id, sequence| published.extend(sequence.map(|sequence| (id, sequence))))
-            .await?;
+        let mut published_dead_letters = HashMap::new();
+        self.for_each_dead_letter(&Scope::All, |dead_letter| {
+            if let Some(sequence) = dead_letter.published_at {
+                published_dead_letters.insert(dead_letter.event, sequence);
+            }
+        })
+        .await?;
         let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::remains(&client, &self.config.nats, &self.config.stream, published).await
+        waljet_jetstream::remains(&client, &self.config.nats, &self.config.stream, published_dead_letters).await
     }
 
-    async fn writers(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
-        for ((table, _), Table { rows, event_ids, .. }) in self.config.tables().zip(self.outbox_tables(None)) {
-            if let Some(xid) = &table.columns.xid {
-                rows.writers(xid, |id, writer| each(IdDigest::of(&event_ids.event_id(id)), writer)).await?;
-            }
+    /// Calls `each` with the event and the transaction of every row, in the tables that record the transaction.
+    async fn transactions_of_rows(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
+        for Table { rows, event_ids, xid_column, .. } in self.outbox_tables(None) {
+            let Some(xid_column) = xid_column else { continue };
+            let each_row = |row_id: &str, transaction| each(IdDigest::of(&event_ids.event_id(row_id)), transaction);
+            rows.writers(xid_column, each_row).await?;
         }
         Ok(())
     }
 
+    /// Returns the events that are open dead letters and also have a row that the catch-up will read.
     async fn open_dead_letters(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
-        let (mut open, mut found) = (HashSet::new(), HashSet::new());
-        self.dead_letters(&Scope::Open, |id, _| _ = open.insert(id)).await?;
+        let mut open = HashSet::new();
+        self.for_each_dead_letter(&Scope::Open, |dead_letter| _ = open.insert(dead_letter.event)).await?;
+        // Usually there is none, and the tables need not be read.
         if open.is_empty() {
             return Ok(open);
         }
-        for Table { rows, event_ids, filter } in self.outbox_tables(stored) {
-            found.extend(ids_not_stored(&rows, &event_ids, filter).await?.intersection(&open));
+        let mut open_with_row = HashSet::new();
+        for Table { rows, event_ids, filter, .. } in self.outbox_tables(stored) {
+            open_with_row.extend(ids_not_stored(&rows, &event_ids, filter).await?.intersection(&open));
         }
-        Ok(found)
+        Ok(open_with_row)
     }
 
+    /// A database that was restored to a time before the snapshot gives out transaction ids again. The snapshot would
+    /// then show new rows as stored. This returns whether that is possible in any table.
     async fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> Result<bool, Fault> {
         for table in self.outbox_tables(Some(snapshot)) {
             if may_reuse_xids(&table.rows, at).await? {
@@ -118,6 +158,8 @@ impl Rows for Servers {
         Ok(false)
     }
 
+    /// A row that was copied from another cluster has a transaction id of that cluster, about which the snapshot says
+    /// nothing. This returns whether any table may have such a row.
     async fn has_copied_rows(&self, snapshot: &Visible) -> Result<bool, Fault> {
         for table in self.outbox_tables(Some(snapshot)) {
             if has_copied_rows(&table.rows).await? {
@@ -127,26 +169,32 @@ impl Rows for Servers {
         Ok(false)
     }
 
+    /// Returns the events of all rows that `stored` does not show.
     async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
         let mut ids = HashSet::new();
-        for Table { rows, event_ids, filter } in self.outbox_tables(Some(stored)) {
-            // A row that is not committed yet may have been written while the server skipped it.
+        for Table { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
+            // A transaction that is still open may have written a row while the publication lacked the table. The slot
+            // will never send that row, so it has to be committed before the table is read.
             wait_for_writers(&rows.connect, &rows.table, OLDER_TRANSACTIONS).await?;
             ids.extend(ids_not_stored(&rows, &event_ids, filter).await?);
         }
         Ok(ids)
     }
 
+    /// Returns the events from a position on that are safe: in the stream, or in the store of dead letters.
     async fn ids_stored(&self, from: &Position) -> Result<HashSet<IdDigest>, Fault> {
         let client = waljet_jetstream::connect(&self.config.nats).await?;
         let mut ids = waljet_jetstream::ids_since(&client, &self.config.nats, self.subjects(), from).await?;
-        // Without the dead letters, their rows only seem to be missing, and the catch-up looks for them again.
-        if let Ok(dead_letters) = RelayDeadLetters::new(&self.config).load(from, true).await {
+        // A failure is harmless here: the rows of the dead letters then seem to be missing, and the catch-up looks for
+        // them again.
+        let with_ids = true;
+        if let Ok(dead_letters) = RelayDeadLetters::new(&self.config).load(from, with_ids).await {
             ids.extend(dead_letters.ids);
         }
         Ok(ids)
     }
 
+    /// Reads the WAL from the position of the slot to its end, and calls `each` for the events in it.
     async fn ids_in_slot(&self, slot: &KeptSlot, mut each: impl FnMut(IdDigest)) -> Result<(), Fault> {
         let to = end_of_wal(&self.config.source.connect).await?;
         let everything = Selection { to, ..Selection::default() };
@@ -160,6 +208,7 @@ impl Rows for Servers {
             .map(drop)
     }
 
+    /// Finds an id that two rows of one table have. A comparison by id would take the second row for stored.
     async fn repeated_id(&self, stored: Option<&Visible>) -> Result<Option<RowId>, Fault> {
         for Table { rows, filter, .. } in self.outbox_tables(stored) {
             if let Some(id) = repeated_id(&rows, filter).await? {
@@ -169,27 +218,36 @@ impl Rows for Servers {
         Ok(None)
     }
 
-    async fn known_ids(&self, stored: Option<&Visible>, mut each: impl FnMut(KnownId)) -> Result<(), Fault> {
-        let mut tables = Vec::new();
+    /// Calls `each` for the rows whose id is no uuid, and is the id of an event in the stream.
+    ///
+    /// A restored database gives out serial numbers again, so a new row 42 can have the id of an old event 42. The
+    /// caller tells the two apart by the time of the row and the commit of the event.
+    async fn rows_with_ids_in_stream(
+        &self,
+        stored: Option<&Visible>,
+        mut each: impl FnMut(KnownId),
+    ) -> Result<(), Fault> {
+        let mut tables_with_reusable_ids = Vec::new();
         for table in self.outbox_tables(stored) {
             if has_reusable_ids(&table.rows).await? {
-                tables.push(table);
+                tables_with_reusable_ids.push(table);
             }
         }
-        // Reading the whole stream takes long.
-        if tables.is_empty() {
+        // Reading the whole stream takes long, and is not needed if all ids are uuids.
+        if tables_with_reusable_ids.is_empty() {
             return Ok(());
         }
         let client = waljet_jetstream::connect(&self.config.nats).await?;
-        let commits = waljet_jetstream::commits(&client, &self.config.nats, self.subjects()).await?;
-        for Table { rows, event_ids, .. } in tables {
-            let compare = |id: &str, created_at| {
-                if let Some(&(position, committed_at)) = commits.get(&IdDigest::of(&event_ids.event_id(id))) {
-                    let row = RowId { table: rows.table.to_string(), id: id.to_owned() };
+        let commits_in_stream = waljet_jetstream::commits(&client, &self.config.nats, self.subjects()).await?;
+        for Table { rows, event_ids, .. } in tables_with_reusable_ids {
+            let look_up_in_stream = |row_id: &str, created_at| {
+                let event = IdDigest::of(&event_ids.event_id(row_id));
+                if let Some(&(position, committed_at)) = commits_in_stream.get(&event) {
+                    let row = RowId { table: rows.table.to_string(), id: row_id.to_owned() };
                     each(KnownId { row, created_at, position, committed_at });
                 }
             };
-            reusable_ids(&rows, compare).await?;
+            reusable_ids(&rows, look_up_in_stream).await?;
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ pub(super) struct Exporter {
     dropped_before: u64,
     backoff: Backoff,
     /// When spans were last lost; `None` after the recovery was logged.
-    trouble: Option<Instant>,
+    last_loss_at: Option<Instant>,
 }
 
 impl Exporter {
@@ -53,7 +53,7 @@ impl Exporter {
         (exported, dropped): (IntCounter, IntCounter),
     ) -> Self {
         let backoff = Backoff::new(RETRY, fastrand::u64(..));
-        Self { records, open, collector, requests, exported, dropped, dropped_before: 0, backoff, trouble: None }
+        Self { records, open, collector, requests, exported, dropped, dropped_before: 0, backoff, last_loss_at: None }
     }
 
     /// Sends spans until the queue is closed.
@@ -118,17 +118,17 @@ impl Exporter {
     /// Logs once when spans begin to get lost, and once when that is over.
     fn log_change(&mut self, fault: Option<Fault>) {
         let now = Instant::now();
-        match (fault, self.trouble) {
+        match (fault, self.last_loss_at) {
             (Some(fault), before) => {
                 if before.is_none() {
                     let (code, error, hint) = (fault.code, fault.summary(), fault.hint.as_deref().unwrap_or(""));
                     warn!(%code, error, hint, "traces are not exported completely; events are still published");
                 }
-                self.trouble = Some(now);
+                self.last_loss_at = Some(now);
             }
             (None, Some(last)) if now.duration_since(last) >= HEALTHY_AFTER => {
                 info!(dropped = self.dropped.get(), "traces are exported again");
-                self.trouble = None;
+                self.last_loss_at = None;
             }
             (None, _) => {}
         }

@@ -125,7 +125,7 @@ impl DeadLetterTracker {
         if entry.done || entry.to_dead_letters {
             return Handling::Done;
         }
-        if entry.dead_letter.is_some_and(|(dead_letter, ticket)| !self.open.is_current(dead_letter, ticket)) {
+        if entry.dead_letter.is_some_and(|admission| !self.open.is_current(admission)) {
             return Handling::Recalled;
         }
         let Some(refusal) = &entry.refusal else {

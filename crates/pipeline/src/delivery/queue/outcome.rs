@@ -102,11 +102,11 @@ impl Queue {
                 warn!(%commit_lsn, ordinal, sequence, code = %error::SAME_ID, "the stream had the id of an event{at_or_before} already; the ids of two events may be the same");
             }
         }
-        if let Some(Entry { dead_letter: Some((dead_letter, _)), message, .. }) = self.window.get(number) {
+        if let Some(Entry { dead_letter: Some(admission), message, .. }) = self.window.get(number) {
             // Otherwise the sequence may be that of another message.
             let is_own = token == ack.token && !ack.duplicate;
             let position = message.as_ref().map(|message| message.position).filter(|_| is_own);
-            self.retry_stored(*dead_letter, ack.sequence, position);
+            self.retry_stored(admission.dead_letter, ack.sequence, position);
         }
         Some(number)
     }

@@ -300,11 +300,11 @@ impl Queue {
             Ok(message) => message,
             Err(fault) => return self.retry_failed(number, &fault),
         };
-        let Some(ticket) = self.dead_letters.open.enter(number, self.window.end()) else { return };
+        let Some(admission) = self.dead_letters.open.enter(number, self.window.end()) else { return };
         // After a failure, publishing resumes from this position, not from the event's original one.
         let place = self.last_place();
         self.budget.add(message.size());
-        self.window.admit_dead_letter(Arc::new(message), place, (number, ticket), Instant::now());
+        self.window.admit_dead_letter(Arc::new(message), place, admission, Instant::now());
     }
 
     fn message_of(&mut self, dead_letter: &DeadLetter) -> Result<OutboundMessage, Fault> {

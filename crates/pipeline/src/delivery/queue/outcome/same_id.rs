@@ -72,7 +72,7 @@ impl Queue {
             };
             match entry.dead_letter {
                 // It leaves the lane. Before it returns, the relay checks whether it is stored.
-                Some((dead_letter, _)) => drop(self.dead_letters.in_transit.known_ids.insert(dead_letter)),
+                Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
                 None => entry.known_id = Some(known),
             }
         }

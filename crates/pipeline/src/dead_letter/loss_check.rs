@@ -29,21 +29,22 @@ pub trait Counted: DeadLetters {
 
 /// A store of dead letters that reports a gap once it has lost some.
 #[derive(Debug)]
-pub struct Witnessed<D, C> {
+pub struct LossChecked<D, C> {
     store: D,
-    witness: C,
+    /// Keeps the copy of the count, in the form of a checkpoint.
+    count_copy: C,
     /// The stream that the dead letters are for. Those of another stream have another count.
     stream: String,
     clock: fn() -> Timestamp,
     /// The highest count that the store is known to have had.
-    known: AtomicU64,
+    highest_count: AtomicU64,
 }
 
-impl<D: Counted, C: Checkpoints> Witnessed<D, C> {
-    /// Watches a store. `witness` keeps the copy of the count, and must not be used for anything else.
+impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
+    /// Watches a store. `count_copy` must not be used for anything else.
     #[must_use]
-    pub fn new(store: D, witness: C, stream: &str, clock: fn() -> Timestamp) -> Self {
-        Self { store, witness, stream: stream.to_owned(), clock, known: AtomicU64::new(0) }
+    pub fn new(store: D, count_copy: C, stream: &str, clock: fn() -> Timestamp) -> Self {
+        Self { store, count_copy, stream: stream.to_owned(), clock, highest_count: AtomicU64::new(0) }
     }
 
     /// Returns the store itself.
@@ -51,23 +52,23 @@ impl<D: Counted, C: Checkpoints> Witnessed<D, C> {
         &self.store
     }
 
-    async fn witnessed(&self) -> Result<u64, Fault> {
-        let mark = unless_unusable(self.witness.load().await)?.and_then(|copy| copy.stream);
+    async fn copied_count(&self) -> Result<u64, Fault> {
+        let mark = unless_unusable(self.count_copy.load().await)?.and_then(|copy| copy.stream);
         Ok(mark.filter(|mark| mark.created == self.stream).map_or(0, |mark| mark.last_sequence))
     }
 
-    async fn tell_witness(&self, count: u64) -> Result<(), Fault> {
+    async fn copy_count(&self, count: u64) -> Result<(), Fault> {
         let (stream, created) = (NO_STREAM.to_owned(), self.stream.clone());
         let stream = Some(StreamMark { stream, created, last_sequence: count, event: None });
         let nowhere = Confirmed { history: History { system_id: 0, timeline: 0 }, lsn: Lsn::ZERO };
         let copy = Checkpoint { stream, ..Checkpoint::new(nowhere, (self.clock)()) };
-        unless_unusable(self.witness.save(&copy, Replace::Anything).await)
+        unless_unusable(self.count_copy.save(&copy, Replace::Anything).await)
     }
 
     /// Returns the count of the store, or a gap.
     async fn compare(&self) -> Result<u64, Fault> {
         let count = self.store.count().await?;
-        let known = self.known.fetch_max(count, Ordering::Relaxed);
+        let known = self.highest_count.fetch_max(count, Ordering::Relaxed);
         if count >= known {
             return Ok(count);
         }
@@ -83,14 +84,14 @@ fn unless_unusable<T: Default>(result: Result<T, Fault>) -> Result<T, Fault> {
     result.or_else(|fault| if fault.action == Action::Halt { Ok(T::default()) } else { Err(fault) })
 }
 
-impl<D: Counted, C: Checkpoints + 'static> DeadLetters for Witnessed<D, C> {
+impl<D: Counted, C: Checkpoints + 'static> DeadLetters for LossChecked<D, C> {
     fn name(&self) -> &'static str {
         self.store.name()
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
         // Another relay may have accepted a loss since the last time.
-        self.known.store(self.witnessed().await?, Ordering::Relaxed);
+        self.highest_count.store(self.copied_count().await?, Ordering::Relaxed);
         self.compare().await?;
         self.store.load(since, ids).await
     }
@@ -99,8 +100,8 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for Witnessed<D, C> {
         let count = self.compare().await? + 1;
         let open = self.store.put(dead_letters).await?;
         self.store.set_count(count).await?;
-        self.known.fetch_max(count, Ordering::Relaxed);
-        self.tell_witness(count).await?;
+        self.highest_count.fetch_max(count, Ordering::Relaxed);
+        self.copy_count(count).await?;
         Ok(open)
     }
 
@@ -128,12 +129,12 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for Witnessed<D, C> {
     }
 
     async fn went_back(&self) -> Result<bool, Fault> {
-        Ok(self.witnessed().await? > self.store.count().await?)
+        Ok(self.copied_count().await? > self.store.count().await?)
     }
 
     async fn accept_loss(&self) -> Result<(), Fault> {
         if self.went_back().await? {
-            self.tell_witness(self.store.count().await?).await?;
+            self.copy_count(self.store.count().await?).await?;
         }
         Ok(())
     }
