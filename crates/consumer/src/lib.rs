@@ -224,7 +224,7 @@ pub mod reader {
     }
 
     pub fn tenant_of(event: &Event) -> Option<std::borrow::Cow<'_, str>> {
-        event.own_tenant_id()
+        event.tenant_id()
     }
 
     pub fn head(event: &Event) -> Vec<u8> {

@@ -85,7 +85,7 @@ impl Message {
             traceparent,
             tracestate,
             aggregate_id: event.aggregate_id().and_then(|id| header_value(&id)),
-            tenant_id: event.own_tenant_id().and_then(|id| header_value(&id)),
+            tenant_id: event.tenant_id().and_then(|id| header_value(&id)),
             schema_version: header_value(&version_of(event)),
             envelope,
             payload,

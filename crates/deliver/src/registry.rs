@@ -181,7 +181,7 @@ impl Registry {
             self.remembered_bytes = 0;
         }
         let (event_type, commit) = (event.full_type(), LazyCell::new(|| Commit::of(event, stored_at)));
-        let of_tenant = event.own_tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
+        let of_tenant = event.tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
         let mut targets = Vec::new();
         for audience in [&mut self.of_all_tenants].into_iter().chain(of_tenant) {
             self.remembered_bytes += audience.wanting(&event_type, |endpoint| {

@@ -37,7 +37,7 @@ pub const AGGREGATE_TYPE: &str = "Aggregate-Type";
 pub const EVENT_TYPE: &str = "Event-Type";
 /// The version of the payload's schema.
 pub const SCHEMA_VERSION: &str = "Schema-Version";
-/// The tenant.
+/// The tenant column, or a row's own header of this name. It counts only in a message without [`OWN_TENANT_ID`].
 pub const TENANT_ID: &str = "Tenant-Id";
 /// The tenant column, if the table has one; empty for NULL. Unlike [`TENANT_ID`], no header of a row can set it.
 pub const OWN_TENANT_ID: &str = "Waljet-Tenant-Id";

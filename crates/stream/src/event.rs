@@ -89,19 +89,15 @@ impl Event {
         if what.split_at_checked(of.len()).is_some_and(is_prefix) { what } else { [&*of, ".", &*what].concat().into() }
     }
 
-    /// Returns the tenant, if the event has one.
+    /// Returns the tenant, by which targets and commands select the event, too.
+    ///
+    /// If the outbox table has a tenant column, only the column counts, also if it is NULL: anybody may have written a
+    /// row's headers. Without such a column, the tenant is the header `Tenant-Id`.
     #[must_use]
     pub fn tenant_id(&self) -> Option<Cow<'_, str>> {
-        self.header(headers::TENANT_ID)
-    }
-
-    /// Returns the tenant for workers and targets. A row's headers may come from anybody, so its column decides.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn own_tenant_id(&self) -> Option<Cow<'_, str>> {
         match self.header(headers::OWN_TENANT_ID) {
             Some(column) => Some(column).filter(|tenant| !tenant.is_empty()),
-            None => self.tenant_id(),
+            None => self.header(headers::TENANT_ID),
         }
     }
 
@@ -202,6 +198,15 @@ mod tests {
         assert_eq!((stored.id(), stored.subject()), ("Zo\u{eb}", "outbox.order.created"));
         assert_eq!(stored.headers, sent.headers);
         assert_eq!(stored.json::<serde_json::Value>().unwrap()["total"], 1.5);
+    }
+
+    #[test]
+    fn a_header_of_the_row_names_the_tenant_only_if_the_table_has_no_such_column() {
+        let tenant = |headers| event(headers).tenant_id().map(Cow::into_owned);
+        assert_eq!(tenant(&[("Waljet-Tenant-Id", "acme"), ("Tenant-Id", "globex")]).as_deref(), Some("acme"));
+        assert_eq!(tenant(&[("Waljet-Tenant-Id", ""), ("Tenant-Id", "globex")]), None);
+        assert_eq!(tenant(&[("Tenant-Id", "globex")]).as_deref(), Some("globex"));
+        assert_eq!(tenant(&[]), None);
     }
 
     #[test]

@@ -8,5 +8,6 @@ mod of_the_crate;
 mod protocol;
 mod puppet;
 mod shop;
+mod tenants;
 
 pub(crate) use self::commands::metrics_without_workers;

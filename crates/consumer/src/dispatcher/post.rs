@@ -179,7 +179,7 @@ fn head(work: &Work<Event>) -> EventHead<'_> {
         kind: (&*work.kind).into(),
         aggregate_type: event.aggregate_type(),
         aggregate_id: event.aggregate_id(),
-        tenant_id: event.own_tenant_id(),
+        tenant_id: event.tenant_id(),
         schema_version: event.header(headers::SCHEMA_VERSION).and_then(|version| version.parse().ok()),
         committed_at: event.header(headers::COMMIT_TIME),
         attempt: work.attempt,

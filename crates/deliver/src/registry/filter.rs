@@ -20,7 +20,7 @@ impl TargetRow {
     /// Returns whether its tenant, types and versions include an event.
     pub(crate) fn wants(&self, event: &Event) -> bool {
         let tenant = self.options.tenant_id.as_deref();
-        (tenant.is_none() || tenant == event.own_tenant_id().as_deref())
+        (tenant.is_none() || tenant == event.tenant_id().as_deref())
             && self.wants_version(event)
             && self.wants_type(&event.full_type())
     }

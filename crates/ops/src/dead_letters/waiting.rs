@@ -85,13 +85,14 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
             return Err(halt(DEAD_LETTER, format!("expected a value without control characters for field {field}")));
         }
         let event = head.clone().with_payload(Bytes::new());
-        let before = event.header(header);
+        let is_tenant = *header == headers::TENANT_ID;
+        let before = if is_tenant { event.tenant_id() } else { event.header(header) };
         entry.changes.push(Change { field: field.clone(), before: before.map(Cow::into_owned), after: value.clone() });
-        // The column's value would have priority over the edited tenant.
-        let is_outdated =
-            |name: &str| name == *header || name == headers::OWN_TENANT_ID && *header == headers::TENANT_ID;
-        head.headers.retain(|(name, _)| !is_outdated(name));
-        head.headers.extend(value.iter().map(|value| ((*header).to_owned(), headers::encoded(value).into_owned())));
+        set_header(&mut head, header, value.as_deref());
+        // If the message has the tenant column, that decides. It is empty for an event without a tenant.
+        if is_tenant && event.header(headers::OWN_TENANT_ID).is_some() {
+            set_header(&mut head, headers::OWN_TENANT_ID, Some(value.as_deref().unwrap_or_default()));
+        }
     }
     if let Some(subject) = &edit.subject {
         if subject.is_empty() {
@@ -101,4 +102,10 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
         entry.changes.push(Change { field: "subject".to_owned(), before, after: Some(subject.clone()) });
     }
     Ok(head.to_bytes())
+}
+
+/// Replaces all values of a header. `None` removes it.
+fn set_header(head: &mut StoredHead, name: &str, value: Option<&str>) {
+    head.headers.retain(|(other, _)| other != name);
+    head.headers.extend(value.map(|value| (name.to_owned(), headers::encoded(value).into_owned())));
 }
