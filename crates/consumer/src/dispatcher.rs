@@ -6,6 +6,7 @@
 //! worker gets an event, and what an answer means. `remote` connects the two with the clock and the database. The crate
 //! `waljet-dispatch` finds the declared consumers, and starts a dispatcher for each.
 
+mod hints;
 mod post;
 mod remote;
 mod results;
@@ -144,6 +145,7 @@ impl Dispatcher {
             abandoned: Abandoned::All,
             replays: consumer.replays,
             accepted: consumer.accepted_gaps,
+            hints: hints::for_operator,
             keeper,
             broker,
             stop: stop.clone(),

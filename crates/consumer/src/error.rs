@@ -28,7 +28,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         DATABASE,
         "The consumer's database refused a statement of the crate, or could not be reached at the start. The message \
-         has its answer. Often a privilege is missing: `waljet_consumer::SCHEMA` lists them.",
+         has its answer. Often a privilege is missing. `waljet init --consumer --dispatcher ROLE` grants those of a \
+         dispatcher; `waljet_consumer::SCHEMA` lists those of a Rust service that reads the stream itself.",
     ),
     (DATABASE_UNAVAILABLE, "The consumer waits for its database, and continues by itself."),
     (

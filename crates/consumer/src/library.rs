@@ -5,12 +5,13 @@
 //! each [`task`]. Either way, an event arrives as a [`delivery`]. The [`driver`] of the database opens a transaction for
 //! it, [`process`] runs the handler with a time limit, and [`failure`] says whose fault an error is.
 //!
-//! Only this folder may name methods of the crate in a hint. The engine also runs for workers in other languages.
+//! Only this folder may name methods of the crate in its [`hints`]. The engine also runs for workers in other languages.
 
 pub(crate) mod consumer;
 pub(crate) mod delivery;
 pub(crate) mod driver;
 pub(crate) mod failure;
+mod hints;
 mod local;
 pub(crate) mod nats;
 mod process;

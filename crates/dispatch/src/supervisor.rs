@@ -8,8 +8,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, error, info, info_span, warn};
 use waljet_consumer::dispatcher::{Census, DeclaredConsumer, Dispatcher, Role};
-use waljet_consumer::error::{BROKER, DATABASE, REMOVED, SETTINGS, STREAM};
-use waljet_fault::{Action, Fault, shell_operand, shell_option};
+use waljet_consumer::error::{BROKER, DATABASE, REMOVED, STREAM};
+use waljet_fault::{Fault, shell_option};
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
 use waljet_stream::{Broker, Requests};
@@ -166,7 +166,7 @@ impl<'a> Supervisor<'a> {
             return info!(consumer = name, "not the owner any more: disconnected, taken over, rewound or removed");
         };
         let pause = if [BROKER, STREAM].contains(&fault.code) { LOOK } else { RESTART };
-        let problem = Problem::from(&with_hint(fault, name, self.database));
+        let problem = Problem::from(&with_hint(fault, self.database));
         if consumer.problem.as_ref() == Some(&problem) {
             consumer.next_start = Instant::now() + pause;
         } else {
@@ -216,18 +216,11 @@ impl Consumer {
     }
 }
 
-/// The engine's hints name methods of the crate.
-fn with_hint(fault: Fault, consumer: &str, database: &ConnectOptions) -> Fault {
-    if fault.action == Action::Gap {
-        let command = format!("waljet consumers accept-gap {}", shell_operand(consumer));
-        fault.hint(format!("to see how to fill the gap, or to continue without its events: {command}"))
-    } else if fault.code == DATABASE {
-        let role = shell_option("--dispatcher", database.user());
-        fault.hint(format!("if a privilege is missing, as the owner of schema waljet: waljet init --consumer {role}"))
-    } else if fault.code == SETTINGS {
-        fault
-            .hint("set nats.stream to the consumer's stream, or remove the consumer with: waljet consumers remove NAME")
-    } else {
-        fault
+/// Adds the hint for a statement that the database has refused. The engine does not know the dispatcher's role.
+fn with_hint(fault: Fault, database: &ConnectOptions) -> Fault {
+    if fault.code != DATABASE {
+        return fault;
     }
+    let role = shell_option("--dispatcher", database.user());
+    fault.hint(format!("if a privilege is missing, as the owner of schema waljet: waljet init --consumer {role}"))
 }

@@ -94,6 +94,7 @@ impl Broker {
             let [name] = names.as_slice() else {
                 let found =
                     if names.is_empty() { "no stream has".to_owned() } else { format!("streams {names:?} have") };
+                // The program always names its stream, so only a Rust service gets this hint.
                 return Err(Fault::new(
                     STREAM,
                     format!("{found} messages on subject {subject:?}, expected one stream"),

@@ -4,6 +4,7 @@ mod batches;
 mod commands;
 mod declarations;
 mod guard;
+mod hints;
 mod of_the_crate;
 mod protocol;
 mod puppet;

@@ -12,10 +12,10 @@ use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
 
 use super::delivery::Events;
-use super::local;
 use super::nats::Nats;
 use super::process::Handlers;
 use super::worker::{Declarer, TaskOptions, Worker};
+use super::{hints, local};
 use crate::error::{Error, SETTINGS};
 use crate::owner::database::Abandoned;
 use crate::owner::keeper::Keeper;
@@ -247,7 +247,7 @@ impl<P: Pool + Clone> Consumer<P> {
         }
         let broker = Broker::find(self.requests, self.stream, subjects).await?;
         let keeper = Keeper::new(self.pool);
-        keeper.prepare().await?;
+        keeper.prepare(hints::PREPARE).await?;
         let service = Service {
             name: self.name,
             limits: self.limits,
@@ -256,6 +256,7 @@ impl<P: Pool + Clone> Consumer<P> {
             abandoned: Abandoned::Old,
             replays: self.replays,
             accepted: self.accepted,
+            hints: hints::for_service,
             keeper,
             broker,
             stop,

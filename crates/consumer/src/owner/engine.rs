@@ -9,6 +9,7 @@ use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, Refused};
 
 use super::database::{STAND_BY, Takeover};
+use super::hints::Situation;
 use super::keeper::{Job, Reply};
 use super::outlet::{End, Outlet};
 use super::ownership::Ownership;
@@ -73,9 +74,7 @@ impl Service {
                 }
                 Reply::Listing(None) => {
                     let what = format!("consumer {:?} was removed from the database", self.name);
-                    return Err(Fault::new(REMOVED, what).hint(
-                        "if you start it again, it is a new consumer and processes the events of the stream again",
-                    ));
+                    return Err(Fault::new(REMOVED, what).hint(self.hint(Situation::Removed)));
                 }
                 _ => {
                     on_other_owner();
@@ -111,13 +110,34 @@ impl Service {
     /// Returns the last message that was stored before a time, if the stream still has one.
     async fn last_before(&self, time: i64) -> Result<Option<Position>, Fault> {
         let time = Position { sequence: 0, stored_at: time };
-        let found = until_answered(&self.broker.stream, || self.broker.position_at(time)).await?;
+        let found = self.until_answered(|| self.broker.position_at(time)).await?;
         Ok((found.stored_at < time.stored_at).then_some(found))
     }
 
-    /// Asks the stream until it answers.
     async fn look(&self, position: Position) -> Result<Seen, Fault> {
-        until_answered(&self.broker.stream, || self.broker.inspect(position)).await
+        self.until_answered(|| self.broker.inspect(position)).await
+    }
+
+    /// Asks the stream until it answers.
+    async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(&self, ask: impl Fn() -> F) -> Result<T, Fault> {
+        let stream = &self.broker.stream;
+        let mut failures = Repeats::default();
+        loop {
+            match ask().await {
+                Ok(answer) => return Ok(answer),
+                Err(Refused::NotFound) => {
+                    let hint = self.hint(Situation::StreamIsMissing);
+                    return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
+                }
+                Err(refused) => {
+                    let fault = refused.fault("look at the stream");
+                    if failures.should_log(fault.code, Instant::now().into_std()) {
+                        tracing::warn!(code = %fault.code, error = fault.summary(), stream, "trying again");
+                    }
+                    sleep(AGAIN).await;
+                }
+            }
+        }
     }
 
     /// Checks that the stream continues at the position, and reads what is finished. `None` if there is another owner.
@@ -125,8 +145,8 @@ impl Service {
         if takeover.stream != self.broker.stream {
             let (name, stream) = (&self.name, &takeover.stream);
             let what =
-                format!("consumer {name:?} reads stream {stream:?}, but its service names {:?}", self.broker.stream);
-            return Err(Fault::new(SETTINGS, what).hint("give the consumer of the other stream another name").into());
+                format!("consumer {name:?} reads stream {stream:?}, but the settings name {:?}", self.broker.stream);
+            return Err(Fault::new(SETTINGS, what).hint(self.hint(Situation::StreamIsAnother)).into());
         }
         let seen = self.look(takeover.position).await?;
         if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
@@ -134,7 +154,7 @@ impl Service {
             if !self.accepted.contains(&id) {
                 return Err(self.halt(gap, Some(id)));
             }
-            let position = until_answered(&self.broker.stream, || self.broker.position_at(takeover.position)).await?;
+            let position = self.until_answered(|| self.broker.position_at(takeover.position)).await?;
             tracing::warn!(
                 consumer = self.name,
                 gap = id,
@@ -190,15 +210,7 @@ impl Service {
                 ),
             ),
         };
-        let hint = match &id {
-            Some(id) => format!(
-                "publish them again with `waljet replay`, and continue with `.accept_gap({id:?}).replay(\"RUN\")`"
-            ),
-            None => "publish them again with `waljet replay`, and start the consumer again".to_owned(),
-        };
-        let hint = format!(
-            "{hint}; an event that a replay or a catch-up publishes again has its effect again, after later events"
-        );
+        let hint = self.hint(Situation::Gap { id: id.as_deref() });
         Halt { fault: Fault::new(code, format!("events may be missing: {what}")).hint(hint), gap: id }
     }
 }
@@ -214,28 +226,5 @@ fn gap_id(gap: Gap, position: Position, created: i64) -> String {
         Gap::Recreated => format!("recreated-{created}"),
         Gap::WentBack => format!("went-back-{}", position.sequence),
         Gap::Expired { .. } => format!("expired-{}", position.sequence),
-    }
-}
-
-async fn until_answered<T, F: Future<Output = Result<T, Refused>>>(
-    stream: &str,
-    ask: impl Fn() -> F,
-) -> Result<T, Fault> {
-    let mut failures = Repeats::default();
-    loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
-            Err(Refused::NotFound) => {
-                let hint = "create it with `waljet init`, and start the consumer again: it then reports the gap";
-                return Err(Fault::new(STREAM, format!("there is no stream {stream:?} any more")).hint(hint));
-            }
-            Err(refused) => {
-                let fault = refused.fault("look at the stream");
-                if failures.should_log(fault.code, Instant::now().into_std()) {
-                    tracing::warn!(code = %fault.code, error = fault.summary(), stream, "trying again");
-                }
-                sleep(AGAIN).await;
-            }
-        }
     }
 }

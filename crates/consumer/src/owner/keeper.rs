@@ -112,10 +112,8 @@ impl Keeper {
     }
 
     /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
-    pub(crate) async fn prepare(&self) -> Result<(), Fault> {
+    pub(crate) async fn prepare(&self, hint: &str) -> Result<(), Fault> {
         let reply = self.perform_once(&Job::Prepare).await.map_err(|cause| {
-            let hint =
-                "check its URL; a role that may not create schema waljet needs the grants in waljet_consumer::SCHEMA";
             Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause)
         })?;
         if let Reply::Refused(fault) = reply { Err(*fault) } else { Ok(()) }

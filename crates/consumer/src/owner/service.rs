@@ -1,4 +1,4 @@
-//! What a consumer of this process needs beside its handlers.
+//! What the caller of the engine says about a consumer.
 
 use std::future::pending;
 
@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use waljet_stream::Broker;
 
 use super::database::Abandoned;
+use super::hints::{Hints, Situation};
 use super::keeper::Keeper;
 use super::rules::{Limits, Origin};
 
@@ -22,9 +23,17 @@ pub(crate) struct Service {
     pub(crate) replays: Vec<String>,
     /// The gaps that were accepted.
     pub(crate) accepted: Vec<String>,
+    pub(crate) hints: Hints,
     pub(crate) keeper: Keeper,
     pub(crate) broker: Broker,
     pub(crate) stop: watch::Receiver<bool>,
+}
+
+impl Service {
+    /// Returns the caller's advice.
+    pub(crate) fn hint(&self, situation: Situation<'_>) -> String {
+        (self.hints)(&self.name, situation)
+    }
 }
 
 /// Where a consumer begins that the database does not know.

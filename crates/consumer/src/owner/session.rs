@@ -10,6 +10,7 @@ use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, EventKey, Message, Refused};
 
 use super::database::{DUE_AT_ONCE, Takeover, WAKE};
+use super::hints::Situation;
 use super::keeper::{Job, Reply};
 use super::outlet::{End, Outlet};
 use super::ownership::Ownership;
@@ -186,7 +187,8 @@ impl<O: Outlet> Session<O> {
             tracing::info!(
                 consumer = service.name,
                 sequence = position.sequence,
-                "ignoring the copies of a replay; `.replay(\"RUN\")` processes them"
+                hint = service.hint(Situation::CopiesAreIgnored),
+                "ignoring the copies of a replay"
             );
         }
     }
