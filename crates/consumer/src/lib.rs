@@ -204,9 +204,10 @@ mod ticks;
 
 pub use error::Error;
 pub use library::consumer::{Consumer, connect};
-pub use library::delivery::{Delivery, Events};
+pub use library::delivery::Delivery;
 #[cfg(feature = "tokio-postgres")]
 pub use library::driver::tokio_postgres::pool::Database;
+pub use library::events::Events;
 pub use library::failure::Rejected;
 pub use library::nats::Nats;
 pub use owner::database::SCHEMA;

@@ -1,5 +1,6 @@
 //! The engine: what the one process does that owns a consumer. It runs in a service that reads the stream itself
-//! ([`library`](crate::library)), and in `waljet dispatch` ([`dispatcher`](crate::dispatcher)). It uses neither of them.
+//! ([`library`](crate::library)), and in `waljet dispatch` ([`dispatcher`](crate::dispatcher)). It uses neither of
+//! them.
 //!
 //! The caller describes the consumer as a [`service`]. The [`engine`] stands by until it gets the [`ownership`], and
 //! checks that the stream continues at the stored position. Then a [`session`] reads the stream, asks the [`rules`]

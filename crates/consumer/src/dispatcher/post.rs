@@ -11,7 +11,7 @@ use waljet_event::headers;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
-use super::rules::{Answer, Assignment, Handler, Inbox, Request};
+use super::rules::{Answer, Assignment, Handler, Request, WorkerAddress};
 use crate::error::BROKER;
 use crate::owner::database::Issuer;
 use crate::owner::rules::{Failure, Retries, Work};
@@ -27,9 +27,9 @@ const ECHO: &str = "echo";
 #[derive(Debug)]
 pub(super) enum Mail {
     /// A request, with the name of its worker.
-    Request(Inbox, String, Request),
+    Request(WorkerAddress, String, Request),
     /// A request that cannot be used, and why.
-    Refused(Inbox, String),
+    Refused(WorkerAddress, String),
     /// Nobody listens where this task was sent.
     Undelivered(u64),
     /// The owner's own message: the broker works.
@@ -43,7 +43,8 @@ pub(super) struct Post {
     /// Tells this owner's tasks from those of others.
     task_prefix: String,
     requests: Subscriber,
-    inbox: String,
+    /// The beginning of the subjects of `signals`.
+    signal_prefix: String,
     signals: Subscriber,
     /// The broker's limit for a message.
     pub(super) max_payload: usize,
@@ -52,11 +53,11 @@ pub(super) struct Post {
 impl Post {
     pub(super) async fn open(client: Client, subject: String, issuer: Issuer) -> Result<Self, Fault> {
         let failed = |cause| Fault::new(BROKER, "could not subscribe to the requests of workers").cause(cause);
-        let inbox = client.new_inbox();
-        let signals = client.subscribe(format!("{inbox}.*")).await.map_err(failed)?;
+        let signal_prefix = client.new_inbox();
+        let signals = client.subscribe(format!("{signal_prefix}.*")).await.map_err(failed)?;
         let requests = client.subscribe(subject).await.map_err(failed)?;
         let (task_prefix, max_payload) = (format!("{:x}-", issuer.token as u32), client.server_info().max_payload);
-        Ok(Self { client, issuer, task_prefix, requests, inbox, signals, max_payload })
+        Ok(Self { client, issuer, task_prefix, requests, signal_prefix, signals, max_payload })
     }
 
     /// Waits for the next message. Cancel safe. `None` if the connection is closed for good.
@@ -73,12 +74,12 @@ impl Post {
     }
 
     fn request(&self, message: &Message) -> Option<Mail> {
-        let inbox = Inbox::from(message.reply.as_deref()?);
+        let address = WorkerAddress::from(message.reply.as_deref()?);
         let request =
             serde_json::from_slice::<protocol::Request<'_>>(&message.payload).map_err(|error| error.to_string());
         let request = match request.and_then(|request| request.check().map(|()| request)) {
             Ok(request) => request,
-            Err(error) => return Some(Mail::Refused(inbox, error)),
+            Err(error) => return Some(Mail::Refused(address, error)),
         };
         let number = |task: &str| task.strip_prefix(&self.task_prefix)?.parse().ok();
         let handler = |handler: protocol::Handler| Handler {
@@ -92,19 +93,19 @@ impl Post {
             working: request.working.iter().map(|task| number(task)).collect(),
             answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),
         };
-        Some(Mail::Request(inbox, request.worker.into_owned(), heard))
+        Some(Mail::Request(address, request.worker.into_owned(), heard))
     }
 
     /// Sends a message to the owner itself.
     pub(super) fn echo(&mut self) {
         self.max_payload = self.client.server_info().max_payload;
-        at_once(self.client.publish(format!("{}.{ECHO}", self.inbox), Bytes::new()));
+        at_once(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
     }
 
     /// Sends a reply without tasks.
-    pub(super) fn reply(&self, inbox: &str, declare: bool, error: Option<String>) {
+    pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
         let reply = Reply::<()> { tasks: Vec::new(), declare, error };
-        at_once(self.client.publish(inbox.to_owned(), reply.encode(std::iter::empty())));
+        at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
     }
 
     /// Sends tasks, in as few messages as possible. Returns those that fit into none, with their sizes.
@@ -118,31 +119,31 @@ impl Post {
                 too_large.push((assignment.task, ENVELOPE + size));
                 continue;
             }
-            let letter = letters.entry(&assignment.inbox).or_default();
+            let letter = letters.entry(&assignment.address).or_default();
             if ENVELOPE + letter.size + size > self.max_payload {
-                self.send_letter(&assignment.inbox, std::mem::take(letter));
+                self.send_letter(&assignment.address, std::mem::take(letter));
             }
             letter.first.get_or_insert(assignment.task);
             letter.size += size;
             letter.tasks.push(task);
             letter.payloads.extend(payloads);
         }
-        letters.into_iter().for_each(|(inbox, letter)| self.send_letter(inbox, letter));
+        letters.into_iter().for_each(|(address, letter)| self.send_letter(address, letter));
         too_large
     }
 
-    fn send_letter(&self, inbox: &str, letter: Letter<'_>) {
+    fn send_letter(&self, address: &str, letter: Letter<'_>) {
         let body = Reply { tasks: letter.tasks, declare: false, error: None }.encode(letter.payloads.into_iter());
         // The server says there if the worker is gone.
-        let reply = format!("{}.{}", self.inbox, letter.first.unwrap_or_default());
-        at_once(self.client.publish_with_reply(inbox.to_owned(), reply, body));
+        let reply = format!("{}.{}", self.signal_prefix, letter.first.unwrap_or_default());
+        at_once(self.client.publish_with_reply(address.to_owned(), reply, body));
     }
 
     fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
-        let tickets: Vec<_> = assignment.events.iter().map(|work| work.ticket).collect();
+        let places: Vec<_> = assignment.events.iter().map(|work| work.place).collect();
         Task {
             id: format!("{}{}", self.task_prefix, assignment.task),
-            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &tickets),
+            ticket: self.issuer.ticket(assignment.task, assignment.timeout, &places),
             handler: assignment.handler,
             events: assignment.events.iter().map(head).collect(),
         }

@@ -72,7 +72,7 @@ impl RemoteWorkers {
     fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
         let now = self.ownership.since.elapsed();
         match mail {
-            Mail::Request(inbox, worker, request) => {
+            Mail::Request(address, worker, request) => {
                 for (task, answer) in &request.answers {
                     self.results.answered(*task, answer);
                     if let Answer::Failed(_, reason) = answer {
@@ -80,19 +80,19 @@ impl RemoteWorkers {
                     }
                 }
                 // A worker declares again if it hears nothing, though it may only be busy.
-                let needs_reply = self.rules.is_first_in_beat(&inbox);
+                let needs_reply = self.rules.is_first_in_beat(&address);
                 let declare = needs_reply && !self.rules.knows(&request.handlers);
                 // Commands rely on the report when they refuse to remove what a worker needs.
-                if self.rules.hear(flow, &inbox, request, now) {
+                if self.rules.hear(flow, &address, request, now) {
                     self.report();
                 }
                 if needs_reply {
-                    self.post.reply(&inbox, declare, None);
+                    self.post.reply(&address, declare, None);
                 }
             }
-            Mail::Refused(inbox, error) => {
+            Mail::Refused(address, error) => {
                 tracing::warn!(error, "refused the request of a worker");
-                self.post.reply(&inbox, false, Some(error));
+                self.post.reply(&address, false, Some(error));
             }
             Mail::Undelivered(task) => self.rules.undelivered(task),
             // After an outage, the echoes of all its seconds arrive together.
@@ -188,7 +188,7 @@ impl Outlet for RemoteWorkers {
             self.declaration_age = 0;
             return Some(Job::Declaration(issuer.owned));
         }
-        self.rules.check(flow).map(|events| Job::Check(issuer.owned, events))
+        self.rules.begin_check(flow).map(|events| Job::Check(issuer.owned, events))
     }
 
     fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {
@@ -199,12 +199,12 @@ impl Outlet for RemoteWorkers {
                     tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
                 }
             }
-            Reply::Committed(events) => self.rules.checked(flow, &events, self.ownership.since.elapsed()),
+            Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
             _ => {}
         }
     }
 
-    fn keep(&mut self, to: Position) -> Vec<u64> {
-        self.rules.keep(to.sequence)
+    fn rows_to_keep(&mut self, to: Position) -> Vec<u64> {
+        self.rules.rows_to_keep(to.sequence)
     }
 }

@@ -4,10 +4,13 @@
 //! stream ──► intake ──► Flow ── assignment ──► worker ── answer, or silence ──► database ── verdict ──► Flow
 //! ```
 //!
-//! Two rules keep each event to one effect, whatever a worker does:
+//! A *task* is one event, or a batch, for one transaction of a worker. It comes with a *ticket*, a text that the worker
+//! passes to `waljet.claim` in that transaction. The claim records the events as done, and fails if one is done
+//! already. Two things keep each event to one effect, whatever a worker does:
 //!
-//! 1. **The database says whether an event is done**, not the worker: see [`Dispatch::checked`].
-//! 2. **The row of an event stays while a ticket for it may still be claimed**: see [`Dispatch::keep`].
+//! - **The database says whether an event is done**, not the worker: see [`verdict`].
+//! - **The record that an event is done stays while an old ticket for it may still be claimed**: see
+//!   [`Dispatch::rows_to_keep`].
 
 mod assignment;
 mod demand;
@@ -24,18 +27,20 @@ use waljet_event::matches_pattern;
 pub(crate) use self::assignment::Assignment;
 use self::intake::Intake;
 pub(crate) use self::verdict::Answer;
-use self::verdict::Trouble;
-pub(crate) use self::workers::{Handler, Inbox};
+use self::verdict::FailureHistory;
+pub(crate) use self::workers::{Handler, WorkerAddress};
 use self::workers::{SILENT, Workers};
 use crate::owner::database::{Census, Declaration};
-use crate::owner::rules::{Arrived, Flow, Read, Ticket, Time};
+use crate::owner::rules::{Arrived, Flow, Place, Read, Time};
 
 /// About a second in which messages got through the broker. Silence is counted in beats, so that neither an outage of
 /// the broker nor a dispatcher that was frozen makes a worker look dead.
 pub(crate) type Beat = u64;
 
-/// With so many rows of rule 2, the owner starts anew when no task is open; with ten times as many, at once.
-const KEPT_ROWS: usize = 10_000;
+/// The rows of [`Dispatch::rows_to_keep`] pile up in `waljet.consumer_done`, and only the next owner may delete them.
+/// So with this many, the owner gives the consumer up and takes it again when no task is open. With ten times as many,
+/// it does so at once.
+const MOST_KEPT_ROWS: usize = 10_000;
 /// The database takes the number of a task as an `integer`.
 const MOST_TASKS: u64 = 2_000_000_000;
 /// What a task may take beyond its handler's time and as long a wait for a connection.
@@ -54,14 +59,21 @@ pub(crate) struct Request {
 /// Events that a worker has a ticket for.
 #[derive(Debug)]
 struct Task {
-    inbox: Inbox,
-    /// The first events of some lanes.
-    runs: Vec<(Arc<str>, Vec<Ticket>)>,
+    address: WorkerAddress,
+    runs: Vec<Run>,
+    /// Whether its event may have ended another worker: see [`FailureHistory::is_suspect`].
     is_suspect: bool,
     timeout: Duration,
     sent: Beat,
     /// When its worker last said that it has it.
     listed: Beat,
+}
+
+/// The events that a task has of one aggregate: the first ones of its lane, in order.
+#[derive(Debug)]
+struct Run {
+    key: Arc<str>,
+    places: Vec<Place>,
 }
 
 /// The workers of one owner, and their tasks.
@@ -79,15 +91,18 @@ pub(crate) struct Dispatch<M> {
     checked_at: Beat,
     /// After the last assignments, no worker could take another task.
     are_all_busy: bool,
-    troubles: HashMap<Arc<str>, Trouble>,
-    /// The sequences after the stored position for which a ticket may still be claimed, and how many lie before it.
-    doubtful: BTreeSet<u64>,
-    kept: usize,
+    /// By the key of the lane whose first event has failed.
+    failure_histories: HashMap<Arc<str>, FailureHistory>,
+    /// The sequences after the stored position for which the ticket of an ended task may still be claimed.
+    claimable: BTreeSet<u64>,
+    /// How many rows [`Dispatch::rows_to_keep`] has returned so far.
+    kept_rows: usize,
     beat: Beat,
-    /// When a worker last left, or none was there.
-    settled: Beat,
+    /// When a worker last left, or none was there. A worker that only restarts comes back soon after this.
+    last_departure: Beat,
     succeeded: u64,
     failed: u64,
+    /// Whether any task has ended whose transaction may still be open.
     has_given_up: bool,
 }
 
@@ -104,11 +119,11 @@ impl<M> Dispatch<M> {
             checking: Vec::new(),
             checked_at: 0,
             are_all_busy: false,
-            troubles: HashMap::new(),
-            doubtful: BTreeSet::new(),
-            kept: 0,
+            failure_histories: HashMap::new(),
+            claimable: BTreeSet::new(),
+            kept_rows: 0,
             beat: 0,
-            settled: 0,
+            last_departure: 0,
             succeeded: 0,
             failed: 0,
             has_given_up: false,
@@ -147,14 +162,14 @@ impl<M> Dispatch<M> {
     }
 
     /// Returns whether this worker has sent no request since the last beat.
-    pub(crate) fn is_first_in_beat(&self, inbox: &str) -> bool {
-        self.workers.all.get(inbox).is_none_or(|worker| worker.heard < self.beat)
+    pub(crate) fn is_first_in_beat(&self, address: &str) -> bool {
+        self.workers.all.get(address).is_none_or(|worker| worker.heard < self.beat)
     }
 
     /// Takes a worker's request. Returns whether the worker is new, or stops.
-    pub(crate) fn hear(&mut self, flow: &mut Flow<M>, inbox: &Inbox, request: Request, now: Time) -> bool {
-        let was_running = self.workers.all.get(inbox).is_some_and(|worker| !worker.is_stopping());
-        if self.workers.hear(inbox, request.concurrency, request.handlers, self.beat) {
+    pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
+        let was_running = self.workers.all.get(address).is_some_and(|worker| !worker.is_stopping());
+        if self.workers.hear(address, request.concurrency, request.handlers, self.beat) {
             flow.wake();
         }
         let (listed, mut other_tasks) = (request.working.len(), 0);
@@ -166,27 +181,27 @@ impl<M> Dispatch<M> {
         }
         let mut finished = 0;
         for (number, answer) in request.answers {
-            if self.tasks.get(&number).is_some_and(|task| task.inbox == *inbox) {
+            if self.tasks.get(&number).is_some_and(|task| task.address == *address) {
                 finished += usize::from(answer == Answer::Done);
                 self.end(number, answer);
             }
         }
-        let Some(worker) = self.workers.all.get_mut(inbox) else { return false };
+        let Some(worker) = self.workers.all.get_mut(address) else { return false };
         (worker.listed, worker.other_tasks) = (listed, other_tasks);
         (0..finished).for_each(|_| worker.has_finished_a_task(now));
         if worker.is_stopping() {
-            self.settled = self.beat;
+            self.last_departure = self.beat;
         }
         was_running == worker.is_stopping()
     }
 
     /// Nobody has received this task, nor the later ones of its worker.
     pub(crate) fn undelivered(&mut self, first: u64) {
-        let Some(inbox) = self.tasks.get(&first).map(|task| task.inbox.clone()) else { return };
-        if let Some(worker) = self.workers.all.get_mut(&inbox) {
+        let Some(address) = self.tasks.get(&first).map(|task| task.address.clone()) else { return };
+        if let Some(worker) = self.workers.all.get_mut(&address) {
             worker.is_unreachable = true;
         }
-        let lost = self.tasks.range(first..).filter(|(_, task)| task.inbox == inbox);
+        let lost = self.tasks.range(first..).filter(|(_, task)| task.address == address);
         for number in lost.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.end(number, Answer::Returned);
         }
@@ -210,12 +225,12 @@ impl<M> Dispatch<M> {
             self.end(number, answer);
         }
         let silent = self.workers.all.iter().filter(|(_, worker)| beat - worker.heard > SILENT);
-        for inbox in silent.map(|(inbox, _)| inbox.clone()).collect::<Vec<_>>() {
-            self.workers.remove(&inbox);
-            self.settled = beat;
+        for address in silent.map(|(address, _)| address.clone()).collect::<Vec<_>>() {
+            self.workers.remove(&address);
+            self.last_departure = beat;
         }
         if self.workers.running().next().is_none() {
-            self.settled = beat;
+            self.last_departure = beat;
         }
         // If all workers are ailing, this could move the whole stream into the database. The flow makes room slowly.
         let has_free_place = |worker: &workers::Worker| worker.load(beat, now).is_some_and(|load| load < 1000);
@@ -227,7 +242,7 @@ impl<M> Dispatch<M> {
 
     /// Returns the answer for a task that will get none.
     fn overdue(&self, task: &Task) -> Option<Answer> {
-        let worker = self.workers.all.get(&task.inbox)?;
+        let worker = self.workers.all.get(&task.address)?;
         let has_ended = worker.is_stopping() && worker.listed == 0 && self.beat - worker.heard > 1;
         if self.beat - worker.heard > SILENT {
             Some(Answer::Silence)
@@ -244,27 +259,29 @@ impl<M> Dispatch<M> {
     /// Takes an answer. What it means is decided when the database was asked.
     pub(crate) fn end(&mut self, number: u64, answer: Answer) {
         let Some(task) = self.tasks.remove(&number) else { return };
-        if let Some(worker) = self.workers.all.get_mut(&task.inbox) {
+        if let Some(worker) = self.workers.all.get_mut(&task.address) {
             worker.tasks -= 1;
             worker.suspects -= usize::from(task.is_suspect);
         }
         self.ended.push((task, answer));
     }
 
-    /// Rule 2: returns the sequences up to a new position whose rows have to stay.
+    /// Returns the sequences whose rows in `waljet.consumer_done` have to stay when the position moves to `to`.
     ///
-    /// A worker that was frozen, or a thread that has timed out, can still claim its ticket, and only the row refuses
-    /// it. The next owner deletes these rows, since its epoch refuses all older tickets.
-    pub(crate) fn keep(&mut self, to: u64) -> Vec<u64> {
-        let later = self.doubtful.split_off(&(to + 1));
-        let kept = std::mem::replace(&mut self.doubtful, later);
-        self.kept += kept.len();
-        kept.into_iter().collect()
+    /// The other rows up to the position are deleted. But a worker that was frozen, or a thread that has timed out, can
+    /// still claim its old ticket, and only the row refuses that second effect. The next owner deletes these rows,
+    /// since its epoch refuses all older tickets.
+    pub(crate) fn rows_to_keep(&mut self, to: u64) -> Vec<u64> {
+        let later = self.claimable.split_off(&(to + 1));
+        let passed = std::mem::replace(&mut self.claimable, later);
+        self.kept_rows += passed.len();
+        passed.into_iter().collect()
     }
 
     /// Returns whether a new owner has to take over, which may be this process.
     pub(crate) fn is_worn_out(&self, flow: &Flow<M>) -> bool {
-        self.last_task >= MOST_TASKS || self.kept >= if flow.running() == 0 { KEPT_ROWS } else { 10 * KEPT_ROWS }
+        self.last_task >= MOST_TASKS
+            || self.kept_rows >= if flow.running() == 0 { MOST_KEPT_ROWS } else { 10 * MOST_KEPT_ROWS }
     }
 
     /// Returns the tasks whose transactions may stay open, if any other task can have one.

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
 
-use super::delivery::Events;
+use super::events::Events;
 use super::nats::Nats;
 use super::process::Handlers;
 use super::worker::{Declarer, TaskOptions, Worker};

@@ -1,4 +1,20 @@
-//! An event on its way through a service.
+//! An event from the moment in which a service gets it until its outcome is reported.
+//!
+//! Before a handler runs, the event is *claimed*: a statement in the handler's transaction records that the event is
+//! done. So the record is committed together with the effect, or not at all. How that works depends on who has handed
+//! the event out, and a [`Delivery`] hides the difference from the drivers:
+//!
+//! | step | from this process, as the owner | from a dispatcher, as a task |
+//! | --- | --- | --- |
+//! | [`Delivery::statement_after_begin`] | nothing | `waljet.claim`, with a guard against the handler's `COMMIT` |
+//! | [`Delivery::admit`] | `waljet.begin_event` | leaves out the events that the inbox knows |
+//! | the handler runs | | |
+//! | [`Delivery::statement_before_commit`] | finds an ignored error of SQL | the same, and removes the guard |
+//! | the delivery is dropped | the outcome goes to the engine | the outcome goes to the dispatcher |
+//!
+//! A service that opens its own transactions calls [`Delivery::begin`] instead of the first two steps, and has no
+//! guard. The outcome is sent only on drop, so each delivery reports exactly once, also after a panic or an early
+//! return.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -7,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
@@ -16,18 +31,23 @@ use super::task::{ALLOW_COMMIT, Task};
 use crate::error::{DATABASE, Error, TAKEN_OVER};
 use crate::owner::database::{Claim, begin};
 use crate::owner::ownership::Ownership;
-use crate::owner::rules::{Failure, Ticket, Work};
+use crate::owner::rules::{Failure, Place, Work};
 use crate::protocol::{self, Answer};
 use crate::sql::{SqlError, Transaction, error_text};
 
 /// The longest reason that a worker sends, in characters.
 const LONGEST_REASON: usize = 1000;
+/// The SQLSTATEs with which `waljet.claim` refuses a ticket.
+const ALREADY_DONE: &str = "WJ001";
+const TICKET_IS_OUTDATED: &str = "WJ002";
 
 /// What became of an event.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Succeeded,
+    /// Whose fault it is, and the reason for a person.
     Failed(Failure, String),
+    /// The claim was refused, because another owner or worker has the event now.
     TakenOver,
 }
 
@@ -36,18 +56,20 @@ pub(crate) enum Outcome {
 /// No later event of the same aggregate is returned before this one is [`done`](Self::done). If it is dropped, or
 /// [`failed`](Self::failed), it is returned again after a while.
 pub struct Delivery {
-    origin: Origin,
+    source: Source,
     /// What is reported when this is dropped.
     outcome: Option<Outcome>,
 }
 
-/// Who has handed an event out. Each channel has room for all events that are processed.
-enum Origin {
+/// Who has handed an event out, and where its outcome goes. Each channel has room for all events that are processed, so
+/// sending never has to wait.
+enum Source {
     /// This process, as the owner.
     Owner {
         event: Arc<Event>,
+        /// Names the lane that waits for the outcome.
         key: Arc<str>,
-        ticket: Ticket,
+        place: Place,
         ownership: Arc<Ownership>,
         outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
     },
@@ -61,17 +83,18 @@ impl Delivery {
         ownership: Arc<Ownership>,
         outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
     ) -> Self {
-        Self::new(Origin::Owner { event: work.message, key: work.key, ticket: work.ticket, ownership, outcomes })
+        Self::new(Source::Owner { event: work.message, key: work.key, place: work.place, ownership, outcomes })
     }
 
     pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<Answer>) -> Self {
-        Self::new(Origin::Dispatcher { task, answers })
+        Self::new(Source::Dispatcher { task, answers })
     }
 
-    fn new(origin: Origin) -> Self {
-        // A service that cannot reach its database drops the event, too. So this does not count as an attempt at once.
+    fn new(source: Source) -> Self {
+        // This is reported if the service drops the event without a word. It also does so if it cannot reach its
+        // database, so the failure is the server's, which does not count as an attempt at once.
         let outcome = Outcome::Failed(Failure::Server, "the service dropped the event".to_owned());
-        Self { origin, outcome: Some(outcome) }
+        Self { source, outcome: Some(outcome) }
     }
 
     /// Claims the event in the transaction that has its effect, as the first statement.
@@ -87,45 +110,49 @@ impl Delivery {
     /// Another process has taken over, another worker has processed the event, or the database refused the statement.
     /// Roll back.
     pub async fn begin(&mut self, tx: &mut dyn Transaction) -> Result<bool, Error> {
-        if let Origin::Dispatcher { task, .. } = &self.origin {
+        if let Source::Dispatcher { task, .. } = &self.source {
             let claim = claim_task(tx, task).await;
-            self.note(claim)?;
+            self.interpret_claim(claim)?;
         }
         self.admit(tx, None).await
     }
 
     /// Returns what follows `BEGIN` in the same round trip, if the crate opens the transaction: a worker's claim.
-    pub(crate) fn opening(&self) -> String {
-        match &self.origin {
-            Origin::Owner { .. } => String::new(),
-            Origin::Dispatcher { task, .. } => task.claim(true),
+    pub(crate) fn statement_after_begin(&self) -> String {
+        match &self.source {
+            Source::Owner { .. } => String::new(),
+            Source::Dispatcher { task, .. } => task.claim(true),
         }
     }
 
-    /// Returns the last statement of such a transaction. If the handler has ignored a failed statement, `COMMIT` alone
-    /// would roll back and report success. Any other statement fails.
-    pub(crate) fn closing(&self) -> &'static str {
-        match self.origin {
-            Origin::Owner { .. } => "SELECT",
-            Origin::Dispatcher { .. } => ALLOW_COMMIT,
+    /// Returns the last statement of a transaction that the crate has opened.
+    ///
+    /// If the handler has ignored a failed statement, `COMMIT` alone would roll back and report success. Any other
+    /// statement fails then, so even an empty `SELECT` shows the error.
+    pub(crate) fn statement_before_commit(&self) -> &'static str {
+        match self.source {
+            Source::Owner { .. } => "SELECT",
+            Source::Dispatcher { .. } => ALLOW_COMMIT,
         }
     }
 
-    /// Returns whether there is anything for the handler. An owner claims its event here; a worker has done so.
+    /// Returns whether the handler has to run, which it does not for events that were processed before.
+    ///
+    /// An owner claims its event here. A worker has claimed its task already, and only asks its inbox.
     ///
     /// With a limit, the server ends a statement or a pause of the transaction that takes longer.
     pub(crate) async fn admit(&mut self, tx: &mut dyn Transaction, limit: Option<Duration>) -> Result<bool, Error> {
-        let claim = match &mut self.origin {
-            Origin::Owner { ticket, ownership, .. } => begin(tx, ownership.owned, *ticket, limit).await,
-            Origin::Dispatcher { task, .. } => {
+        let claim = match &mut self.source {
+            Source::Owner { place, ownership, .. } => begin(tx, ownership.owned, *place, limit).await,
+            Source::Dispatcher { task, .. } => {
                 task.admit(tx).await.map(|is_new| if is_new { Claim::New } else { Claim::Done })
             }
         };
-        self.note(claim)
+        self.interpret_claim(claim)
     }
 
-    /// Keeps the reason of a failed claim for the report.
-    fn note(&mut self, claim: Result<Claim, SqlError>) -> Result<bool, Error> {
+    /// Returns whether the event is new. If the claim has failed, its reason becomes the outcome.
+    fn interpret_claim(&mut self, claim: Result<Claim, SqlError>) -> Result<bool, Error> {
         match claim {
             Ok(Claim::New) => Ok(true),
             Ok(Claim::Done) => Ok(false),
@@ -157,8 +184,9 @@ impl Delivery {
         self.report(failure::of(&*error), error_text(&*error));
     }
 
+    /// Reports a failure whose kind is known.
     pub(crate) fn report(mut self, failure: Failure, reason: String) {
-        // What is known already explains the error better.
+        // After a refused claim, the service's error is only a consequence of the takeover.
         if !matches!(self.outcome, Some(Outcome::TakenOver)) {
             self.outcome = Some(Outcome::Failed(failure, reason));
         }
@@ -166,47 +194,51 @@ impl Delivery {
 
     /// Returns the event, or the first one of a batch.
     pub(crate) fn event(&self) -> &Event {
-        match &self.origin {
-            Origin::Owner { event, .. } => event,
-            Origin::Dispatcher { task, .. } => task.first_event(),
+        match &self.source {
+            Source::Owner { event, .. } => event,
+            Source::Dispatcher { task, .. } => task.first_event(),
         }
     }
 
     /// Returns all events that are for the handler.
     pub(crate) fn batch(&self) -> &[Event] {
-        match &self.origin {
-            Origin::Owner { event, .. } => std::slice::from_ref(event),
-            Origin::Dispatcher { task, .. } => task.new_events(),
+        match &self.source {
+            Source::Owner { event, .. } => std::slice::from_ref(event),
+            Source::Dispatcher { task, .. } => task.new_events(),
         }
     }
 
     /// Returns whether no other process can have got the event yet, as far as this one can know.
     pub(crate) fn is_owned(&self) -> bool {
-        match &self.origin {
-            Origin::Owner { ownership, .. } => ownership.holds(),
-            Origin::Dispatcher { .. } => true,
+        match &self.source {
+            Source::Owner { ownership, .. } => ownership.holds(),
+            // A worker has no lease. It learns only from its claim that the task has gone to another worker.
+            Source::Dispatcher { .. } => true,
         }
     }
 }
 
-/// Claims a task in a transaction that the service commits, so without the guard.
+/// Claims a task in a transaction of the service. It has no guard, because the service has to commit it.
 async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<Claim, SqlError> {
     match tx.rows(&task.claim(false), &[]).await {
         Ok(_) => Ok(Claim::New),
-        // The transaction has failed then, also if the event is done.
-        Err(error) if matches!(error.state.as_deref(), Some("WJ001" | "WJ002")) => Ok(Claim::TakenOver),
+        // Both errors abort the transaction. So even an event that is done cannot be `Claim::Done`, after which the
+        // service would commit.
+        Err(error) if matches!(error.state.as_deref(), Some(ALREADY_DONE | TICKET_IS_OUTDATED)) => Ok(Claim::TakenOver),
         Err(error) => Err(error),
     }
 }
 
-fn answer(task: String, outcome: Outcome, is_claimed: bool) -> Answer {
+/// Translates an outcome into the protocol for workers.
+fn answer(task: &mut Task, outcome: Outcome) -> Answer {
     let (outcome, reason) = match outcome {
         Outcome::Succeeded => (protocol::Outcome::Done, None),
         Outcome::TakenOver => (protocol::Outcome::Returned, Some("the ticket was refused".to_owned())),
         Outcome::Failed(failure, reason) => {
             let outcome = match failure {
                 Failure::Event => protocol::Outcome::Failed,
-                Failure::Server if is_claimed => protocol::Outcome::Interrupted,
+                // Only if the handler has run can the event have caused the server's failure.
+                Failure::Server if task.has_reached_handler => protocol::Outcome::Interrupted,
                 Failure::Server | Failure::Worker => protocol::Outcome::Returned,
                 Failure::TimedOut => protocol::Outcome::TimedOut,
                 Failure::Rejected => protocol::Outcome::Rejected,
@@ -214,17 +246,17 @@ fn answer(task: String, outcome: Outcome, is_claimed: bool) -> Answer {
             (outcome, Some(reason.chars().take(LONGEST_REASON).collect()))
         }
     };
-    Answer { task, outcome, reason, sqlstate: None }
+    Answer { task: std::mem::take(&mut task.id), outcome, reason, sqlstate: None }
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
         let Some(outcome) = self.outcome.take() else { return };
-        // It fails only if nobody needs the answer any more.
-        match &mut self.origin {
-            Origin::Owner { key, outcomes, .. } => drop(outcomes.try_send((key.clone(), outcome))),
-            Origin::Dispatcher { task, answers } => {
-                drop(answers.try_send(answer(std::mem::take(&mut task.id), outcome, task.is_admitted)));
+        // Sending fails only if nobody needs the answer any more.
+        match &mut self.source {
+            Source::Owner { key, outcomes, .. } => drop(outcomes.try_send((key.clone(), outcome))),
+            Source::Dispatcher { task, answers } => {
+                drop(answers.try_send(answer(task, outcome)));
             }
         }
     }
@@ -241,37 +273,5 @@ impl Deref for Delivery {
 impl fmt::Debug for Delivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery").field("event", self.event()).finish_non_exhaustive()
-    }
-}
-
-/// The events of a consumer, for services that open their own transactions.
-///
-/// See [`Consumer::events`](crate::Consumer::events).
-#[derive(Debug)]
-pub struct Events {
-    pub(crate) deliveries: mpsc::Receiver<Delivery>,
-    pub(crate) engine: Option<JoinHandle<Result<(), Fault>>>,
-}
-
-impl Events {
-    /// Returns the next event that can be processed now: never two of one aggregate at once.
-    ///
-    /// Returns `None` after [`stop_when`](crate::Consumer::stop_when). It can be dropped at any time without losing an
-    /// event.
-    ///
-    /// # Errors
-    ///
-    /// The consumer cannot continue; see [`error`](crate::error). A temporary failure is no error.
-    pub async fn next(&mut self) -> Result<Option<Delivery>, Error> {
-        if let Some(delivery) = self.deliveries.recv().await {
-            return Ok(Some(delivery));
-        }
-        let Some(engine) = &mut self.engine else { return Ok(None) };
-        let ended = engine.await;
-        self.engine = None;
-        match ended {
-            Ok(ended) => ended.map(|()| None).map_err(Error::from),
-            Err(cause) => Err(Fault::new(DATABASE, "the consumer's task has ended").cause(cause).into()),
-        }
     }
 }

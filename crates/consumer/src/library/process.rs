@@ -11,7 +11,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use waljet_stream::Event;
 
-use super::delivery::{Delivery, Events};
+use super::delivery::Delivery;
+use super::events::Events;
 use super::failure;
 use crate::error::Error;
 use crate::owner::rules::Failure;
@@ -105,7 +106,8 @@ impl<P> Handlers<P> {
         })
     }
 
-    /// Runs statements that begin with [`Delivery::closing`], and explains what the handler has done if that fails.
+    /// Runs statements that begin with [`Delivery::statement_before_commit`], and explains what the handler has done if
+    /// that fails.
     pub(crate) async fn close(&self, tx: &mut dyn Transaction, statements: &str) -> Result<(), Failed> {
         let Err(error) = self.in_time(tx.rows(statements, &[])).await? else { return Ok(()) };
         let mistake = match error.state.as_deref() {

@@ -22,20 +22,20 @@ pub(crate) struct Task {
     /// How many of the first events are for the handler.
     new: usize,
     /// The consumer's name, if it keeps the ids of its events.
-    inbox: Option<Arc<str>>,
+    inbox_name: Option<Arc<str>>,
     /// Whether its transaction has come as far as the handler.
-    pub(crate) is_admitted: bool,
+    pub(crate) has_reached_handler: bool,
 }
 
 impl Task {
     /// Takes a task of a reply, and the payloads of its events from the beginning of `payloads`.
-    pub(crate) fn new(task: protocol::Task<'_>, payloads: &mut Bytes, inbox: Option<Arc<str>>) -> Self {
+    pub(crate) fn new(task: protocol::Task<'_>, payloads: &mut Bytes, inbox_name: Option<Arc<str>>) -> Self {
         let with_payload = |head: protocol::EventHead<'_>| {
             let payload = payloads.split_to(head.size);
             event(head, payload)
         };
         let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
-        Self { id: task.id, ticket: task.ticket, new: events.len(), events, inbox, is_admitted: false }
+        Self { id: task.id, ticket: task.ticket, new: events.len(), events, inbox_name, has_reached_handler: false }
     }
 
     pub(crate) fn first_event(&self) -> &Event {
@@ -54,7 +54,7 @@ impl Task {
 
     /// Follows the claim: marks the events in the inbox. Returns whether any is new.
     pub(crate) async fn admit(&mut self, tx: &mut dyn Transaction) -> Result<bool, SqlError> {
-        if let Some(consumer) = &self.inbox {
+        if let Some(consumer) = &self.inbox_name {
             let statement = "SELECT waljet.first_time_exact($1, id)::text FROM json_array_elements_text($2::json) id";
             let ids = json!(self.events.iter().map(Event::original_id).collect::<Vec<_>>());
             let rows = tx.rows(statement, &[consumer.to_string(), ids.to_string()]).await?;
@@ -69,7 +69,7 @@ impl Task {
                 }
             }
         }
-        self.is_admitted = true;
+        self.has_reached_handler = true;
         Ok(self.new > 0)
     }
 }

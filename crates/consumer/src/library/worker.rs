@@ -65,14 +65,15 @@ pub(crate) struct TaskOptions {
 /// Asks for tasks, and gives them to the handlers of this process.
 pub(crate) struct Worker {
     client: Client,
-    inbox: String,
+    /// Where the dispatcher sends its replies and tasks.
+    reply_subject: String,
     replies: Subscriber,
     declarer: Declarer,
     subject: String,
     handler: Handler,
     name: String,
-    /// The consumer's name, if it keeps the ids of its events.
-    marks_as: Option<Arc<str>>,
+    /// The consumer's name, if it keeps the ids of its events in the database: see `Consumer::inbox`.
+    inbox_name: Option<Arc<str>>,
     /// The tasks that have not started, and when they came.
     queue: VecDeque<(Task, Instant)>,
     running: BTreeSet<String>,
@@ -89,15 +90,17 @@ impl Worker {
                 .hint("check the database's URL, and prepare it with: waljet init --consumer --grant-to ROLE")
                 .cause(cause)
         })?;
-        let inbox = client.new_inbox();
-        let replies = client.subscribe(inbox.clone()).await;
+        let reply_subject = client.new_inbox();
+        let replies = client.subscribe(reply_subject.clone()).await;
         let timeout_ms = Some((options.limit.as_millis() as u64).max(1));
         Ok(Self {
-            replies: replies.map_err(|cause| Fault::new(BROKER, "could not subscribe to an inbox").cause(cause))?,
+            replies: replies.map_err(|cause| {
+                Fault::new(BROKER, "could not subscribe to the replies of the dispatcher").cause(cause)
+            })?,
             handler: Handler { types: declarer.types.clone(), timeout_ms, batch: Some(options.batch) },
-            marks_as: options.has_inbox.then(|| declarer.name.as_str().into()),
+            inbox_name: options.has_inbox.then(|| declarer.name.as_str().into()),
             client,
-            inbox,
+            reply_subject,
             declarer,
             subject,
             name: process_name(),
@@ -163,7 +166,7 @@ impl Worker {
         }
         let now = Instant::now();
         for task in reply.tasks {
-            self.queue.push_back((Task::new(task, &mut payloads, self.marks_as.clone()), now));
+            self.queue.push_back((Task::new(task, &mut payloads, self.inbox_name.clone()), now));
         }
     }
 
@@ -186,6 +189,7 @@ impl Worker {
         let body = serde_json::to_vec(&request).unwrap_or_default().into();
         // If it is lost, the dispatcher asks the database.
         let _ =
-            timeout(HEARTBEAT, self.client.publish_with_reply(self.subject.clone(), self.inbox.clone(), body)).await;
+            timeout(HEARTBEAT, self.client.publish_with_reply(self.subject.clone(), self.reply_subject.clone(), body))
+                .await;
     }
 }

@@ -20,6 +20,7 @@ pub(crate) enum Situation<'a> {
     StreamIsAnother,
     /// Somebody has removed the consumer from the database.
     Removed,
-    /// The stream has copies from a run of `waljet replay` that the consumer did not ask for. It continues without them.
+    /// The stream has copies from a run of `waljet replay` that the consumer did not ask for. It continues without
+    /// them.
     CopiesAreIgnored,
 }

@@ -13,7 +13,7 @@ use waljet_stream::Event;
 use super::database::{
     Abandoned, Census, Declaration, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, Takeover, add, look, prepare, take_over,
 };
-use super::rules::{Command, Loaded, Opened, Position, Ticket};
+use super::rules::{Command, Loaded, Opened, Place, Position};
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::sql::{Connection, Pool, SqlError, error_text};
 
@@ -48,7 +48,8 @@ pub(crate) enum Job {
     },
     Open(Owned, Position),
     MoveTo(Owned, i64, Position),
-    Settle {
+    /// Renew the lease, and move the position on.
+    Heartbeat {
         owned: Owned,
         from: Position,
         to: Position,
@@ -62,7 +63,7 @@ pub(crate) enum Job {
     Issue(Owned, Position),
     Declaration(Owned),
     /// Find out which of these events are done.
-    Check(Owned, Vec<Ticket>),
+    Check(Owned, Vec<Place>),
     /// End the transactions of the tasks up to `last` that are not `open`.
     EndOthers {
         issuer: Issuer,
@@ -82,13 +83,14 @@ pub(crate) enum Reply {
     Listing(Option<Listing>),
     Takeover(Option<Takeover>),
     Opened(Opened),
-    Settled(Position),
+    /// The position that the database has now.
+    Heartbeat(Position),
     Stored,
     Loaded(Arc<str>, Loaded<Event>),
     Due(Vec<Arc<str>>),
     Issuer(Issuer),
     Declaration(Declaration),
-    Committed(HashSet<Ticket>),
+    Committed(HashSet<Place>),
     /// A row is locked, so nothing was changed. The job has to be done again.
     Locked(Option<Box<Job>>),
     Done,
@@ -156,8 +158,8 @@ impl Keeper {
     async fn perform_once(&self, job: &Job) -> Result<Reply, SqlError> {
         let performed = async {
             // After a failure, or if this future is dropped, the connection is closed. That ends its transaction.
-            let kept = self.connection.lock().await.take();
-            let mut connection = match kept {
+            let open = self.connection.lock().await.take();
+            let mut connection = match open {
                 Some(connection) => connection,
                 // After a crash or a failover, the database may lack effects that this process counts as committed.
                 // Only the stored position is right then, and a new owner begins there.
@@ -205,7 +207,7 @@ impl Job {
             Self::Prepare | Self::Look(_) | Self::Add { .. } | Self::TakeOver { .. } => None,
             Self::Open(owned, _)
             | Self::MoveTo(owned, ..)
-            | Self::Settle { owned, .. }
+            | Self::Heartbeat { owned, .. }
             | Self::Command(owned, _)
             | Self::Due(owned, _)
             | Self::Release(owned)
@@ -256,8 +258,8 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         }
         Job::Open(owned, position) => owned.open(tx, *position).await.map(Reply::Opened),
         Job::MoveTo(owned, created, position) => owned.move_to(tx, *created, *position).await.map(done),
-        Job::Settle { owned, from, to, keep } => {
-            owned.settle(tx, (*from, *to), keep).await.map(|()| Reply::Settled(*to))
+        Job::Heartbeat { owned, from, to, keep } => {
+            owned.heartbeat(tx, (*from, *to), keep).await.map(|()| Reply::Heartbeat(*to))
         }
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
         Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),

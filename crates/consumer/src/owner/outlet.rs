@@ -49,8 +49,8 @@ pub(crate) trait Outlet: Send {
     /// Takes the reply to such a job.
     fn answered(&mut self, _flow: &mut Flow<Event>, _reply: Reply) {}
 
-    /// Returns the sequences up to a new position whose rows have to stay.
-    fn keep(&mut self, _to: Position) -> Vec<u64> {
+    /// Returns the sequences up to a new position whose rows in `waljet.consumer_done` have to stay.
+    fn rows_to_keep(&mut self, _to: Position) -> Vec<u64> {
         Vec::new()
     }
 }

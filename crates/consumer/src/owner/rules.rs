@@ -30,7 +30,7 @@ mod window;
 use std::time::Duration;
 
 pub(crate) use flow::{Command, Flow, Limits, NO_HANDLER, Opened, Read, Work};
-pub(crate) use lane::{Arrived, Item, Loaded, StoredEvent, Ticket, Waiting};
+pub(crate) use lane::{Arrived, Item, Loaded, Place, StoredEvent, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use origin::Origin;
 pub(crate) use recent::REMEMBERED;

@@ -1,4 +1,13 @@
 //! One process as the owner: from the first message to the end of the ownership.
+//!
+//! One loop connects four things: the reader of the stream, the [`Flow`], the [`Outlet`], and the database. The
+//! database does one [`Job`] at a time. The heartbeat comes first, and the jobs of flow and outlet take turns.
+//!
+//! The position moves on in three steps, so that it never passes a message that the stream has lost:
+//!
+//! 1. The flow has finished everything up to a position.
+//! 2. An inspection of the stream shows that nothing is missing up to there (`verified`).
+//! 3. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +39,40 @@ const IDLE: Duration = Duration::from_secs(5);
 /// Messages between the reader and the rules.
 const READ_AHEAD: usize = 500;
 
-/// What the stream looked like, and what was read and finished before it was asked.
-type Look = BoxFuture<'static, (u64, Position, Result<Seen, Refused>)>;
+/// What the reader and the flow had reached at one moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Progress {
+    /// The sequence of the last message that was read.
+    read: u64,
+    /// Everything up to here was finished.
+    finished: Position,
+}
+
+/// A request for the state of the stream. Its answer can verify only the progress that was made before it.
+#[derive(Clone, Copy)]
+struct Inspection {
+    began: Instant,
+    progress: Progress,
+}
+
+/// What the database has confirmed.
+#[derive(Clone, Copy)]
+struct Heartbeat {
+    position: Position,
+    confirmed_at: Instant,
+}
+
+/// The job that the database is doing.
+struct RunningJob {
+    sent: Time,
+    reply: BoxFuture<'static, Result<Reply, Fault>>,
+}
+
+/// A command that found a row locked. The later commands wait for it.
+struct BlockedJob {
+    retry_at: Instant,
+    job: Box<Job>,
+}
 
 pub(crate) struct Session<O> {
     flow: Flow<Event>,
@@ -39,23 +80,25 @@ pub(crate) struct Session<O> {
     reading: Reading,
     ownership: Arc<Ownership>,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
+    /// When the stream was created, which tells it from a later one with the same name.
     created: i64,
-    /// What the database has, and what it is to have.
-    settled: (Position, Instant),
-    position: Position,
-    /// When stored events are looked for next, and when they were woken.
-    due: (Instant, Instant),
-    job: Option<(Time, BoxFuture<'static, Result<Reply, Fault>>)>,
-    /// A command that found a row locked, and when it is tried again. The later ones wait for it.
-    locked: Option<(Instant, Box<Job>)>,
+    /// The position for the next heartbeat.
+    verified: Position,
+    last_heartbeat: Heartbeat,
+    /// When the database is next asked for stored events whose time has come.
+    next_due_query: Instant,
+    /// When that query last included the events whose predecessor is gone.
+    last_wake: Instant,
+    job: Option<RunningJob>,
+    blocked: Option<BlockedJob>,
     /// Whether the outlet has had the last job.
     has_served_outlet: bool,
-    look: Option<Look>,
-    /// When the stream was last looked at, and up to where everything was read and finished then.
-    looked: (Instant, u64, Position),
-    failed_looks: Repeats,
+    last_inspection: Inspection,
+    /// The answer to the last inspection, until it has arrived.
+    inspecting: Option<BoxFuture<'static, Result<Seen, Refused>>>,
+    failed_inspections: Repeats,
     stopping: bool,
-    has_ignored: bool,
+    has_logged_copies: bool,
 }
 
 /// Waits for what is under way, if anything is.
@@ -88,17 +131,18 @@ impl<O: Outlet> Session<O> {
             ownership,
             messages,
             created: takeover.created,
-            settled: (takeover.position, since),
-            position: takeover.position,
-            due: (since, since),
+            verified: takeover.position,
+            last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
+            next_due_query: since,
+            last_wake: since,
             job: None,
-            locked: None,
+            blocked: None,
             has_served_outlet: false,
-            look: None,
-            looked: (since, 0, takeover.position),
-            failed_looks: Repeats::default(),
+            last_inspection: Inspection { began: since, progress: Progress { read: 0, finished: takeover.position } },
+            inspecting: None,
+            failed_inspections: Repeats::default(),
             stopping: false,
-            has_ignored: false,
+            has_logged_copies: false,
         }
     }
 
@@ -128,18 +172,18 @@ impl<O: Outlet> Session<O> {
                         return Ok(End::Gap(gap));
                     }
                 }
-                reply = ready(self.job.as_mut().map(|(_, job)| job)) => {
+                reply = ready(self.job.as_mut().map(|job| &mut job.reply)) => {
                     if !self.answered(reply?) {
                         return Ok(End::TakenOver);
                     }
                 }
-                (read, position, seen) = ready(self.look.as_mut()) => {
-                    self.look = None;
-                    if let Err(end) = self.looked(service, read, position, seen) {
+                seen = ready(self.inspecting.as_mut()) => {
+                    self.inspecting = None;
+                    if let Err(end) = self.verify(service, self.last_inspection.progress, seen) {
                         return Ok(end);
                     }
                 }
-                _ = tick.tick() => self.look_again(service),
+                _ = tick.tick() => self.inspect_stream(service),
                 () = stopped(&mut service.stop), if !self.stopping => self.stopping = true,
             }
         }
@@ -147,13 +191,13 @@ impl<O: Outlet> Session<O> {
 
     /// Moves the position on once more, so that the next start has less to read.
     async fn finish(mut self, service: &Service) -> End {
-        let (read, position) = (self.reading.read(), self.flow.done_to());
-        let look = Box::pin(service.broker.inspect_ahead(position, self.reading.checked(), read));
-        let Ok(seen) = timeout(TICK, look).await else { return End::Stopped };
-        if let Err(end) = self.looked(service, read, position, seen) {
+        let progress = self.progress();
+        let answer = Box::pin(service.broker.inspect_ahead(progress.finished, self.reading.checked(), progress.read));
+        let Ok(seen) = timeout(TICK, answer).await else { return End::Stopped };
+        if let Err(end) = self.verify(service, progress, seen) {
             return end;
         }
-        let job = self.settle();
+        let job = self.heartbeat();
         // If it fails, the next owner skips what is finished.
         let _ = timeout(TICK, service.keeper.clone().perform(job)).await;
         End::Stopped
@@ -183,7 +227,7 @@ impl<O: Outlet> Session<O> {
         let (id, kind, size) = (event.shared_id(), event.full_type().into(), event.size());
         let arrived = Arrived { position, id, key, short_key, kind, ignored, size, message: Arc::new(event) };
         let read = self.outlet.read(&mut self.flow, arrived);
-        if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_ignored, true) {
+        if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_logged_copies, true) {
             tracing::info!(
                 consumer = service.name,
                 sequence = position.sequence,
@@ -198,22 +242,22 @@ impl<O: Outlet> Session<O> {
         if self.job.is_some() {
             return;
         }
-        let (settled, at) = self.settled;
-        let moved = self.position.sequence > settled.sequence && at.elapsed() >= TICK / 2;
-        let job = if moved || at.elapsed() >= HEARTBEAT || !self.ownership.holds() {
-            Some(self.settle())
+        let Heartbeat { position, confirmed_at } = self.last_heartbeat;
+        let has_moved = self.verified.sequence > position.sequence && confirmed_at.elapsed() >= TICK / 2;
+        let job = if has_moved || confirmed_at.elapsed() >= HEARTBEAT || !self.ownership.holds() {
+            Some(self.heartbeat())
         } else if std::mem::take(&mut self.has_served_outlet) {
             // By turns, so that neither waits for ever.
             self.storage_job().or_else(|| self.outlet_job())
         } else {
             self.outlet_job().or_else(|| self.storage_job())
         };
-        self.job = job.map(|job| (self.now(), Box::pin(service.keeper.clone().perform(job)) as _));
+        self.job = job.map(|job| RunningJob { sent: self.now(), reply: Box::pin(service.keeper.clone().perform(job)) });
     }
 
-    fn settle(&mut self) -> Job {
-        let (from, to) = (self.settled.0, self.position);
-        Job::Settle { owned: self.ownership.owned, from, to, keep: self.outlet.keep(to) }
+    fn heartbeat(&mut self) -> Job {
+        let (from, to) = (self.last_heartbeat.position, self.verified);
+        Job::Heartbeat { owned: self.ownership.owned, from, to, keep: self.outlet.rows_to_keep(to) }
     }
 
     fn outlet_job(&mut self) -> Option<Job> {
@@ -224,11 +268,14 @@ impl<O: Outlet> Session<O> {
         let (owned, now) = (self.ownership.owned, Instant::now());
         if self.stopping {
             None
-        } else if self.locked.is_some() {
-            self.locked.take_if(|(at, _)| *at <= now).map(|(_, job)| *job)
-        } else if self.flow.has_stored() && self.due.0 <= now {
-            let wake = self.due.1.elapsed() >= WAKE;
-            self.due = (now + UNTIL_TICK, if wake { now } else { self.due.1 });
+        } else if self.blocked.is_some() {
+            self.blocked.take_if(|blocked| blocked.retry_at <= now).map(|blocked| *blocked.job)
+        } else if self.flow.has_stored() && self.next_due_query <= now {
+            self.next_due_query = now + UNTIL_TICK;
+            let wake = self.last_wake.elapsed() >= WAKE;
+            if wake {
+                self.last_wake = now;
+            }
             Some(Job::Due(owned, wake))
         } else {
             self.flow.command().map(|command| Job::Command(owned, command))
@@ -237,60 +284,61 @@ impl<O: Outlet> Session<O> {
 
     /// Takes the database's answer. Returns false if there is another owner.
     fn answered(&mut self, reply: Reply) -> bool {
-        let sent = self.job.take().map(|(sent, _)| sent).unwrap_or_default();
+        let sent = self.job.take().map(|job| job.sent).unwrap_or_default();
         match reply {
-            Reply::Settled(position) => {
+            Reply::Heartbeat(position) => {
                 self.ownership.confirm(sent);
-                self.settled = (position, Instant::now());
+                self.last_heartbeat = Heartbeat { position, confirmed_at: Instant::now() };
             }
             Reply::Stored => self.flow.stored(),
             Reply::Loaded(key, loaded) => self.flow.loaded(&key, loaded),
             Reply::Due(keys) => {
+                // A full answer means that more events may be due.
                 if keys.len() >= DUE_AT_ONCE && !self.flow.is_full() {
-                    self.due.0 = Instant::now() + TICK / 10;
+                    self.next_due_query = Instant::now() + TICK / 10;
                 }
                 keys.iter().for_each(|key| self.flow.due(key));
             }
-            Reply::Locked(job) => self.locked = job.map(|job| (Instant::now() + UNTIL_TICK, job)),
+            Reply::Locked(job) => {
+                self.blocked = job.map(|job| BlockedJob { retry_at: Instant::now() + UNTIL_TICK, job });
+            }
             Reply::NotOwner => return false,
             reply => self.outlet.answered(&mut self.flow, reply),
         }
         true
     }
 
-    /// Asks what the stream looks like, before the position moves on.
-    fn look_again(&mut self, service: &Service) {
-        let (read, position, broker) = (self.reading.read(), self.flow.done_to(), service.broker.clone());
-        let (at, read_then, position_then) = self.looked;
-        let is_idle = read == read_then && position == position_then;
-        if self.look.is_none() && !self.stopping && (!is_idle || at.elapsed() >= IDLE) {
-            self.looked = (Instant::now(), read, position);
-            let checked = self.reading.checked();
-            self.look =
-                Some(Box::pin(async move { (read, position, broker.inspect_ahead(position, checked, read).await) }));
+    fn progress(&self) -> Progress {
+        Progress { read: self.reading.read(), finished: self.flow.done_to() }
+    }
+
+    /// Asks for the state of the stream, if there is progress to verify or the last inspection is old.
+    fn inspect_stream(&mut self, service: &Service) {
+        let (progress, last) = (self.progress(), self.last_inspection);
+        let is_needed = progress != last.progress || last.began.elapsed() >= IDLE;
+        if is_needed && self.inspecting.is_none() && !self.stopping {
+            self.last_inspection = Inspection { began: Instant::now(), progress };
+            let (broker, checked) = (service.broker.clone(), self.reading.checked());
+            let answer = async move { broker.inspect_ahead(progress.finished, checked, progress.read).await };
+            self.inspecting = Some(Box::pin(answer));
         }
     }
 
-    fn looked(
-        &mut self,
-        service: &Service,
-        read: u64,
-        position: Position,
-        seen: Result<Seen, Refused>,
-    ) -> Result<(), End> {
+    /// Takes the answer to an inspection. If the stream has lost nothing, the position may follow the progress.
+    fn verify(&mut self, service: &Service, progress: Progress, seen: Result<Seen, Refused>) -> Result<(), End> {
         let seen = match seen {
             Ok(seen) => seen,
             Err(Refused::NotFound) => return Err(End::Gap(Gap::Recreated)),
             Err(refused) => {
                 let fault = refused.fault("look at the stream");
-                if self.failed_looks.should_log(fault.code, Instant::now().into_std()) {
+                if self.failed_inspections.should_log(fault.code, Instant::now().into_std()) {
                     tracing::warn!(code = %fault.code, error = fault.summary(), "the position does not move on");
                 }
                 return Ok(());
             }
         };
-        same_stream(self.created, position, &seen).map_err(End::Gap)?;
-        let end = self.reading.check(read, &seen).map_err(End::Gap)?;
+        same_stream(self.created, progress.finished, &seen).map_err(End::Gap)?;
+        let end = self.reading.check(progress.read, &seen).map_err(End::Gap)?;
         if let Some((from, to)) =
             self.reading.take_removed().filter(|(_, to)| !service.accepts_removed(self.created, *to))
         {
@@ -300,7 +348,7 @@ impl<O: Outlet> Session<O> {
         if let Some(last) = end {
             self.flow.skip_to(last);
         }
-        self.position = position;
+        self.verified = progress.finished;
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use fastrand::Rng;
 
 use super::database::{Claim, Database, Transaction};
 use super::stream::Message;
-use crate::dispatcher::rules::{Answer, Assignment, Handler, Inbox, Request};
+use crate::dispatcher::rules::{Answer, Assignment, Handler, Request, WorkerAddress};
 use crate::owner::rules::Failure;
 
 const WORKERS: usize = 3;
@@ -45,7 +45,7 @@ struct Task {
 
 #[derive(Debug)]
 struct Worker {
-    inbox: Inbox,
+    address: WorkerAddress,
     concurrency: usize,
     handlers: Vec<Handler>,
     tasks: Vec<Task>,
@@ -87,8 +87,8 @@ impl Crew {
 
     fn start(&mut self, concurrency: usize, handlers: Vec<Handler>) {
         self.started += 1;
-        let (inbox, tasks, answers) = (self.started.to_string().into(), Vec::new(), Vec::new());
-        self.workers.push(Worker { inbox, concurrency, handlers, tasks, answers, is_frozen: false });
+        let (address, tasks, answers) = (self.started.to_string().into(), Vec::new(), Vec::new());
+        self.workers.push(Worker { address, concurrency, handlers, tasks, answers, is_frozen: false });
     }
 
     /// Something happens to a worker.
@@ -115,7 +115,7 @@ impl Crew {
     }
 
     /// Returns the requests that reach the owner with this epoch.
-    pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(Inbox, Request)> {
+    pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, Request)> {
         let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
         let mut requests = Vec::new();
         for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
@@ -127,7 +127,7 @@ impl Crew {
                 answers: answers.collect(),
             };
             if self.is_calm || random.u8(..30) > 0 {
-                requests.push((worker.inbox.clone(), request));
+                requests.push((worker.address.clone(), request));
             }
         }
         requests
@@ -135,7 +135,7 @@ impl Crew {
 
     /// Takes a task. Returns false if the broker says that nobody listens.
     pub(super) fn receive(&mut self, epoch: u64, assignment: &Assignment<Message>, random: &mut Rng) -> bool {
-        let Some(worker) = self.workers.iter_mut().find(|worker| worker.inbox == assignment.inbox) else {
+        let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) else {
             return random.bool();
         };
         let (Assignment { task, events, .. }, handler) = (assignment, &worker.handlers[assignment.handler]);
@@ -147,7 +147,7 @@ impl Crew {
         }
         worker.tasks.push(Task {
             id: (epoch, *task),
-            claims: events.iter().map(|work| Transaction { epoch, task: *task, ticket: work.ticket }).collect(),
+            claims: events.iter().map(|work| Transaction { epoch, task: *task, place: work.place }).collect(),
             events: events.iter().filter_map(|work| work.message.event).collect(),
             is_claimed: false,
             is_abandoned: false,

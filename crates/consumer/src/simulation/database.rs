@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::stream::{Message, kind};
 use crate::owner::database::DeclaredType;
-use crate::owner::rules::{Command, Loaded, NO_HANDLER, Opened, Position, StoredEvent, Ticket, Time, Tried, Waiting};
+use crate::owner::rules::{Command, Loaded, NO_HANDLER, Opened, Place, Position, StoredEvent, Time, Tried, Waiting};
 
 /// A stored event.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct Transaction {
     pub(super) epoch: u64,
     /// The task of a worker; 0 for a handler of the owner.
     pub(super) task: u64,
-    pub(super) ticket: Ticket,
+    pub(super) place: Place,
 }
 
 /// The answer of `waljet.begin_event`.
@@ -65,12 +65,12 @@ impl Database {
     }
 
     pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
-        let Transaction { epoch, ticket, .. } = transaction;
+        let Transaction { epoch, place, .. } = transaction;
         if epoch != self.epoch {
             Claim::TakenOver
-        } else if self.is_claimed(ticket) {
+        } else if self.is_claimed(place) {
             Claim::Waits
-        } else if self.is_done(ticket) {
+        } else if self.is_done(place) {
             Claim::Done
         } else {
             self.open.push(transaction);
@@ -87,15 +87,15 @@ impl Database {
         refusal.unwrap_or(Claim::New)
     }
 
-    pub(super) fn is_done(&self, ticket: Ticket) -> bool {
-        match ticket {
-            Ticket::Stream(position) => self.done.contains(&position),
-            Ticket::Stored(row) => !self.rows.contains_key(&row),
+    pub(super) fn is_done(&self, place: Place) -> bool {
+        match place {
+            Place::Stream(position) => self.done.contains(&position),
+            Place::Stored(row) => !self.rows.contains_key(&row),
         }
     }
 
-    fn is_claimed(&self, ticket: Ticket) -> bool {
-        self.open.iter().any(|open| open.ticket == ticket)
+    fn is_claimed(&self, place: Place) -> bool {
+        self.open.iter().any(|open| open.place == place)
     }
 
     /// Ends the transactions of an owner's tasks, except for some.
@@ -106,8 +106,8 @@ impl Database {
     /// Returns whether a command would have to wait for an open transaction.
     pub(super) fn is_locked(&self, command: &Command<Message>) -> bool {
         match command {
-            Command::Store(events) => events.iter().any(|event| self.is_claimed(Ticket::Stream(event.position))),
-            Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(Ticket::Stored(*row)),
+            Command::Store(events) => events.iter().any(|event| self.is_claimed(Place::Stream(event.position))),
+            Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(Place::Stored(*row)),
             Command::Load(_) | Command::Wake => false,
         }
     }
@@ -132,9 +132,9 @@ impl Database {
     pub(super) fn commit(&mut self, transaction: Transaction, effect: (usize, u32)) -> bool {
         let was_open = self.roll_back(transaction);
         if was_open {
-            match transaction.ticket {
-                Ticket::Stream(position) => drop(self.done.insert(position)),
-                Ticket::Stored(row) => drop(self.rows.remove(&row)),
+            match transaction.place {
+                Place::Stream(position) => drop(self.done.insert(position)),
+                Place::Stored(row) => drop(self.rows.remove(&row)),
             }
             self.effects.push(effect);
         }
@@ -158,7 +158,7 @@ impl Database {
     }
 
     /// Moves the position on, and forgets what it passes, except for some sequences.
-    pub(super) fn settle(&mut self, epoch: u64, position: Position, keep: &[u64]) -> bool {
+    pub(super) fn heartbeat(&mut self, epoch: u64, position: Position, keep: &[u64]) -> bool {
         if epoch == self.epoch {
             let passed = self.position.sequence + 1..=position.sequence;
             self.position = position;

@@ -25,7 +25,7 @@ struct Scene {
     /// How many events were read from the database.
     loaded: usize,
     now: Time,
-    follows_rule_2: bool,
+    keeps_rows: bool,
 }
 
 fn handler(pattern: &str, batch: usize, seconds: u64) -> Handler {
@@ -53,7 +53,7 @@ impl Scene {
             unanswered: Vec::new(),
             loaded: 0,
             now: Time::ZERO,
-            follows_rule_2: true,
+            keeps_rows: true,
         }
     }
 
@@ -69,20 +69,20 @@ impl Scene {
             self.database.due(self.now).iter().for_each(|key| self.flow.due(key));
             (0..10).for_each(|_| self.turn());
             let position = self.flow.done_to();
-            let keep = if self.follows_rule_2 { self.rules.keep(position.sequence) } else { Vec::new() };
-            assert!(self.database.settle(1, position, &keep));
+            let keep = if self.keeps_rows { self.rules.rows_to_keep(position.sequence) } else { Vec::new() };
+            assert!(self.database.heartbeat(1, position, &keep));
         }
     }
 
     fn turn(&mut self) {
-        for (inbox, concurrency, handler) in self.workers.clone() {
-            let working = self.unanswered.iter().filter(|task| task.0 == inbox).map(|task| Some(task.1)).collect();
+        for (address, concurrency, handler) in self.workers.clone() {
+            let working = self.unanswered.iter().filter(|task| task.0 == address).map(|task| Some(task.1)).collect();
             let request = Request { concurrency, handlers: vec![handler], working, answers: Vec::new() };
-            self.rules.hear(&mut self.flow, &inbox.into(), request, self.now);
+            self.rules.hear(&mut self.flow, &address.into(), request, self.now);
         }
-        if let Some(tickets) = self.rules.check(&self.flow) {
-            let committed: HashSet<_> = tickets.into_iter().filter(|ticket| self.database.is_done(*ticket)).collect();
-            self.rules.checked(&mut self.flow, &committed, self.now);
+        if let Some(places) = self.rules.begin_check(&self.flow) {
+            let committed: HashSet<_> = places.into_iter().filter(|place| self.database.is_done(*place)).collect();
+            self.rules.finish_check(&mut self.flow, &committed, self.now);
         }
         while self.flow.make_room(self.now)
             && self.rules.wants_message(&self.flow)
@@ -104,7 +104,7 @@ impl Scene {
             }
         }
         let given = self.rules.assign(&mut self.flow, self.now, usize::MAX);
-        self.unanswered.extend(given.iter().map(|task| (task.inbox.to_string(), task.task)));
+        self.unanswered.extend(given.iter().map(|task| (task.address.to_string(), task.task)));
         self.given.extend(given);
     }
 
@@ -121,8 +121,8 @@ impl Scene {
 
     /// Claims and commits. Returns whether the claim has succeeded.
     fn commit(&mut self, task: &Assignment<Message>) -> bool {
-        let claim = |ticket| Transaction { epoch: 1, task: task.task, ticket };
-        let claims: Vec<_> = task.events.iter().map(|work| claim(work.ticket)).collect();
+        let claim = |place| Transaction { epoch: 1, task: task.task, place };
+        let claims: Vec<_> = task.events.iter().map(|work| claim(work.place)).collect();
         self.database.claim(&claims) == Claim::New
             && claims.iter().zip(events(task)).all(|(claim, event)| self.database.commit(*claim, event))
     }
@@ -187,9 +187,9 @@ fn answers_share_a_query_only_while_the_workers_have_other_events() {
     while let Some(task) = scene.given.pop() {
         scene.succeed(&task);
         scene.given = scene.rules.assign(&mut scene.flow, scene.now, usize::MAX);
-        if let Some(tickets) = scene.rules.check(&scene.flow) {
-            queries.push(tickets.len());
-            scene.rules.checked(&mut scene.flow, &tickets.into_iter().collect(), scene.now);
+        if let Some(places) = scene.rules.begin_check(&scene.flow) {
+            queries.push(places.len());
+            scene.rules.finish_check(&mut scene.flow, &places.into_iter().collect(), scene.now);
         }
     }
     assert_eq!(queries, [1, 4, 3, 3, 2, 2, 1, 1, 1, 1, 1]);
@@ -197,8 +197,8 @@ fn answers_share_a_query_only_while_the_workers_have_other_events() {
 
 #[test]
 fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect() {
-    let effects = |follows_rule_2| {
-        let mut scene = Scene { follows_rule_2, ..Scene::new(3, &[("frozen", 1, handler("*", 1, 30))]) };
+    let effects = |keeps_rows| {
+        let mut scene = Scene { keeps_rows, ..Scene::new(3, &[("frozen", 1, handler("*", 1, 30))]) };
         scene.publish([0]);
         let old = scene.take();
         scene.workers = vec![("other", 1, handler("*", 1, 30))];
@@ -209,7 +209,7 @@ fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect(
         scene.commit(&old);
         scene.database.effects.len()
     };
-    assert_eq!((effects(true), effects(false)), (1, 2), "with rule 2, and without");
+    assert_eq!((effects(true), effects(false)), (1, 2), "with the rows that are kept, and without");
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn a_broken_worker_makes_no_dead_letters_and_gets_few_events() {
         let mut failures = 0;
         while scene.database.effects.len() < 90 {
             let task = scene.take();
-            if &*task.inbox == "good" {
+            if &*task.address == "good" {
                 scene.succeed(&task);
             } else {
                 failures += 1;
@@ -270,8 +270,8 @@ fn the_events_of_a_failed_batch_come_singly_and_only_that_counts() {
 fn an_event_that_ends_each_worker_is_a_dead_letter_and_those_beside_it_are_not() {
     let mut scene = Scene::new(2, &[]);
     scene.publish(0..5);
-    for inbox in ["a", "b", "c", "d", "e", "f"] {
-        scene.workers = vec![(inbox, 8, handler("*", 1, 30))];
+    for address in ["a", "b", "c", "d", "e", "f"] {
+        scene.workers = vec![(address, 8, handler("*", 1, 30))];
         for _ in 0..20 {
             scene.pass(1);
             let tasks = std::mem::take(&mut scene.given);
@@ -390,7 +390,7 @@ fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
     assert_eq!(scene.rules.census().unserved_types, ["*"]);
     scene.workers.push(("new", 1, handler("*", 1, 30)));
     let task = scene.take();
-    assert_eq!((&*task.inbox, task.events[0].attempt), ("new", 1));
+    assert_eq!((&*task.address, task.events[0].attempt), ("new", 1));
 }
 
 #[test]

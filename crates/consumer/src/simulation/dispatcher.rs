@@ -7,7 +7,7 @@ use super::database::Database;
 use super::stream::Message;
 use crate::dispatcher::rules::Dispatch;
 use crate::owner::database::Declaration;
-use crate::owner::rules::{Flow, Ticket, Time};
+use crate::owner::rules::{Flow, Place, Time};
 
 /// A batch has room for three events.
 const BYTES: usize = 3;
@@ -16,7 +16,7 @@ const BYTES: usize = 3;
 pub(super) struct Dispatcher {
     epoch: u64,
     pub(super) rules: Dispatch<Message>,
-    committed: Option<HashSet<Ticket>>,
+    committed: Option<HashSet<Place>>,
     declaration: Option<Declaration>,
 }
 
@@ -38,8 +38,8 @@ impl Dispatcher {
     ) {
         match random.u8(..16) {
             0..6 => {
-                for (inbox, request) in crew.requests(self.epoch, random) {
-                    self.rules.hear(flow, &inbox, request, now);
+                for (address, request) in crew.requests(self.epoch, random) {
+                    self.rules.hear(flow, &address, request, now);
                 }
                 for assignment in self.rules.assign(flow, now, BYTES) {
                     if !crew.receive(self.epoch, &assignment, random) {
@@ -49,9 +49,9 @@ impl Dispatcher {
             }
             6..12 => {
                 if let Some(committed) = self.committed.take() {
-                    self.rules.checked(flow, &committed, now);
-                } else if let Some(tickets) = self.rules.check(flow) {
-                    self.committed = Some(tickets.into_iter().filter(|ticket| database.is_done(*ticket)).collect());
+                    self.rules.finish_check(flow, &committed, now);
+                } else if let Some(places) = self.rules.begin_check(flow) {
+                    self.committed = Some(places.into_iter().filter(|place| database.is_done(*place)).collect());
                 }
             }
             12..15 => match self.declaration.take() {

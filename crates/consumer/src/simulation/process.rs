@@ -8,7 +8,7 @@ use super::database::{Claim, Database, Transaction};
 use super::dispatcher::Dispatcher;
 use super::stream::{Message, Stream};
 use crate::owner::rules::gap::{Reading, Seen, same_stream};
-use crate::owner::rules::{Command, Failure, Flow, Limits, Opened, Position, Read, Retries, Ticket, Time};
+use crate::owner::rules::{Command, Failure, Flow, Limits, Opened, Place, Position, Read, Retries, Time};
 
 /// Few lanes and short times, so that every limit is met.
 const LIMITS: Limits =
@@ -25,7 +25,7 @@ pub(super) enum End {
 #[derive(Debug)]
 struct Handler {
     key: Arc<str>,
-    ticket: Ticket,
+    place: Place,
     message: Arc<Message>,
     /// Set once the event is claimed.
     transaction: Option<Transaction>,
@@ -114,7 +114,7 @@ impl Process {
                 self.handle(database, now, random, chaos, counts)
             }
             7 | 8 => self.command(database, now, random, chaos, counts),
-            _ => self.settle(stream, database),
+            _ => self.heartbeat(stream, database),
         }
     }
 
@@ -154,12 +154,7 @@ impl Process {
 
     fn start(&mut self, now: Time) {
         if let Some(work) = self.flow.start(now) {
-            self.handlers.push(Handler {
-                key: work.key,
-                ticket: work.ticket,
-                message: work.message,
-                transaction: None,
-            });
+            self.handlers.push(Handler { key: work.key, place: work.place, message: work.message, transaction: None });
         }
     }
 
@@ -177,10 +172,10 @@ impl Process {
         }
         let index = random.usize(..self.handlers.len());
         let handler = &mut self.handlers[index];
-        let (ticket, event) = (handler.ticket, handler.message.event.unwrap_or_default());
+        let (place, event) = (handler.place, handler.message.event.unwrap_or_default());
         let key = &handler.key.clone();
         let Some(transaction) = handler.transaction else {
-            let transaction = Transaction { epoch: self.epoch, task: 0, ticket };
+            let transaction = Transaction { epoch: self.epoch, task: 0, place };
             match database.begin(transaction) {
                 Claim::TakenOver => return Err(End::TakenOver),
                 Claim::Waits => {}
@@ -245,7 +240,7 @@ impl Process {
     }
 
     /// Asks the stream, and at the next time moves the position on.
-    fn settle(&mut self, stream: &Stream, database: &mut Database) -> Result<(), End> {
+    fn heartbeat(&mut self, stream: &Stream, database: &mut Database) -> Result<(), End> {
         let Some((read, position, seen)) = self.asked.take() else {
             let position = self.flow.done_to();
             self.asked = Some((self.reading.read(), position, stream.seen(position)));
@@ -256,7 +251,7 @@ impl Process {
         if let Some(last) = idle {
             self.flow.skip_to(last);
         }
-        let keep = self.dispatcher.as_mut().map(|dispatcher| dispatcher.rules.keep(position.sequence));
-        if database.settle(self.epoch, position, &keep.unwrap_or_default()) { Ok(()) } else { Err(End::TakenOver) }
+        let keep = self.dispatcher.as_mut().map(|dispatcher| dispatcher.rules.rows_to_keep(position.sequence));
+        if database.heartbeat(self.epoch, position, &keep.unwrap_or_default()) { Ok(()) } else { Err(End::TakenOver) }
     }
 }

@@ -13,8 +13,8 @@ pub(super) const LONGEST: usize = 500;
 /// Names the aggregate of an event, in ASCII. Databases store this text, so its form must not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventKey {
-    /// Aggregate type and id, such as `order/42`. It is `/42` if the message does not state the type, and the subject if
-    /// the message has no aggregate.
+    /// Aggregate type and id, such as `order/42`. It is `/42` if the message does not state the type, and the subject
+    /// if the message has no aggregate.
     pub full: Arc<str>,
     /// `/42`, if the message states the type. Earlier events of the aggregate have this key if the relay did not send
     /// the type then.

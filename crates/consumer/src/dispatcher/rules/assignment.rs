@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::workers::{Offer, Worker};
-use super::{Beat, Dispatch, Inbox, Task};
-use crate::owner::rules::{Flow, Item, Ticket, Time, Work};
+use super::{Beat, Dispatch, Run, Task, WorkerAddress};
+use crate::owner::rules::{Flow, Item, Place, Time, Work};
 
 /// An event whose handler may take longer is stored first. While it runs, it would hold back the position.
 const SLOW: Duration = Duration::from_secs(30);
 /// How long an event waits in memory for a worker with its type, as in a restart.
-const SETTLING: Beat = 3;
+const RESTART: Beat = 3;
 /// How long an event that has failed waits for the best worker, while another one could take it.
 const PATIENCE: Beat = 10;
 
 /// A task to send.
 #[derive(Debug)]
 pub(crate) struct Assignment<M> {
-    pub(crate) inbox: Inbox,
+    pub(crate) address: WorkerAddress,
     pub(crate) task: u64,
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
@@ -62,15 +62,14 @@ impl<M> Dispatch<M> {
         let offers = self.workers.offers(kind);
         let is_dropped = !self.intake.is_declared(kind);
         // Without any worker, the stream is the better place to wait.
-        let has_waited = self.beat - self.settled >= SETTLING || flow.is_full();
+        let has_waited = self.beat - self.last_departure >= RESTART || flow.is_full();
         let is_unserved = offers.is_empty() && has_waited && self.workers.running().next().is_some();
         if !is_dropped && !is_unserved && offers.iter().all(|offer| offer.timeout <= SLOW) {
             return false;
         }
         let (mut index, mut has_any) = (0, false);
         while let Some((key, events)) = flow.ready_lane(kind, index) {
-            let (key, is_stored) =
-                (key.clone(), matches!(events.front(), Some(Item { ticket: Ticket::Stored(_), .. })));
+            let (key, is_stored) = (key.clone(), matches!(events.front(), Some(Item { place: Place::Stored(_), .. })));
             if is_dropped {
                 flow.discard_first(&key);
             } else if is_unserved {
@@ -89,7 +88,7 @@ impl<M> Dispatch<M> {
     /// Chooses the least busy worker, and for an event that has failed, one at which it has not.
     fn choose<'a>(&mut self, key: &str, offers: &'a [Offer], now: Time) -> Choice<'a> {
         let beat = self.beat;
-        let all = || offers.iter().filter_map(|offer| Some((offer, self.workers.all.get(&offer.inbox)?)));
+        let all = || offers.iter().filter_map(|offer| Some((offer, self.workers.all.get(&offer.address)?)));
         let has_healthy = all().any(|(_, worker)| !worker.is_ailing());
         let is_trusted = |worker: &Worker| !has_healthy || !worker.is_ailing();
         let least_busy = |is_fit: &dyn Fn(&Offer, &Worker) -> bool| {
@@ -101,13 +100,13 @@ impl<M> Dispatch<M> {
         let Some(any) = least_busy(&|_, worker| is_trusted(worker) || worker.served != Some(beat)) else {
             return Choice::AllBusy;
         };
-        let Some(trouble) = self.troubles.get_mut(key) else { return Choice::Worker(any) };
-        let is_patient = beat - *trouble.passed_over.get_or_insert(beat) < PATIENCE;
-        let is_untried = |offer: &Offer| !trouble.failed_at.contains(&offer.inbox);
+        let Some(history) = self.failure_histories.get_mut(key) else { return Choice::Worker(any) };
+        let is_patient = beat - *history.first_offered.get_or_insert(beat) < PATIENCE;
+        let is_untried = |offer: &Offer| !history.failed_at.contains(&offer.address);
         let has_untried = all().any(|(offer, worker)| is_trusted(worker) && is_untried(offer));
         // If a worker ends with only one suspect, that one is to blame.
         let is_best = |offer: &Offer, worker: &Worker| {
-            (!has_untried || is_untried(offer)) && (!trouble.is_suspect || worker.suspects == 0)
+            (!has_untried || is_untried(offer)) && (!history.is_suspect || worker.suspects == 0)
         };
         least_busy(&|offer, worker| is_trusted(worker) && is_best(offer, worker))
             .or_else(|| least_busy(&|_, worker| is_trusted(worker) && !is_patient))
@@ -122,9 +121,9 @@ impl<M> Dispatch<M> {
         offer: &Offer,
         (kinds, bytes): (&[Arc<str>], usize),
     ) -> Assignment<M> {
-        let worker = self.workers.all.entry(offer.inbox.clone()).or_default();
-        let is_suspect = self.troubles.get(key).is_some_and(|trouble| trouble.is_suspect);
-        let is_single = |key: &str, first: &Item<M>| first.is_single || self.troubles.contains_key(key);
+        let worker = self.workers.all.entry(offer.address.clone()).or_default();
+        let is_suspect = self.failure_histories.get(key).is_some_and(|history| history.is_suspect);
+        let is_single = |key: &str, first: &Item<M>| first.is_single || self.failure_histories.contains_key(key);
         let mut runs = Vec::new();
         if offer.batch > 1 && flow.first(key).is_some_and(|first| !is_single(key, first)) {
             let is_handled = |kind: &str| worker.handler(kind) == Some(offer.handler);
@@ -154,14 +153,15 @@ impl<M> Dispatch<M> {
         (worker.tasks, worker.served) = (worker.tasks + 1, Some(self.beat));
         worker.suspects += usize::from(is_suspect);
         self.last_task += 1;
-        let tickets =
-            |run: &Vec<Work<M>>| Some((run.first()?.key.clone(), run.iter().map(|work| work.ticket).collect()));
-        let Offer { inbox, handler, timeout, .. } = offer.clone();
+        let run = |events: &Vec<Work<M>>| {
+            Some(Run { key: events.first()?.key.clone(), places: events.iter().map(|work| work.place).collect() })
+        };
+        let Offer { address, handler, timeout, .. } = offer.clone();
         let (sent, listed) = (self.beat, self.beat);
-        let task = Task { inbox, runs: runs.iter().filter_map(tickets).collect(), is_suspect, timeout, sent, listed };
+        let task = Task { address, runs: runs.iter().filter_map(run).collect(), is_suspect, timeout, sent, listed };
         self.tasks.insert(self.last_task, task);
         let events = runs.into_iter().flatten().collect();
-        Assignment { inbox: offer.inbox.clone(), task: self.last_task, handler, timeout, events }
+        Assignment { address: offer.address.clone(), task: self.last_task, handler, timeout, events }
     }
 }
 

@@ -1,24 +1,43 @@
-//! What the end of a task means for its events.
+//! What the end of a task means for its events: each is done, starts again, or has failed.
+//!
+//! A task is one event, or a batch, that a worker processes in one transaction. It ends with an [`Answer`], but the
+//! answer may be wrong: a worker can say "done" after a rollback, or die just after its commit. So the database decides
+//! whether an event is done, and the answer only explains why it is not. [`Dispatch::begin_check`] says which events
+//! the database has to be asked about, and [`Dispatch::finish_check`] takes the result.
+//!
+//! The events of one aggregate wait in a *lane* of the [`Flow`]. For each lane in the task, the first row that
+//! fits applies:
+//!
+//! | what is known | what happens |
+//! | --- | --- |
+//! | the database has the first events as done | they leave the lane, whatever the answer; any others start again |
+//! | the task was returned | its events start again at once |
+//! | the task was a batch, and its worker could begin it | its events start again singly, to find the one at fault |
+//! | anything else | the first event has failed: see [`Dispatch::fail`] |
+//!
+//! Only the last row can count as an *attempt*. An event that has used up its attempts is a dead letter.
 
 use std::collections::HashSet;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Beat, Dispatch, Inbox, Task};
-use crate::owner::rules::{Failure, Flow, Ticket, Time};
+use super::{Beat, Dispatch, Run, Task, WorkerAddress};
+use crate::owner::rules::{Failure, Flow, Place, Time};
 
 /// At how many workers the failures of an event are remembered.
 const REMEMBERED_WORKERS: usize = 16;
 
-/// How a task has ended, as far as its worker has told.
+/// How a task has ended, as far as the dispatcher can tell without the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
+    /// The worker says that it has committed.
     Done,
+    /// The task has failed, for this reason.
     Failed(Failure, String),
-    /// Its handler has not run, and nothing is wrong with its worker.
+    /// Its handler has not run, and nothing is wrong with its worker. For example, the task got lost on its way.
     Returned,
-    /// Its worker does not answer any more.
+    /// Its worker does not send requests any more: it has died, or is frozen.
     Silence,
 }
 
@@ -28,114 +47,156 @@ impl Answer {
     }
 }
 
-/// What is known about the failures of a lane's first event. It outlasts the event's waits in the database.
+/// How the first event of a lane has failed so far, so that its next task goes to a suitable worker.
+///
+/// It stays in memory while the event waits in the database, until the event is done or a dead letter.
 #[derive(Debug, Default)]
-pub(super) struct Trouble {
-    pub(super) failed_at: Vec<Inbox>,
-    /// A worker has become silent while it had the event.
+pub(super) struct FailureHistory {
+    /// The workers at which the event has failed, the latest one first.
+    pub(super) failed_at: Vec<WorkerAddress>,
+    /// A worker has become silent while it had the event, so the event may have ended it.
     pub(super) is_suspect: bool,
-    /// Since when a worker could have taken it.
-    pub(super) passed_over: Option<Beat>,
+    /// When a worker was first free for the event after its last failure. From then on, the event waits only a limited
+    /// time for a more suitable one.
+    pub(super) first_offered: Option<Beat>,
 }
 
 impl<M> Dispatch<M> {
-    /// Returns the tickets of all tasks that have ended, if it is time to ask. Answer with [`Dispatch::checked`].
-    pub(crate) fn check(&mut self, flow: &Flow<M>) -> Option<Vec<Ticket>> {
+    /// Returns the events of ended tasks that the database has to be asked about, if it is time to ask.
+    ///
+    /// Answer with [`Dispatch::finish_check`]. Tasks that end before that wait for the next check.
+    pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<Place>> {
         if self.ended.is_empty() || !self.checking.is_empty() || self.can_check_later(flow) {
             return None;
         }
         self.checked_at = self.beat;
         self.checking = take(&mut self.ended);
-        let mut tickets = Vec::new();
+        let mut places = Vec::new();
         for (task, answer) in &self.checking {
-            match self.witness(task, answer) {
-                Some(witness) => tickets.push(witness),
-                None => tickets.extend(task.tickets()),
+            match self.representative(task, answer) {
+                Some(one_for_all) => places.push(one_for_all),
+                None => places.extend(task.places()),
             }
         }
-        Some(tickets)
+        Some(places)
     }
 
-    /// Returns one event that is done if and only if all events of a task are: no other ticket can have claimed any.
-    fn witness(&self, task: &Task, answer: &Answer) -> Option<Ticket> {
-        let is_fresh =
-            |ticket| matches!(ticket, Ticket::Stream(position) if !self.doubtful.contains(&position.sequence));
-        task.tickets().next().filter(|_| *answer == Answer::Done && task.tickets().all(is_fresh))
+    /// Returns one event that stands for its whole task, so that the usual batch needs only one row of the query.
+    ///
+    /// A task commits all its events or none. So one event tells about all, unless an earlier task for some of them can
+    /// have committed late. That is ruled out only for events of the stream that are not in `claimable`.
+    fn representative(&self, task: &Task, answer: &Answer) -> Option<Place> {
+        let had_no_earlier_task =
+            |place| matches!(place, Place::Stream(position) if !self.claimable.contains(&position.sequence));
+        task.places().next().filter(|_| *answer == Answer::Done && task.places().all(had_no_earlier_task))
     }
 
-    /// Rule 1: takes the tickets that the database knows as committed. The answers only give reasons.
-    pub(crate) fn checked(&mut self, flow: &mut Flow<M>, committed: &HashSet<Ticket>, now: Time) {
+    /// Takes those events of [`Dispatch::begin_check`] that the database has as done, and decides about each task.
+    pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<Place>, now: Time) {
         for (task, answer) in take(&mut self.checking) {
-            let is_whole = self.witness(&task, &answer).is_some_and(|witness| committed.contains(&witness));
-            let is_done = |ticket: &Ticket| is_whole || committed.contains(ticket);
-            let is_committed = task.tickets().all(|ticket| is_done(&ticket));
-            if answer != Answer::Done || !is_committed {
+            let stands_for_all = self.representative(&task, &answer).is_some_and(|one| committed.contains(&one));
+            let is_done = |place: &Place| stands_for_all || committed.contains(place);
+            let are_all_done = task.places().all(|place| is_done(&place));
+            if answer != Answer::Done || !are_all_done {
                 self.give_up(&task);
             }
-            let has_failed = !is_committed && matches!(answer, Answer::Done | Answer::Failed(..));
-            self.failed += u64::from(has_failed);
-            if let Some(worker) = self.workers.all.get_mut(&task.inbox) {
-                worker.failures = if is_committed { 0 } else { worker.failures.saturating_add(has_failed.into()) };
-            }
-            let is_batch = task.tickets().nth(1).is_some();
-            for (key, tickets) in &task.runs {
-                let done = tickets.iter().take_while(|ticket| is_done(ticket)).count();
+            self.count_result(&task.address, &answer, are_all_done);
+
+            let is_batch = task.places().nth(1).is_some();
+            let could_not_begin = matches!(answer, Answer::Failed(Failure::Worker, _));
+            for Run { key, places } in &task.runs {
+                let done = places.iter().take_while(|place| is_done(place)).count();
                 if done > 0 {
                     self.succeeded += done as u64;
-                    self.troubles.remove(key);
+                    self.failure_histories.remove(key);
                     flow.succeeded(key, done);
                 } else if answer == Answer::Returned {
-                    flow.succeeded(key, 0);
-                } else if is_batch && !matches!(answer, Answer::Failed(Failure::Worker, _)) {
+                    flow.start_again(key);
+                } else if is_batch && !could_not_begin {
                     flow.split_run(key);
-                    flow.succeeded(key, 0);
+                    flow.start_again(key);
                 } else {
-                    self.fail(flow, key, (&task.inbox, &answer), now);
+                    self.fail(flow, key, &task.address, &answer, now);
                 }
             }
         }
     }
 
-    /// The ticket of this task may still be claimed, or its transaction may be open.
+    /// Remembers that the worker may still be at this task: it may claim its ticket late, or have a transaction open.
+    ///
+    /// [`Dispatch::rows_to_keep`] then refuses a second effect, and [`Dispatch::open_tasks`] has the transaction ended.
     fn give_up(&mut self, task: &Task) {
         self.has_given_up = true;
-        for ticket in task.tickets() {
-            if let Ticket::Stream(position) = ticket {
-                self.doubtful.insert(position.sequence);
+        for place in task.places() {
+            // A stored event needs no protection: its row is gone when it is done, and a claim needs that row.
+            if let Place::Stream(position) = place {
+                self.claimable.insert(position.sequence);
             }
         }
     }
 
-    /// Decides whether the failure of one event is an attempt.
-    fn fail(&mut self, flow: &mut Flow<M>, key: &Arc<str>, (inbox, answer): (&Inbox, &Answer), now: Time) {
+    /// Counts a failed task for the status, and the failures in a row after which other workers are preferred.
+    fn count_result(&mut self, address: &WorkerAddress, answer: &Answer, are_all_done: bool) {
+        let has_failed = !are_all_done && matches!(answer, Answer::Done | Answer::Failed(..));
+        self.failed += u64::from(has_failed);
+        if let Some(worker) = self.workers.all.get_mut(address) {
+            worker.failures = if are_all_done { 0 } else { worker.failures.saturating_add(has_failed.into()) };
+        }
+    }
+
+    /// Decides whose fault it is that the first event of a lane is not done, and lets the flow plan its next try.
+    ///
+    /// The flow counts [`Failure::Event`] and [`Failure::TimedOut`] as attempts, and makes a dead letter at once after
+    /// [`Failure::Rejected`]. It counts [`Failure::Server`] only if that keeps happening while other events succeed,
+    /// and [`Failure::Worker`] never. The worker gets the blame instead of the event in two cases:
+    ///
+    /// - It is the first worker that becomes silent with this event. Most workers end for other reasons.
+    /// - The failure would be the last attempt, but no earlier failure is remembered, and another worker has a handler
+    ///   for the event. With a limit of one attempt, for example, a broken worker would otherwise make a dead letter of
+    ///   each event that it gets.
+    fn fail(&mut self, flow: &mut Flow<M>, key: &Arc<str>, worker: &WorkerAddress, answer: &Answer, now: Time) {
         let Some(first) = flow.first(key) else { return };
-        let is_last = first.tries.attempts + 1 >= flow.limits.retries.attempts;
-        let has_others = self.workers.offers(&first.kind).iter().any(|offer| offer.inbox != *inbox);
-        let trouble = self.troubles.entry(key.clone()).or_default();
-        let (failure, reason) = match answer {
+        let is_last_attempt = first.tries.attempts + 1 >= flow.limits.retries.attempts;
+        let has_other_worker = self.workers.offers(&first.kind).iter().any(|offer| offer.address != *worker);
+        let history = self.failure_histories.entry(key.clone()).or_default();
+        let (mut failure, reason) = match answer {
             Answer::Failed(failure, reason) => (*failure, reason.as_str()),
             Answer::Done => (Failure::Event, "the worker answered done, but its transaction was not committed"),
-            // Most workers end for other reasons than their events.
-            _ if !std::mem::replace(&mut trouble.is_suspect, true) => (Failure::Worker, ""),
-            _ => (Failure::Event, "its worker ended or froze, and so did one before"),
+            // A returned task does not come here.
+            Answer::Silence | Answer::Returned => {
+                let was_suspect = replace(&mut history.is_suspect, true);
+                if was_suspect {
+                    (Failure::Event, "its worker ended or froze, and so did one before")
+                } else {
+                    (Failure::Worker, "")
+                }
+            }
         };
-        // No single worker makes a dead letter of what another one may be able to process.
-        let is_one_opinion = is_last && has_others && trouble.failed_at.is_empty();
-        let is_excused = is_one_opinion && matches!(failure, Failure::Event | Failure::TimedOut);
-        trouble.failed_at.retain(|failed| failed != inbox);
-        trouble.failed_at.insert(0, inbox.clone());
-        trouble.failed_at.truncate(REMEMBERED_WORKERS);
-        trouble.passed_over = None;
-        let failure = if is_excused { Failure::Worker } else { failure };
-        if failure == Failure::Rejected || (is_last && matches!(failure, Failure::Event | Failure::TimedOut)) {
-            self.troubles.remove(key);
+        let uses_up_attempts = is_last_attempt && matches!(failure, Failure::Event | Failure::TimedOut);
+        let deserves_another_worker = uses_up_attempts && has_other_worker && history.failed_at.is_empty();
+        history.add(worker);
+        if deserves_another_worker {
+            failure = Failure::Worker;
+        } else if uses_up_attempts || failure == Failure::Rejected {
+            // The event becomes a dead letter. If an operator retries it, it begins without a history.
+            self.failure_histories.remove(key);
         }
         flow.failed(key, failure, reason.to_owned(), now);
     }
 }
 
+impl FailureHistory {
+    fn add(&mut self, worker: &WorkerAddress) {
+        self.failed_at.retain(|other| other != worker);
+        self.failed_at.insert(0, worker.clone());
+        self.failed_at.truncate(REMEMBERED_WORKERS);
+        self.first_offered = None;
+    }
+}
+
 impl Task {
-    fn tickets(&self) -> impl Iterator<Item = Ticket> {
-        self.runs.iter().flat_map(|(_, tickets)| tickets).copied()
+    /// Returns all its events.
+    fn places(&self) -> impl Iterator<Item = Place> {
+        self.runs.iter().flat_map(|run| &run.places).copied()
     }
 }

@@ -25,8 +25,8 @@ const MOST_AHEAD: usize = 4;
 /// For how many types the offers are remembered.
 const REMEMBERED_KINDS: usize = 1_000;
 
-/// Names a worker: its inbox.
-pub(crate) type Inbox = Arc<str>;
+/// The reply subject of a worker's requests. Tasks are sent there, and it tells one worker from another.
+pub(crate) type WorkerAddress = Arc<str>;
 
 /// A handler of a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(crate) struct Handler {
 /// The handler with which a worker would process a type.
 #[derive(Clone, Debug)]
 pub(super) struct Offer {
-    pub(super) inbox: Inbox,
+    pub(super) address: WorkerAddress,
     pub(super) handler: usize,
     pub(super) timeout: Duration,
     pub(super) batch: usize,
@@ -52,7 +52,7 @@ pub(super) struct Worker {
     concurrency: usize,
     /// The beat of its last request.
     pub(super) heard: Beat,
-    /// Nobody listens at its inbox.
+    /// Nobody listens at its address.
     pub(super) is_unreachable: bool,
     /// Its unanswered tasks.
     pub(super) tasks: usize,
@@ -114,35 +114,41 @@ fn period(now: Time) -> u128 {
 /// All workers that are not silent.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
-    pub(super) all: BTreeMap<Inbox, Worker>,
+    pub(super) all: BTreeMap<WorkerAddress, Worker>,
     offers: HashMap<Arc<str>, Arc<[Offer]>>,
 }
 
 impl Workers {
     /// Records what a request says about its worker. Returns whether it has a type that no other one has.
-    pub(super) fn hear(&mut self, inbox: &Inbox, concurrency: usize, handlers: Vec<Handler>, beat: Beat) -> bool {
+    pub(super) fn hear(
+        &mut self,
+        address: &WorkerAddress,
+        concurrency: usize,
+        handlers: Vec<Handler>,
+        beat: Beat,
+    ) -> bool {
         let is_same = self
             .all
-            .get(inbox)
+            .get(address)
             .is_some_and(|worker| worker.handlers == handlers && worker.is_stopping() == (concurrency == 0));
         let is_new = |pattern: &String| !self.patterns().any(|known| known == pattern);
         let adds_a_type = !is_same && concurrency > 0 && handlers.iter().flat_map(|handler| &handler.types).any(is_new);
         if !is_same {
             self.offers.clear();
         }
-        let worker = self.all.entry(inbox.clone()).or_default();
+        let worker = self.all.entry(address.clone()).or_default();
         (worker.handlers, worker.concurrency, worker.heard, worker.is_unreachable) =
             (handlers, concurrency, beat, false);
         adds_a_type
     }
 
-    pub(super) fn remove(&mut self, inbox: &str) {
-        self.all.remove(inbox);
+    pub(super) fn remove(&mut self, address: &str) {
+        self.all.remove(address);
         self.offers.clear();
     }
 
     /// Returns those that do not stop.
-    pub(super) fn running(&self) -> impl Iterator<Item = (&Inbox, &Worker)> {
+    pub(super) fn running(&self) -> impl Iterator<Item = (&WorkerAddress, &Worker)> {
         self.all.iter().filter(|(_, worker)| !worker.is_stopping())
     }
 
@@ -161,10 +167,10 @@ impl Workers {
         if let Some(offers) = self.offers.get(kind) {
             return offers.clone();
         }
-        let offer = |(inbox, worker): (&Inbox, &Worker)| {
+        let offer = |(address, worker): (&WorkerAddress, &Worker)| {
             let handler = worker.handler(kind)?;
             let Handler { timeout, batch, .. } = *worker.handlers.get(handler)?;
-            Some(Offer { inbox: inbox.clone(), handler, timeout, batch })
+            Some(Offer { address: address.clone(), handler, timeout, batch })
         };
         let offers: Arc<[Offer]> = self.running().filter_map(offer).collect();
         if self.offers.len() >= REMEMBERED_KINDS {

@@ -159,7 +159,7 @@ async fn end(
     mut handled: Result<(), Failed>,
 ) -> Result<(), Failed> {
     if handled.is_ok() {
-        handled = handlers.close(&mut tx, delivery.closing()).await;
+        handled = handlers.close(&mut tx, delivery.statement_before_commit()).await;
     }
     match handled {
         Ok(()) => handlers.request(tx.commit()).await,
@@ -181,7 +181,7 @@ impl Borrowed {
 
     async fn begin(&mut self, delivery: &Delivery) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
         self.is_in_doubt = true;
-        let tx = self.connection.begin_with(format!("BEGIN; {}", delivery.opening())).await?;
+        let tx = self.connection.begin_with(format!("BEGIN; {}", delivery.statement_after_begin())).await?;
         self.is_in_doubt = false;
         Ok(tx)
     }

@@ -185,7 +185,7 @@ async fn open(
     begin: &str,
     delivery: &mut Delivery,
 ) -> Result<bool, Failed> {
-    let statements = format!("{begin}{}", delivery.opening());
+    let statements = format!("{begin}{}", delivery.statement_after_begin());
     if !statements.is_empty() {
         handlers.connect(tx.batch_execute(&statements)).await?;
     }
@@ -200,7 +200,7 @@ async fn end(
     mut handled: Result<(), Failed>,
 ) -> Result<(), Failed> {
     if handled.is_ok() {
-        handled = handlers.close(tx, &format!("{}; COMMIT", delivery.closing())).await;
+        handled = handlers.close(tx, &format!("{}; COMMIT", delivery.statement_before_commit())).await;
     }
     let Err(failed) = handled else { return Ok(()) };
     Err(failed.after_rollback(&handlers.request(tx.batch_execute("ROLLBACK")).await))

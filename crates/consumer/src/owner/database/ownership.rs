@@ -1,4 +1,6 @@
-//! Which process is the owner of a consumer, and up to where it is.
+//! The statements that decide which process is the owner of a consumer, and up to where it is.
+//!
+//! [`ownership`](crate::owner::ownership) explains the states, and who writes which column.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use waljet_fault::Fault;
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::tickets::{end_former, list};
-use crate::owner::rules::{LEASE, Opened, Position, Ticket};
+use crate::owner::rules::{LEASE, Opened, Place, Position};
 use crate::owner::service::process_name;
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
@@ -68,12 +70,12 @@ pub(crate) enum Claim {
 pub(crate) async fn begin(
     tx: &mut dyn Transaction,
     owned: Owned,
-    ticket: Ticket,
+    place: Place,
     limit: Option<Duration>,
 ) -> Result<Claim, SqlError> {
-    let event = match ticket {
-        Ticket::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
-        Ticket::Stored(number) => format!("{number}, NULL"),
+    let event = match place {
+        Place::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
+        Place::Stored(number) => format!("{number}, NULL"),
     };
     let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
     // All values are numbers. Without parameters, every driver needs one round trip only.
@@ -221,7 +223,7 @@ impl Owned {
     /// Reports that the owner is alive, advances its position, and deletes discarded events whose time is over.
     ///
     /// Of the rows that the position passes, those with the sequences in `keep` stay.
-    pub(crate) async fn settle(
+    pub(crate) async fn heartbeat(
         self,
         tx: &mut dyn Connection,
         (from, to): (Position, Position),
@@ -258,7 +260,7 @@ impl Owned {
             UPDATE waljet.consumer SET stream_created = {created} WHERE id = {consumer}"
         );
         tx.rows(&statements, &[]).await?;
-        self.settle(tx, (Position::default(), to), &[]).await
+        self.heartbeat(tx, (Position::default(), to), &[]).await
     }
 
     /// Lets another process become the owner at once.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use waljet_schema::LOCK;
 
 use super::Owned;
-use crate::owner::rules::{Position, Ticket};
+use crate::owner::rules::{Place, Position};
 use crate::sql::{Connection, SqlError};
 
 /// The server's limit for a statement is this much longer than the handler's, so that the handler's is reported.
@@ -38,7 +38,7 @@ impl Issuer {
     }
 
     /// Returns the argument of `waljet.claim`.
-    pub(crate) fn ticket(self, task: u64, timeout: Duration, events: &[Ticket]) -> String {
+    pub(crate) fn ticket(self, task: u64, timeout: Duration, events: &[Place]) -> String {
         let (Owned { consumer, epoch }, limit) = (self.owned, (timeout + SERVER_MARGIN).as_millis());
         let (streamed, stored) = split(events);
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
@@ -89,11 +89,7 @@ async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), Sq
 
 impl Owned {
     /// Returns those of these events that are done.
-    pub(crate) async fn committed(
-        self,
-        db: &mut dyn Connection,
-        events: &[Ticket],
-    ) -> Result<HashSet<Ticket>, SqlError> {
+    pub(crate) async fn committed(self, db: &mut dyn Connection, events: &[Place]) -> Result<HashSet<Place>, SqlError> {
         let (streamed, stored) = split(events);
         let mut committed = HashSet::new();
         if !streamed.is_empty() {
@@ -104,15 +100,15 @@ impl Owned {
                 list(streamed.iter().map(|position| position.sequence))
             );
             for row in db.rows(&statement, &[]).await? {
-                committed.insert(Ticket::Stream(Position { sequence: row.get(0)?, stored_at: row.get(1)? }));
+                committed.insert(Place::Stream(Position { sequence: row.get(0)?, stored_at: row.get(1)? }));
             }
         }
         if !stored.is_empty() {
             let numbers = list(stored.iter());
-            committed.extend(stored.into_iter().map(Ticket::Stored));
+            committed.extend(stored.into_iter().map(Place::Stored));
             let statement = format!("SELECT number FROM waljet.consumer_event WHERE number = ANY ('{{{numbers}}}')");
             for row in db.rows(&statement, &[]).await? {
-                committed.remove(&Ticket::Stored(row.get(0)?));
+                committed.remove(&Place::Stored(row.get(0)?));
             }
         }
         Ok(committed)
@@ -120,12 +116,12 @@ impl Owned {
 }
 
 /// Returns the positions of the events of the stream, and the rows of the stored ones.
-fn split(events: &[Ticket]) -> (Vec<Position>, Vec<i64>) {
+fn split(events: &[Place]) -> (Vec<Position>, Vec<i64>) {
     let (mut streamed, mut stored) = (Vec::new(), Vec::new());
     for event in events {
         match *event {
-            Ticket::Stream(position) => streamed.push(position),
-            Ticket::Stored(row) => stored.push(row),
+            Place::Stream(position) => streamed.push(position),
+            Place::Stored(row) => stored.push(row),
         }
     }
     (streamed, stored)

@@ -1,4 +1,9 @@
 //! Which event may start, and what happens after it.
+//!
+//! Each key has a [`Lane`], whose events start one after the other. An event that fails pauses its lane. If it keeps
+//! failing, it goes to the database with all later events of its key ([`storage`]), and the lane is *held* until the
+//! database has none left. The stream's position moves on over the events that are done or stored ([`Window`]). Memory
+//! is limited, so lanes that are in the way are stored early ([`room`]).
 
 mod room;
 mod storage;
@@ -14,7 +19,7 @@ use super::ready::Ready;
 use super::recent::Recent;
 use super::retry::Next;
 use super::window::Window;
-use super::{Arrived, Failure, Position, Retries, Ticket, Time, Tried, Tries, Waiting};
+use super::{Arrived, Failure, Place, Position, Retries, Time, Tried, Tries, Waiting};
 
 /// With so many bytes of events in memory, nothing more is read.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -54,7 +59,7 @@ pub(crate) struct Opened {
 #[derive(Debug)]
 pub(crate) struct Work<M> {
     pub(crate) key: Arc<str>,
-    pub(crate) ticket: Ticket,
+    pub(crate) place: Place,
     pub(crate) kind: Arc<str>,
     /// The first one is 1.
     pub(crate) attempt: u32,
@@ -206,8 +211,8 @@ impl<M> Flow<M> {
             self.to_store.push_back(Waiting { position, key, size, message, tried: None });
             return;
         }
-        let (ticket, tries) = (Ticket::Stream(position), Tries::default());
-        lane.events.push_back(Item { ticket, kind, size, message, tries, is_single: false });
+        let (place, tries) = (Place::Stream(position), Tries::default());
+        lane.events.push_back(Item { place, kind, size, message, tries, is_single: false });
         self.go_on(&key);
     }
 
@@ -258,7 +263,7 @@ impl<M> Flow<M> {
         let Some(lane) = self.make_idle(key) else { return Vec::new() };
         let work = |item: &Item<M>| Work {
             key: key.clone(),
-            ticket: item.ticket,
+            place: item.place,
             kind: item.kind.clone(),
             attempt: item.tries.attempts + 1,
             message: item.message.clone(),
@@ -285,6 +290,11 @@ impl<M> Flow<M> {
         self.remove_first(key, events);
     }
 
+    /// The running events of a lane have had no effect. They start again, without an attempt.
+    pub(crate) fn start_again(&mut self, key: &Arc<str>) {
+        self.remove_first(key, 0);
+    }
+
     /// The first event of a lane has no effect yet.
     pub(crate) fn failed(&mut self, key: &Arc<str>, failure: Failure, reason: String, now: Time) {
         let (succeeded, retries) = (self.succeeded, self.limits.retries);
@@ -309,7 +319,7 @@ impl<M> Flow<M> {
         for item in lane.events.drain(..events.min(lane.events.len())) {
             self.events -= 1;
             self.bytes -= item.size;
-            if let Ticket::Stream(position) = item.ticket {
+            if let Place::Stream(position) = item.place {
                 self.window.finish(position.sequence);
             }
         }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::{Position, Tried, Tries};
 
-/// Names an event while it is processed.
+/// Where an event is, which also tells how the database records that the event is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Ticket {
-    /// It comes from the stream.
+pub(crate) enum Place {
+    /// In the stream. When it is done, `waljet.consumer_done` has a row with this position.
     Stream(Position),
-    /// It was stored to be tried later, in the row with this number.
+    /// In the row of `waljet.consumer_event` with this number, to be tried later. When it is done, the row is gone.
     Stored(i64),
 }
 
@@ -66,7 +66,7 @@ pub(crate) enum Loaded<M> {
 /// An event in memory.
 #[derive(Debug)]
 pub(crate) struct Item<M> {
-    pub(crate) ticket: Ticket,
+    pub(crate) place: Place,
     pub(crate) kind: Arc<str>,
     pub(crate) size: usize,
     pub(crate) message: Arc<M>,
@@ -105,8 +105,8 @@ impl<M> Lane<M> {
         self.events.iter().map(|item| item.size).sum()
     }
 
-    pub(super) fn begins_with(&self, ticket: Option<Ticket>) -> bool {
-        self.events.front().is_some_and(|first| Some(first.ticket) == ticket)
+    pub(super) fn begins_with(&self, place: Option<Place>) -> bool {
+        self.events.front().is_some_and(|first| Some(first.place) == place)
     }
 }
 

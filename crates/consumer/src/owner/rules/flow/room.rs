@@ -1,4 +1,16 @@
 //! Which events leave the memory, so that others can be read or loaded.
+//!
+//! A flow is *full* if it has too many events or bytes in memory, or if too many messages follow the first unfinished
+//! one (its *window*). A full flow reads nothing more. So one aggregate with a failing event, or with thousands of
+//! events, could keep all others from being read. To prevent that, its lane is stored in the database, and continues
+//! from there in the same order. No event is lost by this, and it costs no attempt.
+//!
+//! | what leaves the memory | when | method |
+//! | --- | --- | --- |
+//! | lanes that pause after a failed attempt | the flow is full | [`Flow::store_failed_lanes`] |
+//! | lanes whose failures are no attempts | each second, if they are in the way | [`Flow::store_stuck_lanes`] |
+//! | loaded events that cannot start yet | each second, if other lanes wait to be loaded | [`Flow::unload_tails`] |
+//! | long and paused lanes | the flow is full, and a worker has nothing to do | [`Flow::clear_the_way`] |
 
 use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
@@ -6,12 +18,12 @@ use std::time::Duration;
 
 use super::super::lane::{Item, Lane, State};
 use super::super::retry::LONGEST_PAUSE;
-use super::super::{Ticket, Time, Tried};
+use super::super::{Place, Time, Tried};
 use super::{Flow, QUEUED_BYTES};
 
-/// A lane is long if it takes one of so many parts of the memory.
-const LONG: usize = 50;
-/// The time between two searches for events that are stuck, or were loaded too early.
+/// One fiftieth of a limit counts as a large share of it: 40 of 2,000 events, for example.
+const LARGE_SHARE: usize = 50;
+/// The time between two searches for lanes that are stuck, and for events that were loaded too early.
 const EVICTION: Duration = Duration::from_secs(1);
 
 /// What some events take of the memory.
@@ -24,7 +36,7 @@ pub(super) struct Amount {
 impl Amount {
     /// Counts those that come from the database.
     pub(super) fn of_stored<'a, M: 'a>(items: impl IntoIterator<Item = &'a Item<M>>) -> Self {
-        let stored = items.into_iter().filter(|item| matches!(item.ticket, Ticket::Stored(_)));
+        let stored = items.into_iter().filter(|item| matches!(item.place, Place::Stored(_)));
         stored.fold(Self::default(), |sum, item| Self { events: sum.events + 1, bytes: sum.bytes + item.size })
     }
 }
@@ -44,11 +56,12 @@ impl SubAssign for Amount {
 }
 
 impl<M> Flow<M> {
-    /// Returns whether there is room for more stored events.
+    /// Returns whether more events may be loaded from the database. They get at most half of the memory.
     pub(super) fn can_load(&self) -> bool {
         self.loaded.events < self.limits.queued / 2 && self.loaded.bytes < QUEUED_BYTES / 2
     }
 
+    /// Returns whether a lane has events in the database that could start, but find no room.
     fn waits_to_load(&self) -> bool {
         !self.to_load.is_empty() && !self.can_load()
     }
@@ -57,30 +70,36 @@ impl<M> Flow<M> {
     pub(crate) fn make_room(&mut self, now: Time) -> bool {
         if now >= self.next_eviction {
             self.next_eviction = now + EVICTION;
-            self.evict_stuck();
+            self.store_stuck_lanes();
             self.unload_tails();
         }
-        if !self.is_full() {
-            return true;
-        }
-        let has_failed = |(at, key): &(Time, Arc<str>)| {
-            let first = self.first(key).filter(|first| matches!(first.ticket, Ticket::Stream(_)))?;
-            (first.tries.attempts > 0).then(|| (*at, key.clone(), first.tries))
-        };
-        for (at, key, tries) in self.paused.iter().filter_map(has_failed).collect::<Vec<_>>() {
-            let reason = "it failed, and other events needed the room".to_owned();
-            let next = Some(at.saturating_sub(now).max(tries.wait(self.limits.retries)));
-            self.set_aside(&key, Tried { attempts: tries.attempts, next, reason });
+        if self.is_full() {
+            self.store_failed_lanes(now);
         }
         !self.is_full()
     }
 
+    /// Stores the lanes whose first event comes from the stream, and pauses after an attempt. It would be stored anyway
+    /// if it kept failing.
+    fn store_failed_lanes(&mut self, now: Time) {
+        let has_failed = |(pause_ends, key): &(Time, Arc<str>)| {
+            let first = self.first(key).filter(|first| matches!(first.place, Place::Stream(_)))?;
+            (first.tries.attempts > 0).then(|| (*pause_ends, key.clone(), first.tries))
+        };
+        for (pause_ends, key, tries) in self.paused.iter().filter_map(has_failed).collect::<Vec<_>>() {
+            let reason = "it failed, and other events needed the room".to_owned();
+            let next = Some(pause_ends.saturating_sub(now).max(tries.wait(self.limits.retries)));
+            self.set_aside(&key, Tried { attempts: tries.attempts, next, reason });
+        }
+    }
+
     /// Stores the lanes that keep others from being read: long ones, paused ones, and the one that holds back a full
-    /// window.
+    /// window. The dispatcher calls this when the flow is full although a worker could take more.
     pub(crate) fn clear_the_way(&mut self) {
         let oldest = self.holding_back_the_window();
         let is_in_the_way = |lane: &Lane<M>| {
-            let is_long = lane.events.len() >= self.limits.queued / LONG || lane.bytes() >= QUEUED_BYTES / LONG;
+            let is_long =
+                lane.events.len() >= self.limits.queued / LARGE_SHARE || lane.bytes() >= QUEUED_BYTES / LARGE_SHARE;
             (is_long && lane.events.len() > 1) || matches!(lane.state, State::Paused(_)) || lane.begins_with(oldest)
         };
         let lanes = self.lanes.iter().filter(|(_, lane)| lane.held.is_none() && is_in_the_way(lane));
@@ -90,21 +109,26 @@ impl<M> Flow<M> {
         keys.iter().for_each(|key| self.move_out_of_the_way(key));
     }
 
-    /// Lets events wait in the database whose failures do not count, if they are in the way.
+    /// Lets stuck lanes wait in the database for a while, if they are in the way.
     ///
-    /// Such an event is to blame only if others succeed, so others have to get in. But it may be an outage, which is
-    /// better waited out in the stream. So only one lane of the stream leaves at a time.
-    fn evict_stuck(&mut self) {
+    /// A lane is stuck if its first event fails again and again in a way that is no attempt, such as a lost connection.
+    /// Either the database is unavailable, or the event itself ends the connection. Only the success of other events
+    /// tells the two apart, so other events have to get in. But in an outage all lanes are stuck, and the stream is the
+    /// better place to wait. So of the lanes that come from the stream, only one leaves at a time.
+    fn store_stuck_lanes(&mut self) {
         let paused = self.paused.iter().filter_map(|(_, key)| Some((key, self.lanes.get(key)?)));
         let stuck = paused.filter(|(_, lane)| lane.events.front().is_some_and(|first| first.tries.is_stuck()));
-        let (mut leaving, streamed): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.held.is_some());
-        // The rows of stored ones stay due, so many of them would hide the other rows whose time has come.
-        let are_many = leaving.len() >= self.limits.queued / LONG;
+        let (from_database, from_stream): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.held.is_some());
+        // The row of a loaded event stays due, and the query for due rows has a limit. So many stuck lanes would hide
+        // the other rows whose time has come.
+        let hide_other_rows = from_database.len() >= self.limits.queued / LARGE_SHARE;
+        if !(self.is_full() || self.waits_to_load() || hide_other_rows) {
+            return;
+        }
+        let mut leaving = from_database;
         if self.is_full() {
             let oldest = self.holding_back_the_window();
-            leaving.extend(streamed.into_iter().max_by_key(|(_, lane)| (lane.begins_with(oldest), lane.bytes())));
-        } else if !self.waits_to_load() && !are_many {
-            return;
+            leaving.extend(from_stream.into_iter().max_by_key(|(_, lane)| (lane.begins_with(oldest), lane.bytes())));
         }
         for key in leaving.into_iter().map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             let reason = "it was interrupted again and again, and other events needed the room";
@@ -112,22 +136,24 @@ impl<M> Flow<M> {
         }
     }
 
-    /// Forgets the stored events that wait behind another one, if other lanes wait for room. They are loaded again.
+    /// Forgets the loaded events that are neither running nor the first of their lane, if other lanes wait for room.
+    /// They are still in the database, and are loaded again when it is their turn.
     fn unload_tails(&mut self) {
         if !self.waits_to_load() {
             return;
         }
         for lane in self.lanes.values_mut().filter(|lane| lane.held.is_some()) {
-            let kept = if let State::Running(events) = lane.state { events } else { 1 };
-            let tail = Amount::of_stored(lane.events.iter().skip(kept));
-            lane.events.truncate(kept);
+            let staying = if let State::Running(events) = lane.state { events } else { 1 };
+            let tail = Amount::of_stored(lane.events.iter().skip(staying));
+            lane.events.truncate(staying);
             self.loaded -= tail;
             self.events -= tail.events;
             self.bytes -= tail.bytes;
         }
     }
 
-    fn holding_back_the_window(&self) -> Option<Ticket> {
-        self.window.first().filter(|_| self.window.len() >= self.limits.window).map(Ticket::Stream)
+    /// Returns the first unfinished event, if the window is full because of it.
+    fn holding_back_the_window(&self) -> Option<Place> {
+        self.window.first().filter(|_| self.window.len() >= self.limits.window).map(Place::Stream)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::lane::{Held, Item, Lane, State};
-use super::super::{Loaded, Ticket, Tried, Tries, Waiting};
+use super::super::{Loaded, Place, Tried, Tries, Waiting};
 use super::{Amount, Flow};
 
 /// The beginning of the reason of an event that waits for a worker. [`Command::Wake`] finds such events by it.
@@ -64,7 +64,7 @@ impl<M> Flow<M> {
 
     /// Removes the first event of a lane that is ready, without an effect.
     pub(crate) fn discard_first(&mut self, key: &Arc<str>) {
-        if let Some(Ticket::Stored(row)) = self.first(key).map(|first| first.ticket) {
+        if let Some(Place::Stored(row)) = self.first(key).map(|first| first.place) {
             self.commands.push_back(Command::Delete(row));
         }
         self.remove_first(key, 1);
@@ -134,9 +134,9 @@ impl<M> Flow<M> {
                 for event in events {
                     self.events += 1;
                     self.bytes += event.size;
-                    let (ticket, tries) = (Ticket::Stored(event.row), Tries::stored(event.attempts));
+                    let (place, tries) = (Place::Stored(event.row), Tries::stored(event.attempts));
                     let (kind, size, message) = (event.kind, event.size, event.message);
-                    lane.events.push_back(Item { ticket, kind, size, message, tries, is_single: event.attempts > 0 });
+                    lane.events.push_back(Item { place, kind, size, message, tries, is_single: event.attempts > 0 });
                 }
                 self.loaded += Amount::of_stored(&lane.events);
                 self.go_on(key);
@@ -170,15 +170,15 @@ impl<M> Flow<M> {
         let held = lane.held.get_or_insert_default();
         let mut tried = Some(tried);
         self.loaded -= Amount::of_stored(&lane.events);
-        for Item { ticket, size, message, .. } in take(&mut lane.events) {
-            match ticket {
-                Ticket::Stream(position) => {
+        for Item { place, size, message, .. } in take(&mut lane.events) {
+            match place {
+                Place::Stream(position) => {
                     held.unstored += 1;
                     let waiting = Waiting { position, key: key.clone(), size, message, tried: tried.take() };
                     self.to_store.push_back(waiting);
                 }
                 // The others of the database are there still.
-                Ticket::Stored(row) => {
+                Place::Stored(row) => {
                     self.events -= 1;
                     self.bytes -= size;
                     self.commands.extend(tried.take().map(|tried| Command::Postpone(row, tried)));
