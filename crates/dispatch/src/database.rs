@@ -3,16 +3,15 @@
 use futures_util::future::BoxFuture;
 use waljet_consumer::Pool;
 use waljet_consumer::dispatcher::{Connection, DeclaredConsumer, SqlError, Types};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
 use crate::error::{POOLER, TABLES};
 use crate::memory::Memory;
 
-/// The SQLSTATEs of a table that does not exist, and of a missing privilege.
+/// The SQLSTATE of a table that does not exist.
 const UNDEFINED_TABLE: &str = "42P01";
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// One row of JSON: the incarnation of the database, and its consumers. Times are microseconds since 2000.
 ///

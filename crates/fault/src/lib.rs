@@ -8,10 +8,16 @@
 
 mod check;
 mod fault;
+mod process;
 mod repeats;
 mod text;
 
 pub use check::{Check, Finding};
 pub use fault::{Action, Code, Fault};
+pub use process::process_name;
 pub use repeats::Repeats;
 pub use text::{plain_output, plain_text, shell_operand, shell_option, shell_word};
+
+/// The SQLSTATE with which PostgreSQL reports a missing privilege. It is here because not all crates that give a hint
+/// for it have the same driver.
+pub const INSUFFICIENT_PRIVILEGE: &str = "42501";

@@ -72,15 +72,13 @@ impl Service {
                 source = wait_for_servers(&config, &observer) => source?,
                 () = shutdown.draining() => return Ok(()),
             };
-            let host =
-                std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
             let (stopping, stop) = watch::channel(false);
             let deliverer = Deliverer {
                 database: config.relay.source.connect.clone(),
                 source,
                 settings,
                 observer,
-                owner: format!("{}:{}", host.trim(), std::process::id()),
+                owner: waljet_fault::process_name(),
                 on_gap,
                 stop,
                 drain_timeout: config.relay.drain_timeout,

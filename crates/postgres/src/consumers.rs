@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
 pub use self::declarations::{Crew, DeclarationRow};
@@ -26,8 +26,7 @@ use crate::setup::install::usable;
 
 /// How long to wait for an answer. Longer than the server's own limit.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The SQLSTATEs of a missing privilege, and of a lock that was not granted in time.
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
+/// The SQLSTATE of a lock that was not granted in time.
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 /// A process is the owner while its connection exists and its lease ($1, in seconds) has not ended.

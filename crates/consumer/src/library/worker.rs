@@ -11,12 +11,12 @@ use futures_util::{FutureExt, StreamExt};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, process_name};
 
 use super::delivery::Delivery;
 use super::task::Task;
 use crate::error::{BROKER, DATABASE};
-use crate::owner::service::{process_name, stopped};
+use crate::owner::service::stopped;
 use crate::owner::session::ready;
 use crate::protocol::{Answer, Handler, Outcome, Reply, Request};
 use crate::sql::{Pool, SqlError, error_text};

@@ -45,13 +45,6 @@ pub(crate) enum Start {
     At(i64),
 }
 
-/// Names this process, for whoever looks at a table or a log.
-pub(crate) fn process_name() -> String {
-    // Most shells do not export the variable.
-    let host = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/etc/hostname")).unwrap_or_default();
-    format!("{}:{}", host.trim(), std::process::id())
-}
-
 /// Waits until the service wants to stop.
 pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
     if stop.wait_for(|stop| *stop).await.is_err() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use waljet_fault::{Action, Fault, shell_option};
+use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, shell_option};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
@@ -14,7 +14,6 @@ use crate::error::TABLES;
 /// SQLSTATEs.
 const MISSING: [&str; 2] = ["42P01", "3F000"];
 const UNDEFINED_COLUMN: &str = "42703";
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// Clones share the connection.
 #[derive(Clone, Debug)]

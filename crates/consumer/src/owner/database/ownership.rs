@@ -6,12 +6,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_fault::Fault;
+use waljet_fault::{Fault, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::tickets::{end_former, list};
 use crate::owner::rules::{LEASE, Opened, Place, Position};
-use crate::owner::service::process_name;
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// How long a new owner waits for open transactions of the last one, before it ends the old ones.

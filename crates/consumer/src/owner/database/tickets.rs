@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::time::Duration;
 
+use waljet_fault::INSUFFICIENT_PRIVILEGE;
 use waljet_schema::LOCK;
 
 use super::Owned;
@@ -12,8 +13,6 @@ use crate::sql::{Connection, SqlError};
 
 /// The server's limit for a statement is this much longer than the handler's, so that the handler's is reported.
 const SERVER_MARGIN: Duration = Duration::from_secs(1);
-/// The SQLSTATE of a missing privilege.
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// An owner whose connection holds a lock on a random number. `waljet.claim` accepts its tickets only while it does.
 #[derive(Clone, Copy, Debug)]
