@@ -33,11 +33,7 @@ impl Subject {
         Self(text)
     }
 
-    /// Checks only the length.
-    ///
-    /// # Errors
-    ///
-    /// It exceeds [`Subject::MAX_LEN`].
+    /// Checks only that a length does not exceed [`Subject::MAX_LEN`].
     pub const fn check_len(len: usize) -> Result<(), InvalidSubject> {
         if len > Self::MAX_LEN { Err(InvalidSubject::TooLong(len)) } else { Ok(()) }
     }

@@ -173,10 +173,6 @@ impl Broker {
     }
 
     /// Reads the message with a sequence, whatever its subject is.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn message(&self, sequence: u64, part: Part) -> Result<Option<Message>, Refused> {
         if sequence == 0 {
             return Ok(None);
@@ -187,19 +183,11 @@ impl Broker {
     }
 
     /// Returns the average bytes of a message; at least 1.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub async fn average_size(&self) -> Result<u64, Refused> {
         self.info().await.map(|info| info.state.average_size())
     }
 
     /// Returns what the stream looks like, and whether it still has the message at this position.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn inspect(&self, position: StreamPosition) -> Result<Seen, Refused> {
         self.describe(&self.info().await?, position).await
     }
@@ -219,10 +207,6 @@ impl Broker {
 
     /// Like [`inspect`](Self::inspect), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message
     /// follows after `read`, and which ones were removed after `checked`.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn inspect_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
         let mut info = self.info().await?;
         let mut unread = None;
@@ -265,10 +249,6 @@ impl Broker {
     }
 
     /// Returns the position after which the messages are that were stored after this one.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
         // Not with a consumer that starts at a time: its replica may be behind, and an account may allow none.
         let (state, all) = (self.info().await?.state, [">".to_owned()]);

@@ -202,10 +202,6 @@ fn check(receipt: Receipt, number: u64, from: u64) -> Result<(), Refused> {
 
 impl Requests {
     /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
-    ///
-    /// # Errors
-    ///
-    /// The server does not answer.
     pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         let mut cursor = match Cursor::open(self, selection, 1).await {
             Ok(cursor) => cursor,
@@ -218,10 +214,6 @@ impl Requests {
     }
 
     /// Reads the first message of a selection. `None` is the leader's answer that there is none.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn first(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         if self.is_remote()
             && let Some(found) = Box::pin(self.peek(selection)).await?

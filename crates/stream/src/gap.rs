@@ -39,10 +39,6 @@ pub enum Gap {
 }
 
 /// Checks that the stream still is the one that was read up to a position.
-///
-/// # Errors
-///
-/// It is not.
 pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     // Older servers report the time of a restart as the creation time of a stream that was edited after it. A message
     // keeps its time.
@@ -54,11 +50,7 @@ pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), 
     if seen.last.sequence < position.sequence || is_other { Err(Gap::WentBack) } else { Ok(()) }
 }
 
-/// Checks that reading can begin after a position.
-///
-/// # Errors
-///
-/// Something is missing.
+/// Checks that reading can begin after a position, because nothing after it is missing.
 pub fn can_begin(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     same_stream(created, position, seen)?;
     nothing_gone(position.sequence, seen.first)

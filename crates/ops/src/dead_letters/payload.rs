@@ -22,7 +22,8 @@ pub(super) fn read(file: &Path) -> Result<Bytes, Fault> {
     } else {
         File::open(file).and_then(|file| read_limited(file, MAX_EDITED_PAYLOAD_BYTES))
     };
-    read.map(Bytes::from).map_err(|error| halt(DEAD_LETTER, format!("read the payload from {file:?}")).cause(error))
+    read.map(Bytes::from)
+        .map_err(|error| halt(DEAD_LETTER, format!("could not read the payload from {file:?}")).cause(error))
 }
 
 pub(super) fn is_json(payload: &[u8]) -> bool {

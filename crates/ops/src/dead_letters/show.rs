@@ -64,7 +64,7 @@ impl DeadLetters<'_> {
                 let missing = || halt(DEAD_LETTER, format!("dead letter {number} has no payload"));
                 let payload = payload.as_ref().ok_or_else(missing)?;
                 std::fs::write(&file, payload)
-                    .map_err(|error| halt(DEAD_LETTER, format!("write {file:?}")).cause(error))?;
+                    .map_err(|error| halt(DEAD_LETTER, format!("could not write {file:?}")).cause(error))?;
                 saved = Some(format!("{} written to {}", human_bytes(payload.len() as u64), file.display()));
             }
             let would = match (&self.store, record.letter.state) {

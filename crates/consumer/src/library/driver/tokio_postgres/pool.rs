@@ -43,10 +43,6 @@ struct Shared {
 
 impl Database {
     /// Names a database by its URL.
-    ///
-    /// # Errors
-    ///
-    /// The URL cannot be read.
     pub fn new<T>(url: &str, tls: T) -> Result<Self, Error>
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
