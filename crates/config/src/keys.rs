@@ -515,7 +515,8 @@ pub const KEYS: &[Key] = &[
         "consumers.databases",
         Kind::Urls,
         "Other databases with workers or the crate `waljet-consumer`, as `postgres://` URLs. The relay shows their \
-         consumers in its metrics and on the status page.",
+         consumers in its metrics and on the status page. If its role there may, it also deletes their discarded \
+         events after `dead_letter.keep`.",
     ),
     unset(
         "dispatch.databases",

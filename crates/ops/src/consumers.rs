@@ -1,5 +1,6 @@
 //! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
 
+pub(crate) mod cleanup;
 pub(crate) mod monitor;
 pub(crate) mod reading;
 mod workers;

@@ -11,6 +11,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use waljet_config::{Config, Inputs};
+use waljet_dispatch::Monitor;
 use waljet_fault::Fault;
 use waljet_jetstream::Begin;
 use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
@@ -140,7 +141,7 @@ impl Dev {
         let relay = Service::new(&config.relay, on_gap)?;
         let deliverer =
             deliverer::Service::new(Arc::clone(config), self.inputs.clone(), waljet_deliver::OnGap::Accept, None)?;
-        let (companions, handles) = Companions::start(Some(config), Some(deliverer))?;
+        let (companions, handles) = Companions::start(config, Some(Monitor::default()), Some(deliverer))?;
         let _admin = host.serve(config, MainPart::Relay(relay.handle()), handles)?;
         let stop = async {
             tokio::select! {

@@ -116,6 +116,9 @@ pub struct PauseResult {
 
 impl Process {
     /// Begins to watch what the process shows besides its own part. The tasks for this run on the caller's runtime.
+    ///
+    /// Only an admin endpoint calls this, and it may be off. So these tasks only read. Work that must be done in every
+    /// process belongs to the main part, or to its [`Companions`].
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
         let (consumers, targets) = match main {
             MainPart::Relay(_) => (ConsumerMonitor::start(&config), TargetMonitor::start(&config)),

@@ -1,5 +1,6 @@
 //! The crate `waljet-consumer` on real servers. What can be tested without them is in its simulation.
 
+mod cleanup;
 mod commands;
 mod drivers;
 mod failures;

@@ -12,16 +12,12 @@ use waljet_config::Config;
 use waljet_fault::{Code, Fault};
 use waljet_jetstream::NatsOptions;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::ConsumerTables;
 
 use super::reading::{ConsumerState, Reader, database_name};
 use crate::metrics::{Families, Metric};
 
 /// The pause between two readings of a database.
 const INTERVAL: Duration = Duration::from_secs(5);
-
-/// The pause between two removals of discarded events.
-const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
 const GAUGES: [Metric<ConsumerState>; 6] = [
     ("waljet_consumer_running", "1 if a process works for the consumer.", |of| Some(of.owner.is_some().into())),
@@ -68,7 +64,6 @@ impl ConsumerMonitor {
         let (readings, mut tasks) = (Arc::default(), JoinSet::new());
         for database in &config.consumer_databases {
             tasks.spawn(watch(database.clone(), config.relay.nats.clone(), Arc::clone(&readings)));
-            tasks.spawn(forget_discarded(database.clone(), config.relay.dead_letters.keep));
         }
         Self { readings, _tasks: Arc::new(tasks) }
     }
@@ -115,18 +110,6 @@ async fn watch(database: ConnectOptions, nats: NatsOptions, readings: Arc<Mutex<
         logged = fault.as_ref().map(|fault| fault.code);
         lock(&readings).insert(name.clone(), (reports, fault));
         tokio::time::sleep(INTERVAL).await;
-    }
-}
-
-/// Deletes old discarded events, also of consumers that do not run.
-async fn forget_discarded(database: ConnectOptions, keep: Duration) {
-    loop {
-        let forgotten = async { ConsumerTables::connect(&database).await?.forget_discarded(keep).await };
-        // The readings report a database that is unavailable.
-        if let Err(fault) = forgotten.await {
-            tracing::debug!(error = fault.summary(), "discarded events of consumers were not deleted");
-        }
-        tokio::time::sleep(FORGET_INTERVAL).await;
     }
 }
 

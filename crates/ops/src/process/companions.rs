@@ -1,4 +1,6 @@
-//! The dispatcher and the deliverer beside a relay, each on a thread of its own. If one stops, the others continue.
+//! What runs beside a relay: the dispatcher, the deliverer, and the clean-up of consumers.
+//!
+//! Each has a thread of its own. If one stops, the others continue.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,6 +12,7 @@ use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::{Failure, Job, Shutdown, Trigger, halt};
 
+use crate::consumers::cleanup;
 use crate::deliverer::{self, DelivererHandle};
 use crate::dispatcher;
 use crate::health::{Health, PartStatus};
@@ -42,21 +45,26 @@ pub(super) struct CompanionsStatus {
 }
 
 impl Companions {
-    /// Starts the parts that are wanted.
-    ///
-    /// # Errors
-    ///
-    /// A thread cannot be started.
+    /// Starts the clean-up, and the parts that are given. A dispatcher reports its state to the given monitor.
     pub fn start(
-        dispatcher: Option<&Arc<Config>>,
+        config: &Arc<Config>,
+        dispatcher: Option<Monitor>,
         deliverer: Option<deliverer::Service>,
     ) -> Result<(Self, CompanionHandles), Fault> {
         let (trigger, shutdown) = Trigger::new();
         let (companions, mut handles) =
             (Self { trigger, shutdown, running: mpsc::channel(1) }, CompanionHandles::default());
-        if let Some(config) = dispatcher {
-            let (config, monitor) = (Arc::clone(config), Monitor::default());
-            let shown = monitor.clone();
+        if !config.consumer_databases.is_empty() {
+            let config = Arc::clone(config);
+            companions.spawn("clean-up", |shutdown| {
+                Box::pin(async move {
+                    cleanup::run(&config, shutdown).await;
+                    Ok(())
+                })
+            })?;
+        }
+        if let Some(monitor) = dispatcher {
+            let (config, shown) = (Arc::clone(config), monitor.clone());
             let ending = companions.spawn("dispatcher", |shutdown| {
                 Box::pin(async move { Ok(waljet_dispatch::run(&config.dispatch.options, &monitor, shutdown).await?) })
             })?;

@@ -57,8 +57,8 @@ pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
         let deliverer =
             || deliverer::Service::new(Arc::clone(config), global.inputs(), waljet_deliver::OnGap::Stop, traces);
         let deliverer = args.with.contains(&Part::Deliver).then(deliverer).transpose()?;
-        let (companions, handles) =
-            Companions::start(args.with.contains(&Part::Dispatch).then_some(config), deliverer)?;
+        let dispatcher = args.with.contains(&Part::Dispatch).then(Monitor::default);
+        let (companions, handles) = Companions::start(config, dispatcher, deliverer)?;
         let _admin = Admin::start(config, MainPart::Relay(relay.handle()), handles)?;
         companions.beside(relay.run(shutdown.clone(), traces, &Log), shutdown).await
     })
