@@ -8,8 +8,7 @@ use waljet_postgres::SharedControl;
 use waljet_relay::preflight::Preflight;
 
 use crate::overview::durable_consumers;
-use crate::status::client;
-use crate::{Operation, Outcome, deliverer, dispatcher, durable};
+use crate::{Operation, Outcome, deliverer, dispatcher, durable, running_relay};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -81,10 +80,7 @@ pub fn check(config: &Config) -> Operation<'_, Checks> {
         {
             preflight.nats.extend(durable::checks(config, &stream));
         }
-        let runs = match &config.admin_listen {
-            Some(listen) => client::probe(listen, "/livez").await.is_ok(),
-            None => false,
-        };
+        let runs = running_relay::probe(config, "/livez").await.is_ok();
         let results = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Ok(Outcome::of(Checks { results, summary: preflight.summary(runs) }).shows_fault(preflight.has_fault()))
     })

@@ -1,8 +1,8 @@
 //! The deliverer for the life of a process: it waits for the servers, follows the configuration, and sends webhooks.
 
 pub(crate) mod checks;
+pub(crate) mod handle;
 mod metrics;
-pub(crate) mod monitor;
 mod observer;
 mod reload;
 
@@ -21,8 +21,9 @@ use waljet_job::error::{ABORTED, START};
 use waljet_job::{Failure, Job, Shutdown, halt};
 use waljet_relay::spans::Traces;
 
-pub use self::monitor::DelivererHandle;
+pub use self::handle::DelivererHandle;
 use self::observer::ProcessObserver;
+use crate::webhooks::{prepared, source};
 
 /// The pause before a server is tried again at the start.
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);
@@ -100,18 +101,6 @@ impl Service {
             }
         })
     }
-}
-
-/// Reads the master key and the files of targets.
-pub(crate) fn prepared(config: &Config) -> Result<Prepared, Failure> {
-    Prepared::new(config.deliver.options.clone()).map_err(|fault| Failure::usage([fault]))
-}
-
-/// Connects to NATS.
-pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {
-    let (nats, stream) = (&config.relay.nats, &config.relay.stream);
-    let client = Box::pin(waljet_jetstream::connect(nats)).await?;
-    Ok(Source::new(client, &nats.js_prefix(), (&stream.stream, &stream.subject_space)))
 }
 
 async fn wait_for_servers(config: &Config, observer: &ProcessObserver) -> Result<Source, Fault> {

@@ -24,6 +24,7 @@ pub mod process;
 pub mod replay;
 pub mod retention;
 pub mod route;
+pub mod running_relay;
 pub mod schema;
 pub mod seek;
 pub mod slot;
@@ -31,6 +32,7 @@ pub mod status;
 pub mod tail;
 pub mod targets;
 pub mod trace;
+mod webhooks;
 
 use std::time::Duration;
 

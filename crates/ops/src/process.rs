@@ -21,7 +21,7 @@ use self::companions::CompanionsStatus;
 pub use self::companions::{CompanionHandles, Companions};
 use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
 use crate::deliverer::DelivererHandle;
-use crate::deliverer::monitor::{TargetMonitor, WebhooksStatus};
+use crate::deliverer::handle::{TargetMonitor, WebhooksStatus};
 use crate::durable;
 pub use crate::health::{Health, PartStatus};
 use crate::overview::{Observer, Overview, RelayReading, of_companion};

@@ -1,8 +1,5 @@
 //! What the relay is doing. If no relay runs, the state of the slot and the stream.
 
-pub(crate) mod client;
-pub mod running;
-
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_fault::Fault;
@@ -10,8 +7,8 @@ use waljet_pipeline::poll::Lease;
 use waljet_postgres::{PolledDatabase, SlotState, slot};
 use waljet_relay::RelayOptions;
 
-use self::running::RunningRelay;
 use crate::overview::{self, Condition, Problem};
+use crate::running_relay::{self, RunningRelay};
 use crate::{Operation, Outcome};
 
 /// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
@@ -87,7 +84,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
 /// Asks the running relay, or both servers if no relay answers.
 pub fn relay_status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
-        let why = match running_relay(config).await {
+        let why = match running_relay::status(config).await {
             Ok((relay, listen)) => {
                 let problems = relay.details.parts.iter().filter_map(overview::of_companion).collect();
                 let (from, answer) = (format!("the relay at {listen}"), Answer::Relay(Box::new(relay)));
@@ -115,18 +112,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
 /// Asks the running relay the question of a path such as `/livez`, and reports the text of its answer.
 pub fn probe(config: &Config, path: String) -> Operation<'_, String> {
     Box::pin(async move {
-        let answer = async { client::probe(config.admin_listen.as_deref().ok_or(OFF)?, &path).await };
-        let (yes, text) = answer.await.unwrap_or_else(|why| (false, why + "\n"));
+        let (yes, text) = running_relay::probe(config, &path).await.unwrap_or_else(|why| (false, why + "\n"));
         Ok(Outcome::of(text).shows_fault(!yes))
     })
-}
-
-const OFF: &str = "admin.listen is \"off\"";
-
-/// Returns the status of the running relay and its address, or why there is none.
-pub(crate) async fn running_relay(config: &Config) -> Result<(RunningRelay, &str), String> {
-    let listen = config.admin_listen.as_deref().ok_or(OFF)?;
-    Ok((client::status(listen).await?, listen))
 }
 
 async fn polled_checkpoint(relay: &RelayOptions) -> Result<PolledCheckpoint, Fault> {

@@ -16,7 +16,7 @@ use waljet_jetstream::StreamTimes;
 use waljet_job::{Failure, halt};
 
 pub use self::settings_page::{AttemptReport, Attempts, DeadLettersResent, EventResent, TargetState};
-use crate::deliverer::{prepared, source};
+use crate::webhooks::{prepared, source};
 use crate::{Effect, Operation, Outcome};
 
 /// The targets of the outbox's database.

@@ -19,9 +19,9 @@ use self::effects::StoredMessage;
 pub use self::effects::{Step, StepState};
 use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
-use crate::deliverer::source;
+use crate::webhooks::source;
 use crate::overview::durable_consumers;
-use crate::status::running_relay;
+use crate::running_relay;
 use crate::{Operation, Outcome, earlier};
 
 /// The way of one event.
@@ -278,7 +278,7 @@ async fn find_message(relay: &RelayOptions, id: &str, since: Option<Timestamp>) 
 }
 
 async fn ask_relay(config: &Config) -> RelayAnswer {
-    match running_relay(config).await {
+    match running_relay::status(config).await {
         Ok((relay, _)) => {
             let readiness = Some(Readiness { ready: relay.ready, hint: relay.details.hint });
             RelayAnswer { answers: true, reason: relay.details.reason, readiness }

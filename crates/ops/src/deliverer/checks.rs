@@ -9,7 +9,7 @@ use waljet_job::units::format_duration;
 use waljet_pipeline::FromColumn;
 use waljet_postgres::error::PRIVILEGE;
 
-use super::source;
+use crate::webhooks::source;
 
 pub(crate) async fn check(config: &Config) -> Vec<Check> {
     let mut checks = vec![match Prepared::new(config.deliver.options.clone()) {

@@ -21,7 +21,7 @@ use waljet_relay::source::is_read;
 
 use crate::consumers::reading::{Reader, database_name};
 use crate::consumers::{ConsumerState, Consumers};
-use crate::status::running_relay;
+use crate::running_relay;
 use crate::targets::Target;
 
 /// How long a reading is shown before the server is asked again.
@@ -171,7 +171,7 @@ impl Connections for OtherRelay {
 
     async fn read(&mut self, config: &Config) -> Result<RelayReading, Fault> {
         // Only a relay that works knows everything. It may also be that of another service on this machine.
-        if let Ok((relay, _)) = running_relay(config).await
+        if let Ok((relay, _)) = running_relay::status(config).await
             && relay.ready
             && relay.details.nats.stream == config.relay.stream.stream
         {

@@ -13,7 +13,7 @@ use waljet_postgres::consumers::{EventProgress, OpenRow};
 
 use crate::consumers::reading::{Reader, connect};
 use crate::dead_letters::redacted;
-use crate::deliverer::source;
+use crate::webhooks::source;
 use crate::overview::{Problem, of_consumer, of_durable, of_target};
 
 /// For how many targets the log of attempts is read.

@@ -2,7 +2,7 @@
 
 use waljet_job::units::human_bytes;
 use waljet_ops::overview::{Condition, Problem};
-use waljet_ops::status::running::{Checkpoint, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
+use waljet_ops::running_relay::{Checkpoint, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
 use waljet_ops::status::{Answer, Status, StreamState};
 
 use crate::render::{Style, lines, word};

@@ -10,7 +10,7 @@ use waljet_config::Config;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::Outcome;
-use waljet_ops::status::running::RunningRelay;
+use waljet_ops::running_relay::RunningRelay;
 use waljet_ops::status::{Answer, Status, relay_status, status};
 
 use super::text;

@@ -13,7 +13,8 @@ use waljet_deliver::{Overview, Prepared, Source, State, TargetStatus, Targets};
 use waljet_dispatch::Problem;
 
 use super::observer::ProcessObserver;
-use super::{metrics, source};
+use super::metrics;
+use crate::webhooks::source;
 use crate::health::Health;
 use crate::targets::Viewer;
 

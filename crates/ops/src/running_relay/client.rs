@@ -1,4 +1,4 @@
-//! Asks the admin endpoint of a running relay.
+//! The HTTP requests to the admin endpoint of a running relay.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,12 +16,12 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_ANSWER: u64 = 1 << 20;
 
 /// Asks the relay that listens on `listen` for its status.
-pub(crate) async fn status(listen: &str) -> Result<RunningRelay, String> {
+pub(super) async fn status(listen: &str) -> Result<RunningRelay, String> {
     ask(listen, "/status", |code, body| RunningRelay::parse(&body).filter(|_| code == "200")).await
 }
 
 /// Asks the relay that listens on `listen` for its answer on one path. Returns whether that is a yes, and its text.
-pub(crate) async fn probe(listen: &str, path: &str) -> Result<(bool, String), String> {
+pub(super) async fn probe(listen: &str, path: &str) -> Result<(bool, String), String> {
     ask(listen, path, |code, body| matches!(code, "200" | "503").then_some((code == "200", body))).await
 }
 
