@@ -1,7 +1,7 @@
 //! The deliverer for the life of a process: it waits for the servers, follows the configuration, and sends webhooks.
 
 pub(crate) mod checks;
-pub(crate) mod handle;
+mod handle;
 mod metrics;
 mod observer;
 mod reload;

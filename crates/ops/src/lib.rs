@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod cache;
 pub mod check;
 pub mod consumers;
 pub mod dead_letters;

@@ -6,6 +6,7 @@ mod judge;
 mod readings;
 
 use std::fmt;
+use std::sync::Arc;
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -15,8 +16,10 @@ use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 
 pub(crate) use self::judge::{of_companion, of_consumer, of_durable, of_target};
-pub(crate) use self::readings::{Observer, RelayReading, Webhooks, durable_consumers};
+pub(crate) use self::readings::{Readings, RelayReading, durable_consumers};
 use crate::consumers::ConsumerState;
+use crate::consumers::monitor::AllConsumers;
+use crate::targets::monitor::Webhooks;
 use crate::{Operation, Outcome};
 
 /// All parts at one moment. Scripts rely on the member names.
@@ -98,16 +101,19 @@ pub struct Problem {
 
 /// Reads what needs attention after the stream: at consumers and targets. The worst comes first.
 pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
-    Box::pin(async move { Ok(Outcome::of(Observer::new(config).after_the_relay(config).await.problems)) })
+    Box::pin(async move {
+        let readings = Readings::on_demand(&Arc::new(config.clone()));
+        Ok(Outcome::of(readings.after_the_relay(config).await.problems))
+    })
 }
 
-impl Observer {
+impl Readings {
     /// Reads all parts. Only targets that match `search` are listed.
     pub(crate) async fn overview(&self, config: &Config, own_relay: Option<RelayReading>, search: &str) -> Overview {
         let relay = async {
             match own_relay {
                 Some(relay) => Ok(relay),
-                None => self.relay.read(config).await,
+                None => self.relay.read().await,
             }
         };
         let (relay, mut overview) = tokio::join!(relay, self.after_the_relay(config));
@@ -118,16 +124,17 @@ impl Observer {
         overview.problems.splice(0..0, problems);
         overview.problems.sort_by_key(|problem| problem.condition);
         if let Some(webhooks) = overview.webhooks.as_mut().filter(|_| !search.is_empty()) {
-            webhooks.targets = self.search(config, search).await;
+            webhooks.targets = self.targets.search(search).await;
         }
         overview
     }
 
     async fn after_the_relay(&self, config: &Config) -> Overview {
         let (consumers, durable, webhooks) =
-            tokio::join!(self.consumers.read(config), self.durable.read(config), self.webhooks.read(config));
-        let mut overview =
-            Overview { read_at: self.durable.read_at().await.unwrap_or_else(now), ..Overview::default() };
+            tokio::join!(self.consumers.read(), self.durable.read(), self.targets.read());
+        // The page calculates rates from this time, so it must belong to the counters, which may be from a cache.
+        let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |reading| reading.at);
+        let mut overview = Overview { read_at, ..Overview::default() };
         let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();
@@ -135,7 +142,7 @@ impl Observer {
         let backlog = last.map(|last| format!("sequence {last}"));
         overview.add(Part::Stream, name, Vec::from_iter(unread), last, backlog);
 
-        let (consumers, unread) = consumers.unwrap_or_else(|why| (Vec::new(), vec![why]));
+        let AllConsumers { consumers, unread } = consumers;
         overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
         for consumer in &consumers {
             let backlog = judge::waiting(consumer.waiting + consumer.lag_messages.unwrap_or_default());

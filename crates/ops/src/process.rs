@@ -19,19 +19,19 @@ use waljet_relay::service::RelayHandle;
 
 use self::companions::CompanionsStatus;
 pub use self::companions::{CompanionHandles, Companions};
-use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
+use crate::consumers::monitor::ConsumersStatus;
 use crate::deliverer::DelivererHandle;
-use crate::deliverer::handle::{TargetMonitor, WebhooksStatus};
 use crate::durable;
 pub use crate::health::{Health, PartStatus};
-use crate::overview::{Observer, Overview, RelayReading, of_companion};
+use crate::overview::{Overview, Readings, RelayReading, of_companion};
+use crate::targets::monitor::WebhooksStatus;
 use crate::{Caller, dispatcher};
 
 /// How long a scrape waits for the durable consumers. The reading goes on, for the next one.
 const SCRAPE_WAIT: Duration = Duration::from_millis(500);
 
-/// A reading that may wait for a server, for a limited time.
-type Reading<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+/// An answer that may wait for a server, for a limited time.
+type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The part that a process was started for. The health of the process is the health of this part.
 pub enum MainPart {
@@ -50,9 +50,7 @@ pub struct Process {
     /// What it was started for.
     pub main: MainPart,
     companions: CompanionHandles,
-    consumers: ConsumerMonitor,
-    targets: TargetMonitor,
-    observer: Arc<Observer>,
+    readings: Readings,
     /// For a process without a relay.
     refusals: Changes,
 }
@@ -120,13 +118,11 @@ impl Process {
     /// Only an admin endpoint calls this, and it may be off. So these tasks only read. Work that must be done in every
     /// process belongs to the main part, or to its [`Companions`].
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
-        let (consumers, targets) = match main {
-            MainPart::Relay(_) => (ConsumerMonitor::start(&config), TargetMonitor::start(&config)),
-            MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Default::default(),
+        let readings = match main {
+            MainPart::Relay(_) => Readings::of_relay(&config),
+            MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Readings::on_demand(&config),
         };
-        let observer = Arc::new(Observer::new(&config));
-        tokio::spawn(Arc::clone(&observer).tidy(Arc::clone(&config)));
-        Self { config, main, companions, consumers, targets, observer, refusals: Changes::new(now) }
+        Self { config, main, companions, readings, refusals: Changes::new(now) }
     }
 
     /// Returns its deliverer, be it the main part or one beside the relay.
@@ -159,7 +155,7 @@ impl Process {
     }
 
     /// Returns the whole state.
-    pub fn status(&self) -> Reading<'_, ProcessStatus> {
+    pub fn status(&self) -> Answer<'_, ProcessStatus> {
         Box::pin(async move {
             let main = match &self.main {
                 MainPart::Relay(relay) => {
@@ -167,7 +163,7 @@ impl Process {
                     MainStatus::Relay {
                         relay: Box::new(views.snapshot()),
                         history: views.process.history(),
-                        webhooks: self.targets.status(),
+                        webhooks: self.readings.targets.status(),
                         actions: self.config.admin_token.is_some(),
                     }
                 }
@@ -183,7 +179,7 @@ impl Process {
                     MainStatus::Deliverer { version, ready: reason.is_none(), standby, reason, code, webhooks }
                 }
             };
-            ProcessStatus { main, companions: self.companions.status(), consumers: self.consumers.status() }
+            ProcessStatus { main, companions: self.companions.status(), consumers: self.readings.consumers.status() }
         })
     }
 
@@ -199,10 +195,10 @@ impl Process {
     }
 
     /// Reads all parts, also those of other processes. Only targets that match `search` are listed.
-    pub fn overview<'a>(&'a self, search: &'a str) -> Reading<'a, ProcessOverview> {
+    pub fn overview<'a>(&'a self, search: &'a str) -> Answer<'a, ProcessOverview> {
         Box::pin(async move {
             let relay = self.relay().and_then(|relay| RelayReading::of(relay.views().snapshot()));
-            let mut overview = self.observer.overview(&self.config, relay, search).await;
+            let mut overview = self.readings.overview(&self.config, relay, search).await;
             for problem in self.companions.status().parts.iter().filter_map(of_companion) {
                 overview.add_stopped(problem);
             }
@@ -216,7 +212,7 @@ impl Process {
     }
 
     /// Returns the metrics in Prometheus' text format.
-    pub fn metrics(&self) -> Reading<'_, Result<String, prometheus::Error>> {
+    pub fn metrics(&self) -> Answer<'_, Result<String, prometheus::Error>> {
         Box::pin(async move {
             let (mut text, mut families) = (String::new(), Vec::new());
             if let Some(views) = self.relay().map(RelayHandle::views) {
@@ -234,13 +230,11 @@ impl Process {
                 families.extend(own);
             }
             TextEncoder::new().encode_utf8(&families, &mut text)?;
-            self.consumers.write_metrics(&mut text);
-            if self.relay().is_some() {
-                let (observer, config) = (Arc::clone(&self.observer), Arc::clone(&self.config));
-                let reading = tokio::spawn(async move { observer.durable.read(&config).await });
-                if let Ok(Ok(Ok(stream))) = tokio::time::timeout(SCRAPE_WAIT, reading).await {
-                    durable::write_metrics(stream, &mut text);
-                }
+            self.readings.consumers.write_metrics(&mut text);
+            if self.relay().is_some()
+                && let Ok(Ok(stream)) = tokio::time::timeout(SCRAPE_WAIT, self.readings.durable.read()).await
+            {
+                durable::write_metrics(stream, &mut text);
             }
             Ok(text)
         })

@@ -1,5 +1,6 @@
 //! The endpoints of webhooks: list, show, test, pause, resume, send again and remove.
 
+pub(crate) mod monitor;
 mod settings_page;
 
 use std::sync::Arc;

@@ -19,9 +19,9 @@ use self::effects::StoredMessage;
 pub use self::effects::{Step, StepState};
 use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
-use crate::webhooks::source;
 use crate::overview::durable_consumers;
 use crate::running_relay;
+use crate::webhooks::source;
 use crate::{Operation, Outcome, earlier};
 
 /// The way of one event.

@@ -16,4 +16,3 @@ pub(crate) async fn source(config: &Config) -> Result<Source, Fault> {
     let client = Box::pin(waljet_jetstream::connect(nats)).await?;
     Ok(Source::new(client, &nats.js_prefix(), (&stream.stream, &stream.subject_space)))
 }
-

@@ -1,22 +1,22 @@
-//! Watches the consumers of `consumers.databases` for the metrics and the status page.
+//! Reads the consumers for the overview, the status and the metrics.
 //!
-//! The relay does this, not the services: a service that has stopped cannot report its lag.
+//! A relay watches those of `consumers.databases` all the time, and has metrics for them. The services do not do this
+//! themselves, because a service that has stopped cannot report its lag.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::task::JoinSet;
 use waljet_config::Config;
 use waljet_fault::{Code, Fault};
-use waljet_jetstream::NatsOptions;
 use waljet_postgres::ConnectOptions;
 
-use super::reading::{ConsumerState, Reader, database_name};
+use super::Consumers;
+use super::reading::{self, ConsumerState, database_name};
+use crate::cache::{Cache, Reader, Schedule};
 use crate::metrics::{Families, Metric};
 
-/// The pause between two readings of a database.
+/// The longest pause between two readings of a watched database.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 const GAUGES: [Metric<ConsumerState>; 6] = [
@@ -42,77 +42,127 @@ pub(crate) struct ConsumersStatus {
     consumer_faults: Vec<DatabaseFault>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct DatabaseFault {
     database: String,
     code: Code,
     message: String,
 }
 
-/// The last reading of each database, by its name.
-type Readings = BTreeMap<String, (Vec<ConsumerState>, Option<Fault>)>;
+/// The consumers of all databases, for the overview.
+#[derive(Default)]
+pub(crate) struct AllConsumers {
+    pub(crate) consumers: Vec<ConsumerState>,
+    /// For each database that could not be read completely: its name, and why.
+    pub(crate) unread: Vec<String>,
+}
 
-/// Reads each database in a task of its own, until the last clone is dropped. Neither events nor requests wait for it.
-#[derive(Clone, Default)]
+/// Has the last reading of each database that `waljet consumers` lists.
 pub(crate) struct ConsumerMonitor {
-    readings: Arc<Mutex<Readings>>,
-    _tasks: Arc<JoinSet<()>>,
+    databases: Vec<Database>,
+}
+
+struct Database {
+    name: String,
+    cache: Cache<Snapshot>,
+    is_watched: bool,
+}
+
+/// One reading of a database: what could be read, and why the rest could not.
+#[derive(Clone)]
+struct Snapshot {
+    consumers: Vec<ConsumerState>,
+    fault: Option<DatabaseFault>,
 }
 
 impl ConsumerMonitor {
-    pub(crate) fn start(config: &Config) -> Self {
-        let (readings, mut tasks) = (Arc::default(), JoinSet::new());
-        for database in &config.consumer_databases {
-            tasks.spawn(watch(database.clone(), config.relay.nats.clone(), Arc::clone(&readings)));
-        }
-        Self { readings, _tasks: Arc::new(tasks) }
+    /// Reads the `watched` databases all the time, and the others only for the overview.
+    pub(crate) fn start(config: &Config, watched: &[ConnectOptions]) -> Self {
+        let start = |database: ConnectOptions| {
+            let (name, nats) = (database_name(&database), config.relay.nats.clone());
+            let is_watched = watched.iter().any(|watched| database_name(watched) == name);
+            let schedule = if is_watched { Schedule::Every(INTERVAL) } else { Schedule::OnDemand };
+            let new_reader =
+                move || DatabaseReader { reader: reading::Reader::new(&database, &nats), is_watched, last_code: None };
+            Database { name, cache: Cache::start(schedule, new_reader), is_watched }
+        };
+        Self { databases: Consumers::new(config, None).databases.into_iter().map(start).collect() }
     }
 
-    /// Returns the last readings, if any database is watched.
+    /// Returns fresh readings of all databases.
+    pub(crate) async fn read(&self) -> AllConsumers {
+        let started: Vec<_> = self.databases.iter().map(|database| database.cache.read()).collect();
+        let mut all = AllConsumers::default();
+        for (database, reading) in self.databases.iter().zip(started) {
+            let why_unread = match reading.await {
+                Ok(Snapshot { consumers, fault }) => {
+                    all.consumers.extend(consumers);
+                    fault.map(|fault| fault.message)
+                }
+                Err(why) => Some(why),
+            };
+            all.unread.extend(why_unread.map(|why| format!("{}: {why}", database.name)));
+        }
+        all
+    }
+
+    /// Answers from memory. `None` until a watched database has been read.
     pub(crate) fn status(&self) -> Option<ConsumersStatus> {
-        let readings = lock(&self.readings);
-        let faults = readings.iter().filter_map(|(database, (_, fault))| {
-            let fault = fault.as_ref()?;
-            Some(DatabaseFault { database: database.clone(), code: fault.code, message: fault.summary() })
-        });
-        let consumers = readings.values().flat_map(|(consumers, _)| consumers).cloned().collect();
-        (!readings.is_empty()).then(|| ConsumersStatus { consumers, consumer_faults: faults.collect() })
+        let watched = self.watched();
+        (!watched.is_empty()).then(|| ConsumersStatus {
+            consumer_faults: watched.values().filter_map(|snapshot| snapshot.fault.clone()).collect(),
+            consumers: watched.into_values().flat_map(|snapshot| snapshot.consumers).collect(),
+        })
     }
 
     pub(crate) fn write_metrics(&self, text: &mut String) {
-        let readings = lock(&self.readings);
-        if readings.is_empty() {
+        let watched = self.watched();
+        if watched.is_empty() {
             return;
         }
         let (mut gauges, mut readable) = (Families::new(&GAUGES), Families::new(&READABLE));
-        for (database, (consumers, fault)) in readings.iter() {
+        for (database, Snapshot { consumers, fault }) in &watched {
             readable.add(&[("database", database)], &fault.is_none());
             for consumer in consumers {
                 gauges.add(&[("consumer", &consumer.name), ("database", database)], consumer);
             }
         }
-        if readings.values().any(|(consumers, _)| !consumers.is_empty()) {
+        if watched.values().any(|snapshot| !snapshot.consumers.is_empty()) {
             gauges.write(text);
         }
         readable.write(text);
     }
-}
 
-async fn watch(database: ConnectOptions, nats: NatsOptions, readings: Arc<Mutex<Readings>>) {
-    let (name, mut reader) = (database_name(&database), Reader::new(&database, &nats));
-    let mut logged = None;
-    loop {
-        let (reports, fault) = reader.read().await;
-        if let Some(fault) = fault.as_ref().filter(|fault| logged != Some(fault.code)) {
-            let (error, hint) = (fault.summary(), fault.hint.as_deref());
-            tracing::warn!(database = name, code = %fault.code, error, hint, "consumers cannot be read; retrying");
-        }
-        logged = fault.as_ref().map(|fault| fault.code);
-        lock(&readings).insert(name.clone(), (reports, fault));
-        tokio::time::sleep(INTERVAL).await;
+    /// Returns the last reading of each watched database, by its name.
+    fn watched(&self) -> BTreeMap<&str, Snapshot> {
+        let watched = self.databases.iter().filter(|database| database.is_watched);
+        watched
+            .filter_map(|database| Some((&*database.name, database.cache.last()?.result.as_ref().ok()?.clone())))
+            .collect()
     }
 }
 
-fn lock(readings: &Mutex<Readings>) -> MutexGuard<'_, Readings> {
-    readings.lock().unwrap_or_else(PoisonError::into_inner)
+struct DatabaseReader {
+    reader: reading::Reader,
+    /// The faults of a watched database are logged. Those of the others go only to the viewer who has asked.
+    is_watched: bool,
+    /// The code of the last reading's fault, so that a fault that lasts is logged once.
+    last_code: Option<Code>,
+}
+
+impl Reader for DatabaseReader {
+    type Value = Snapshot;
+
+    /// Never fails: without NATS, the snapshot still has all that the database knows.
+    async fn read(&mut self) -> Result<Snapshot, Fault> {
+        let (consumers, fault) = self.reader.read().await;
+        let database = database_name(&self.reader.database);
+        if let Some(fault) = fault.as_ref().filter(|fault| self.is_watched && self.last_code != Some(fault.code)) {
+            let (error, hint) = (fault.summary(), fault.hint.as_deref());
+            tracing::warn!(database, code = %fault.code, error, hint, "consumers cannot be read; retrying");
+        }
+        self.last_code = fault.as_ref().map(|fault| fault.code);
+        let fault = fault.map(|fault| DatabaseFault { database, code: fault.code, message: fault.summary() });
+        Ok(Snapshot { consumers, fault })
+    }
 }

@@ -9,10 +9,11 @@ use waljet_job::now;
 use waljet_job::units::format_duration;
 
 use super::Condition::{Attention, Stuck, Unknown};
-use super::readings::{RelayReading, Webhooks};
+use super::readings::RelayReading;
 use super::{Part, Problem};
 use crate::consumers::{ConsumerState, WorkersState};
 use crate::health::PartStatus;
+use crate::targets::monitor::Webhooks;
 
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 const LATE: f64 = 60.0;

@@ -13,8 +13,8 @@ use waljet_postgres::consumers::{EventProgress, OpenRow};
 
 use crate::consumers::reading::{Reader, connect};
 use crate::dead_letters::redacted;
-use crate::webhooks::source;
 use crate::overview::{Problem, of_consumer, of_durable, of_target};
+use crate::webhooks::source;
 
 /// For how many targets the log of attempts is read.
 const MOST_LOGS: usize = 20;

@@ -1,0 +1,151 @@
+//! Reads the targets for the status and the overview.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::timeout;
+use waljet_config::Config;
+use waljet_deliver::error::TABLES;
+use waljet_deliver::{Overview, TargetStatus, Targets, Totals};
+use waljet_dispatch::Problem;
+use waljet_fault::Fault;
+
+use super::Target;
+use crate::cache::{Cache, Reader, Schedule};
+
+/// The most targets in a status, and in the overview. `waljet targets` lists all.
+const IN_STATUS: usize = 200;
+const IN_OVERVIEW: usize = 50;
+/// The pause between two readings for a relay's status, while nobody asks for it.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// How long a relay's status shows a reading.
+const VALID: Duration = Duration::from_secs(60);
+/// How long a search may take.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The member `webhooks` of a status.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct WebhooksStatus {
+    #[serde(flatten)]
+    overview: Option<Overview>,
+    targets: Vec<TargetStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fault: Option<Problem>,
+}
+
+/// The member `webhooks` of the overview: the deliverer, and the targets that need attention most.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Webhooks {
+    pub(crate) owner: Option<String>,
+    pub(crate) target_count: u64,
+    pub(crate) targets: Vec<Target>,
+    #[serde(skip)]
+    pub(crate) totals: Totals,
+}
+
+/// Has the last reading of the targets.
+pub(crate) struct TargetMonitor {
+    cache: Cache<Snapshot>,
+    is_in_status: bool,
+}
+
+/// One reading of the targets.
+#[derive(Clone)]
+struct Snapshot {
+    status: WebhooksStatus,
+    /// `None` if nobody uses webhooks.
+    webhooks: Option<Webhooks>,
+    /// The reader that has made it. A search uses its connection.
+    reader: TargetReader,
+}
+
+#[derive(Clone)]
+struct TargetReader {
+    config: Arc<Config>,
+    store: Targets,
+}
+
+impl TargetMonitor {
+    /// Reads only for the overview.
+    pub(crate) fn on_demand(config: &Arc<Config>) -> Self {
+        Self { cache: start(config, Schedule::OnDemand), is_in_status: false }
+    }
+
+    /// Also keeps a reading ready for the status, if the configuration has webhooks.
+    pub(crate) fn of_relay(config: &Arc<Config>) -> Self {
+        if !config.deliver.is_used() {
+            return Self::on_demand(config);
+        }
+        Self { cache: start(config, Schedule::Every(INTERVAL)), is_in_status: true }
+    }
+
+    /// Answers from memory, unless the last reading is too old. The next caller gets a newer one.
+    pub(crate) fn status(&self) -> Option<WebhooksStatus> {
+        if !self.is_in_status {
+            return None;
+        }
+        self.cache.refresh();
+        let last = self.cache.last().filter(|last| last.age() < VALID)?;
+        Some(last.result.as_ref().map_or_else(WebhooksStatus::unread, |snapshot| snapshot.status.clone()))
+    }
+
+    /// Returns a fresh reading, or why there is none. `None` if nobody uses webhooks.
+    pub(crate) async fn read(&self) -> Result<Option<Webhooks>, String> {
+        Ok(self.cache.read().await?.webhooks)
+    }
+
+    /// Lists the targets that match a text. It finds none after a fault, which [`read`](Self::read) reports.
+    pub(crate) async fn search(&self, text: &str) -> Vec<Target> {
+        let last = self.cache.last();
+        let Some(Ok(snapshot)) = last.as_ref().map(|last| &last.result) else { return Vec::new() };
+        timeout(SEARCH_TIMEOUT, snapshot.reader.list(text)).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+}
+
+fn start(config: &Arc<Config>, schedule: Schedule) -> Cache<Snapshot> {
+    let config = Arc::clone(config);
+    Cache::start(schedule, move || TargetReader {
+        config: Arc::clone(&config),
+        store: Targets::new(&config.relay.source.connect),
+    })
+}
+
+impl WebhooksStatus {
+    pub(crate) async fn read(store: &Targets) -> Result<Self, Fault> {
+        Ok(Self { overview: Some(store.overview().await?), targets: store.worst(IN_STATUS).await?, fault: None })
+    }
+
+    pub(crate) fn unread(fault: &Fault) -> Self {
+        Self { overview: None, targets: Vec::new(), fault: Some(Problem::from(fault)) }
+    }
+}
+
+impl Reader for TargetReader {
+    type Value = Snapshot;
+
+    async fn read(&mut self) -> Result<Snapshot, Fault> {
+        let status = match WebhooksStatus::read(&self.store).await {
+            // A database without the tables has no webhooks. That is a fault only for a status, which expects them.
+            Err(fault) if fault.code == TABLES => WebhooksStatus::unread(&fault),
+            status => status?,
+        };
+        let webhooks = match status.overview.clone() {
+            Some(Overview { owner, target_count, .. }) if owner.is_some() || target_count > 0 => Some(Webhooks {
+                owner,
+                target_count,
+                targets: self.list("").await?,
+                totals: self.store.totals().await?,
+            }),
+            _ => None,
+        };
+        Ok(Snapshot { status, webhooks, reader: self.clone() })
+    }
+}
+
+impl TargetReader {
+    async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {
+        let (found, options) = (self.store.search(search, IN_OVERVIEW).await?, &self.config.deliver.options);
+        Ok(found.into_iter().map(|(row, status)| Target::new(row.with(options), status)).collect())
+    }
+}
