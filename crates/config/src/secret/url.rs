@@ -52,12 +52,26 @@ pub struct Printable {
     hidden: Vec<String>,
     /// Whether a secret began among the options; nothing marks its end.
     in_secret: bool,
-    /// Whether what seems to be the scheme may be a user, and `//` the beginning of the password.
-    has_odd_scheme: bool,
 }
 
-/// Schemes of URLs that are meant for the relay, or are mistaken for such.
-const SCHEMES: [&str; 8] = ["postgres", "postgresql", "nats", "tls", "ws", "wss", "http", "https"];
+/// What the scheme of a URL says about the text before its `@`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scheme {
+    /// It is `user:password`, or only a user.
+    Postgres,
+    /// It is `user:password`, or a token. This also holds for an address without a scheme.
+    Known,
+    /// All of it may be secret: in `app://x@host`, the user may be `app` and the password `//x`.
+    Unknown,
+}
+
+/// What follows the scheme of a URL: `login@place?query`.
+struct Address<'a> {
+    login: Option<&'a str>,
+    /// The hosts, their ports, and the path.
+    place: &'a str,
+    query: Option<&'a str>,
+}
 
 /// What the name of an option means for its value.
 #[derive(PartialEq, Eq)]
@@ -76,18 +90,19 @@ impl Printable {
         match text.split_once("://") {
             Some((scheme, rest)) if is_scheme(scheme.strip_prefix("jdbc:").unwrap_or(scheme)) => {
                 this.shown = format!("{scheme}://");
-                this.has_odd_scheme = !SCHEMES.contains(&scheme);
-                match proper(rest).filter(|_| scheme.contains("postgres")) {
-                    Some(parts) => this.url_of_libpq(&parts),
-                    None => this.address(rest),
-                }
+                let scheme = match scheme.strip_prefix("jdbc:").unwrap_or(scheme) {
+                    "postgres" | "postgresql" => Scheme::Postgres,
+                    "nats" | "tls" | "ws" | "wss" | "http" | "https" => Scheme::Known,
+                    _ => Scheme::Unknown,
+                };
+                this.address(scheme, rest);
             }
             _ if text.contains('=')
                 && (!text.contains('@') || first.is_some_and(|name| kind(name) != Name::Unknown)) =>
             {
                 this.pairs(text);
             }
-            _ => this.address(text),
+            _ => this.address(Scheme::Known, text),
         }
         this
     }
@@ -106,41 +121,29 @@ impl Printable {
         self.hidden.push(text.to_owned());
     }
 
-    fn url_of_libpq(&mut self, (user, place, query): &Parts<'_>) {
-        if let Some(user) = user {
-            match user.split_once(':') {
-                Some((name, password)) => {
-                    self.shown.push_str(&format!("{name}:"));
-                    self.hide(password);
-                }
-                None => self.shown.push_str(user),
+    /// Writes what follows the scheme. If its parts cannot be told apart, all of it counts as the login.
+    fn address(&mut self, scheme: Scheme, text: &str) {
+        let of_libpq = Address::of_libpq(text).filter(|_| scheme == Scheme::Postgres);
+        let is_of_libpq = of_libpq.is_some();
+        let Some(Address { login, place, query }) = of_libpq.or_else(|| Address::with_longest_login(text)) else {
+            return self.login(scheme, text);
+        };
+        if let Some(login) = login {
+            let is_only_a_user = is_of_libpq && !login.contains(':');
+            if is_only_a_user {
+                self.shown.push_str(login);
+            } else {
+                self.login(scheme, login);
             }
             self.shown.push('@');
         }
-        self.shown.push_str(place);
-        self.query(*query);
-    }
-
-    /// Writes `user:password@host:port/path?query` or `token@…`, of which any part may be anything.
-    fn address(&mut self, text: &str) {
-        // The @ may be within the value of an option.
-        let has_option = |user: &str| user.split_once('?').is_some_and(|(_, query)| query.contains('='));
-        let (place, query) = match text.rsplit_once('@') {
-            Some((user, place)) if !has_option(user) => {
-                self.user(user);
-                self.shown.push('@');
-                split_query(place)
-            }
-            None if has_ports(split_query(text).0) => split_query(text),
-            _ => return self.user(text),
-        };
         self.shown.push_str(place);
         self.query(query);
     }
 
     /// Writes the name of a user, if there is one, and hides the rest.
-    fn user(&mut self, text: &str) {
-        match text.split_once(':').filter(|(name, _)| !self.has_odd_scheme && !name.contains(['@', '/', '?'])) {
+    fn login(&mut self, scheme: Scheme, text: &str) {
+        match text.split_once(':').filter(|(name, _)| scheme != Scheme::Unknown && !name.contains(['@', '/', '?'])) {
             Some((name, rest)) => {
                 self.shown.push_str(&format!("{name}:"));
                 self.hide(rest);
@@ -194,22 +197,32 @@ impl Printable {
     }
 }
 
-/// User part, hosts with database, and query of a URL.
-type Parts<'a> = (Option<&'a str>, &'a str, Option<&'a str>);
+impl<'a> Address<'a> {
+    /// Ends the login as libpq does: at an `@` that comes before any slash. `None` if another `@` may be the real end.
+    fn of_libpq(text: &'a str) -> Option<Self> {
+        let address = Self::split(text, text.find(['@', '/']).filter(|at| text[*at..].starts_with('@')))?;
+        let is_option = |option: &str| option.split_once('=').is_some_and(|(name, _)| kind(name) != Name::Unknown);
+        let is_query = address.query.is_none_or(|query| !query.contains('@') || query.split('&').all(is_option));
+        (!address.place.contains('@') && is_query).then_some(address)
+    }
 
-/// Splits what follows the scheme as libpq does; `None` if a part of a password might be taken for something else.
-fn proper(rest: &str) -> Option<Parts<'_>> {
-    // User and password end at an @ that comes before any slash.
-    let at = rest.find(['@', '/']).filter(|at| rest[*at..].starts_with('@'));
-    let (user, place) = at.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
-    let (place, query) = split_query(place);
-    let is_option = |option: &str| option.split_once('=').is_some_and(|(name, _)| kind(name) != Name::Unknown);
-    let is_query = query.is_none_or(|query| !query.contains('@') || query.split('&').all(is_option));
-    (!place.contains('@') && is_query && (user.is_some() || has_ports(place))).then_some((user, place, query))
-}
+    /// Ends the login at the last `@`, so that its password may contain any character.
+    fn with_longest_login(text: &'a str) -> Option<Self> {
+        Self::split(text, text.rfind('@'))
+    }
 
-fn split_query(text: &str) -> (&str, Option<&str>) {
-    text.split_once('?').map_or((text, None), |(place, query)| (place, Some(query)))
+    /// Splits at the `@` with this index, if there is one. `None` if a part of a password might end up in the place.
+    fn split(text: &'a str, at: Option<usize>) -> Option<Self> {
+        let (login, rest) = at.map_or((None, text), |at| (Some(&text[..at]), &text[at + 1..]));
+        let (place, query) = rest.split_once('?').map_or((rest, None), |(place, query)| (place, Some(query)));
+        let is_certain = match login {
+            // In `db?password=p@w`, the `@` belongs to the value of an option.
+            Some(login) => !login.split_once('?').is_some_and(|(_, query)| query.contains('=')),
+            // In `app:hunter2/shop`, the `@host` was forgotten.
+            None => has_ports(place),
+        };
+        is_certain.then_some(Self { login, place, query })
+    }
 }
 
 /// Returns whether what follows the colons of hosts are ports, and not the rest of `user:password`.
@@ -331,6 +344,8 @@ mod tests {
             ("host=db password=p w user=x", "host=db password=<hidden> <hidden>"),
             ("host=db password='p'w=d user=x", "host=db password=<hidden><hidden>"),
             ("host=db password='p w", "host=db <hidden>"),
+            ("postgres://db?password=p@w", "postgres://<hidden>"),
+            ("postgres://db:5432?password=p@w", "postgres://db:<hidden>"),
             ("to=ken@host:4222", "<hidden>@host:4222"),
             ("mysql://app:pw@db/x", "mysql://<hidden>@db/x"),
             ("http://c:4318/v1?api-key=pw", "http://c:4318/v1?api-key=<hidden>"),
@@ -372,6 +387,8 @@ mod tests {
                 format!("postgres://app:{secret}@a:1,b:2/shop?sslmode=require"),
                 format!("postgres://app:{encoded}@db/shop"),
                 format!("postgres://db/shop?user=app&password={secret}&port=1"),
+                format!("postgres://db?password={secret}"),
+                format!("postgres://db:5432?user=app&password={secret}"),
                 format!("host=db user=app password={secret} dbname=shop"),
                 format!("host=db user=app password='{secret}' dbname=shop"),
                 format!("host=db user=app password='{quoted}' dbname=shop"),
