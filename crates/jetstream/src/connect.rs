@@ -2,8 +2,8 @@
 
 #[cfg(test)]
 mod access_tests;
-pub(crate) mod answer;
 pub(crate) mod api;
+pub(crate) mod api_error;
 pub(crate) mod client;
 pub(crate) mod credentials;
 pub(crate) mod link;

@@ -14,14 +14,9 @@ pub(crate) mod times;
 use waljet_fault::Fault;
 use waljet_stream::Refused;
 
-use crate::connect::answer::ApiError;
+use crate::connect::api_error::ApiError;
 
 /// Gives a failure of the shared reader the code that it has in this crate.
 pub(crate) fn failed(refused: Refused, stream: &str) -> Fault {
-    let error = match refused {
-        Refused::NotFound => ApiError::Broker { err_code: 10059, description: String::new() },
-        Refused::Answered(err_code, description) => ApiError::Broker { err_code, description },
-        Refused::Failed(cause) => ApiError::Other(Fault::new(crate::error::DISCONNECTED, "no answer").cause(cause)),
-    };
-    error.fault("read the stream", stream)
+    ApiError::from(refused).fault("read the stream", stream)
 }

@@ -9,8 +9,8 @@ use serde_json::json;
 use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, nanos};
+use crate::connect::api_error::ApiError;
 use crate::connect::client::{addresses, connect};
 use crate::connect::credentials::Credentials;
 use crate::connect::version::{Version, version};

@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod answer;
 mod broker;
 mod cursor;
 mod event;

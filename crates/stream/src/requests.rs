@@ -4,15 +4,14 @@ use std::error::Error as StdError;
 use std::time::Duration;
 
 use async_nats::{Client, RequestErrorKind};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::{Code, Fault};
 
+use crate::answer::{self, AnswerError, NO_STREAM};
 use crate::{Message, PackedHeaders, Selection, StreamPosition, headers};
 
 /// The NATS server could not be reached at the start, or gave an unexpected answer.
@@ -22,8 +21,6 @@ pub const STREAM: Code = Code::halt("consumer-stream");
 
 /// How long an answer may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const NO_STREAM: u64 = 10059;
-const NO_MESSAGE: [u64; 2] = [10037, 10043];
 
 /// Why the broker gave no answer that helps.
 #[derive(Debug)]
@@ -53,36 +50,19 @@ impl Refused {
     }
 }
 
+impl From<AnswerError> for Refused {
+    fn from(error: AnswerError) -> Self {
+        match error {
+            AnswerError::Server { err_code: NO_STREAM, .. } => Self::NotFound,
+            AnswerError::Server { err_code, description } => Self::Answered(err_code, description),
+            AnswerError::Unreadable(cause) => Self::Failed(cause),
+        }
+    }
+}
+
 /// Microseconds since 2000, as PostgreSQL counts.
 pub(crate) fn micros(time: &str) -> i64 {
     parse_commit_time(time).map_or(0, |time| time.0)
-}
-
-#[derive(Deserialize)]
-struct Failure {
-    error: Reason,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Reason {
-    err_code: u64,
-    description: String,
-}
-
-#[derive(Deserialize)]
-struct MessageAnswer {
-    message: EncodedMessage,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct EncodedMessage {
-    seq: u64,
-    subject: String,
-    time: String,
-    hdrs: String,
-    data: String,
 }
 
 /// The JetStream API of one account.
@@ -115,48 +95,36 @@ impl Requests {
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T, Refused> {
+        Ok(answer::parse(&self.send_raw(request, body).await?)?)
+    }
+
+    async fn send_raw(&self, request: &str, body: &Value) -> Result<Bytes, Refused> {
         let subject = format!("{}.{request}", self.prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let answer = timeout(TIMEOUT, self.client.request(subject.clone(), body.into())).await;
-        let silent = || Refused::failed(format!("no answer on {subject:?}; the user may lack the permission"));
-        let answer = match answer {
-            Ok(Ok(answer)) => answer.payload,
-            Ok(Err(error)) if error.kind() != RequestErrorKind::TimedOut => return Err(Refused::failed(error)),
+        match answer {
+            Ok(Ok(answer)) => Ok(answer.payload),
+            Ok(Err(error)) if error.kind() != RequestErrorKind::TimedOut => Err(Refused::failed(error)),
             // The client may have a time limit of its own.
-            _ => return Err(silent()),
-        };
-        // An answer with an error is short. A message may be large, so it is parsed only once.
-        match Some(&answer).filter(|answer| answer.len() < 4096).and_then(|answer| serde_json::from_slice(answer).ok())
-        {
-            Some(Failure { error }) if error.err_code == NO_STREAM => Err(Refused::NotFound),
-            Some(Failure { error }) => Err(Refused::Answered(error.err_code, error.description)),
-            None => serde_json::from_slice(&answer).map_err(Refused::failed),
+            _ => Err(Refused::failed(format!("no answer on {subject:?}; the user may lack the permission"))),
         }
     }
 
     /// Asks the stream's leader for the first message of a filter, at or after a sequence.
     async fn ask_leader(&self, stream: &str, filter: &str, sequence: u64) -> Result<Option<Message>, Refused> {
         let query = json!({ "seq": sequence, "next_by_subj": filter });
-        let found = match self.send(&format!("STREAM.MSG.GET.{stream}"), &query).await {
-            Ok(MessageAnswer { message }) => message,
-            Err(Refused::Answered(code, _)) if NO_MESSAGE.contains(&code) => return Ok(None),
-            Err(refused) => return Err(refused),
-        };
-        let decoded = |text: &str| STANDARD.decode(text).map_err(Refused::failed);
+        let answered = self.send_raw(&format!("STREAM.MSG.GET.{stream}"), &query).await?;
+        let Some(found) = answer::message(&answered)? else { return Ok(None) };
         Ok(Some(Message {
             position: StreamPosition { sequence: found.seq, stored_at: micros(&found.time) },
-            headers: PackedHeaders::new(&headers::parse(&decoded(&found.hdrs)?)),
-            payload: decoded(&found.data)?.into(),
+            headers: PackedHeaders::new(&headers::parse(&found.headers()?)),
+            payload: found.body()?.into(),
             subject: found.subject,
         }))
     }
 
     /// Reads the first message of a selection without a consumer, which would count as a real one in a stream that
     /// removes consumed messages.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn first_of_leader(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         let mut found = Vec::new();
         // A message for an earlier filter may arrive while a later one is asked for. So those are asked for again.

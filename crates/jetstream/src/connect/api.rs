@@ -2,6 +2,9 @@
 //!
 //! async-nats parses replies into types that servers before 2.10 do not fill completely. So the few necessary fields
 //! are parsed here, each with a default.
+//!
+//! `waljet-stream` parses the answers. Its [`Requests`] do not send them, because the relay needs more: a time limit of
+//! its own, an error code for each kind of failure, and the server's report that a permission is missing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +17,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use waljet_fault::Fault;
+use waljet_stream::answer::{self, EncodedMessage, NO_STREAM, parse};
 use waljet_stream::{Part, Requests, Selection};
 
-use crate::connect::answer::{ApiError, parse};
+use crate::connect::api_error::ApiError;
 use crate::connect::client::{Connection, ConnectionEvents, Reconnect};
-use crate::connect::stored::{Message, StoredHeaders, body, is_marker, message};
+use crate::connect::stored::{MessageHead, StoredHeaders, is_marker};
 use crate::options::NatsOptions;
 use crate::{error, subject};
 
@@ -138,7 +142,7 @@ impl Api {
 
     /// Reads the headers of the first message at or after a sequence, if the leader's answer with the whole message
     /// might end a leaf node's connection. After `None` the leader has to be asked.
-    async fn peek(&self, stream: &str, filter: &str, from: u64) -> Option<Message> {
+    async fn peek(&self, stream: &str, filter: &str, from: u64) -> Option<MessageHead> {
         if !self.requests().is_remote() {
             return None;
         }
@@ -149,27 +153,27 @@ impl Api {
         }
         let (filters, requests) = ([filter.to_owned()], self.requests_apart().await);
         let found = Box::pin(requests.peek(Selection { stream, filters: &filters, from, part: Part::Headers })).await;
-        found.ok().flatten().map(Message::without_body)
+        found.ok().flatten().map(MessageHead::from)
     }
 
-    /// Reads the message with a sequence, perhaps without its body.
-    pub(crate) async fn head(&self, stream: &str, sequence: u64) -> Result<Option<Message>, ApiError> {
+    /// Reads the message with a sequence, without its body.
+    pub(crate) async fn head(&self, stream: &str, sequence: u64) -> Result<Option<MessageHead>, ApiError> {
         if let Some(found) = Box::pin(self.peek(stream, ">", sequence)).await.filter(|found| found.seq == sequence) {
             return Ok(Some(found));
         }
-        self.get(stream, &json!({ "seq": sequence })).await
+        self.get_head(stream, &json!({ "seq": sequence })).await
     }
 
-    /// Reads the first message with a subject of `filter` and at least this sequence, perhaps without its body.
+    /// Reads the first message with a subject of `filter` and at least this sequence, without its body.
     pub(crate) async fn next_head(
         &self,
         stream: &str,
         filter: &str,
         sequence: u64,
-    ) -> Result<Option<Message>, ApiError> {
+    ) -> Result<Option<MessageHead>, ApiError> {
         match Box::pin(self.peek(stream, filter, sequence)).await {
             Some(found) => Ok(Some(found)),
-            None => self.get(stream, &json!({ "seq": sequence, "next_by_subj": filter })).await,
+            None => self.get_head(stream, &json!({ "seq": sequence, "next_by_subj": filter })).await,
         }
     }
 
@@ -186,7 +190,7 @@ impl Api {
     /// Like [`stream_info`](Self::stream_info); `None` if the stream does not exist. A fault names `what` was done.
     pub(crate) async fn find_stream(&self, what: &str, stream: &str) -> Result<Option<StreamInfo>, Fault> {
         match self.stream_info(stream).await {
-            Err(ApiError::Broker { err_code: 10059, .. }) => Ok(None),
+            Err(ApiError::Broker { err_code: NO_STREAM, .. }) => Ok(None),
             found => found.map(Some).map_err(|error| error.fault(what, stream)),
         }
     }
@@ -231,9 +235,8 @@ impl Api {
     /// publisher; it is returned as an unreadable message.
     pub(crate) async fn message(&self, stream: &str, sequence: u64) -> Result<Option<StoredHeaders>, ApiError> {
         let Some(found) = self.head(stream, sequence).await? else { return Ok(None) };
-        let block = found.headers();
-        let stored = StoredHeaders::read(found.seq, &block);
-        Ok(Some(StoredHeaders { unreadable: stored.unreadable || is_marker(&block), ..stored }))
+        let stored = found.stored_headers();
+        Ok(Some(StoredHeaders { unreadable: stored.unreadable || is_marker(&found.headers), ..stored }))
     }
 
     /// Reads one message from the stream's leader, if its subject matches one of these filters.
@@ -243,9 +246,9 @@ impl Api {
         filters: &[String],
         sequence: u64,
     ) -> Result<Option<StoredHeaders>, ApiError> {
-        let found = self.get(stream, &json!({ "seq": sequence })).await?;
-        let below = |found: &Message| filters.iter().any(|filter| subject::covers(filter, &found.subject));
-        Ok(found.filter(below).as_ref().map(Message::stored_headers))
+        let found = self.get_head(stream, &json!({ "seq": sequence })).await?;
+        let below = |found: &MessageHead| filters.iter().any(|filter| subject::covers(filter, &found.subject));
+        Ok(found.filter(below).as_ref().map(MessageHead::stored_headers))
     }
 
     /// Reads the last message that matches `filter`, from the stream's leader.
@@ -253,13 +256,13 @@ impl Api {
     /// This is not a direct get, because any replica may answer that, even if it lacks the latest messages. The answer
     /// has the whole message: see [`may_end_leaf_connection`](Self::may_end_leaf_connection).
     pub(crate) async fn last_message(&self, stream: &str, filter: &str) -> Result<Option<StoredHeaders>, ApiError> {
-        Ok(self.get(stream, &json!({ "last_by_subj": filter })).await?.as_ref().map(Message::stored_headers))
+        Ok(self.get_head(stream, &json!({ "last_by_subj": filter })).await?.as_ref().map(MessageHead::stored_headers))
     }
 
     /// Reads the sequence and the body of the last message on `subject`, from the stream's leader.
     pub(crate) async fn last_value(&self, stream: &str, subject: &str) -> Result<Option<(u64, Vec<u8>)>, ApiError> {
         let found = self.get(stream, &json!({ "last_by_subj": subject })).await?;
-        found.map(|Message { seq, data, .. }| Ok((seq, body(&data)?))).transpose()
+        found.map(|found| Ok((found.seq, found.body()?))).transpose()
     }
 
     /// Reads the sequence, subject and body of the first message that matches `filter`, at or after a sequence, from
@@ -271,12 +274,19 @@ impl Api {
         sequence: u64,
     ) -> Result<Option<(u64, String, Vec<u8>)>, ApiError> {
         let found = self.get(stream, &json!({ "seq": sequence, "next_by_subj": filter })).await?;
-        found.map(|Message { seq, subject, data, .. }| Ok((seq, subject, body(&data)?))).transpose()
+        let Some(found) = found else { return Ok(None) };
+        let body = found.body()?;
+        Ok(Some((found.seq, found.subject, body)))
+    }
+
+    /// Like [`get`](Self::get), and drops the body.
+    async fn get_head(&self, stream: &str, query: &Value) -> Result<Option<MessageHead>, ApiError> {
+        Ok(self.get(stream, query).await?.map(MessageHead::from))
     }
 
     /// Reads the whole message that a query selects, from the stream's leader.
-    async fn get(&self, stream: &str, query: &Value) -> Result<Option<Message>, ApiError> {
-        message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)
+    async fn get(&self, stream: &str, query: &Value) -> Result<Option<EncodedMessage>, ApiError> {
+        Ok(answer::message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)?)
     }
 
     /// Reads the sequences between the stream's first and last one that were removed.
@@ -352,7 +362,7 @@ impl Api {
     }
 
     async fn request<T: DeserializeOwned>(&self, subject: &str, body: Bytes) -> Result<T, ApiError> {
-        parse(&self.request_raw(subject, body).await?)
+        Ok(parse(&self.request_raw(subject, body).await?)?)
     }
 
     /// Sends a request whose answer matters only if it is an error.
@@ -442,12 +452,15 @@ mod tests {
     #[test]
     fn an_error_answer_is_distinguished_from_a_reply() {
         let answer = br#"{"type":"x","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
-        match parse::<StreamInfo>(answer) {
+        match parse::<StreamInfo>(answer).map_err(ApiError::from) {
             Err(ApiError::Broker { err_code: 10059, description }) => assert_eq!(description, "stream not found"),
             other => panic!("{other:?}"),
         }
-        assert!(matches!(parse::<Value>(answer), Err(ApiError::Broker { err_code: 10059, .. })));
-        assert!(matches!(parse::<StreamInfo>(b"{}"), Err(ApiError::Other(_))));
+        assert!(matches!(
+            parse::<Value>(answer).map_err(ApiError::from),
+            Err(ApiError::Broker { err_code: 10059, .. })
+        ));
+        assert!(matches!(parse::<StreamInfo>(b"{}").map_err(ApiError::from), Err(ApiError::Other(_))));
     }
 
     #[test]

@@ -1,19 +1,10 @@
-//! A stored message of a stream, from the broker's answers.
+//! What the relay needs to know of a stored message: its place, and the headers that identify its event.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use memchr::memmem;
-use serde::Deserialize;
 use waljet_event::{Position, Timestamp, headers};
-use waljet_fault::Fault;
 use waljet_pipeline::IdDigest;
+use waljet_stream::answer::{self, AnswerError, EncodedMessage};
 use waljet_stream::headers::value as header;
-
-use crate::connect::answer::{ApiError, parse};
-use crate::error;
-
-/// The error codes for a message that does not exist.
-const NO_MESSAGE: [u64; 2] = [10037, 10043];
 
 /// The information about a stored message that a publisher needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,8 +50,8 @@ impl StoredHeaders {
 }
 
 /// Parses an answer to `STREAM.MSG.GET` into the information that a publisher needs.
-pub(crate) fn stored(answer: &[u8]) -> Result<Option<StoredHeaders>, ApiError> {
-    Ok(message(answer)?.as_ref().map(Message::stored_headers))
+pub(crate) fn stored(answer: &[u8]) -> Result<Option<StoredHeaders>, AnswerError> {
+    Ok(answer::message(answer)?.map(|found| MessageHead::from(found).stored_headers()))
 }
 
 /// Returns whether these are the headers of a marker, which the server writes for a removed message
@@ -70,71 +61,46 @@ pub(crate) fn is_marker(block: &[u8]) -> bool {
     has(b"\r\nNats-Marker-Reason:") || has(b"\r\nKV-Operation:")
 }
 
-/// A message in an answer to `STREAM.MSG.GET`; its data is Base64.
-#[derive(Debug, Deserialize)]
-pub(crate) struct Message {
+/// A stored message without its body. It comes from the stream's leader, or from a consumer.
+#[derive(Debug)]
+pub(crate) struct MessageHead {
     pub(crate) seq: u64,
-    #[serde(default)]
     pub(crate) subject: String,
-    #[serde(default)]
+    /// When the stream stored it, as in RFC 3339.
     pub(crate) time: String,
-    hdrs: Option<String>,
-    #[serde(default)]
-    pub(crate) data: String,
+    /// The header block in the form of NATS.
+    pub(crate) headers: Vec<u8>,
 }
 
-impl Message {
-    /// Takes the headers of a message that a consumer has sent.
-    pub(crate) fn without_body(message: waljet_stream::Message) -> Self {
+impl MessageHead {
+    /// Returns the information that a publisher needs.
+    pub(crate) fn stored_headers(&self) -> StoredHeaders {
+        StoredHeaders::read(self.seq, &self.headers)
+    }
+}
+
+impl From<EncodedMessage> for MessageHead {
+    fn from(found: EncodedMessage) -> Self {
+        Self { headers: found.headers().unwrap_or_default(), seq: found.seq, subject: found.subject, time: found.time }
+    }
+}
+
+impl From<waljet_stream::Message> for MessageHead {
+    fn from(message: waljet_stream::Message) -> Self {
         Self {
             seq: message.position.sequence,
             subject: message.subject,
             time: headers::commit_time(Timestamp(message.position.stored_at)).unwrap_or_default(),
-            hdrs: Some(STANDARD.encode(message.headers.block())),
-            data: String::new(),
+            headers: message.headers.block().into_bytes(),
         }
     }
-
-    /// Returns the header block in the form of NATS.
-    pub(crate) fn headers(&self) -> Vec<u8> {
-        self.hdrs.as_ref().and_then(|text| STANDARD.decode(text).ok()).unwrap_or_default()
-    }
-
-    /// Returns the information that a publisher needs.
-    pub(crate) fn stored_headers(&self) -> StoredHeaders {
-        StoredHeaders::read(self.seq, &self.headers())
-    }
-}
-
-/// Parses an answer to `STREAM.MSG.GET`; `None` if the message does not exist.
-pub(crate) fn message(answer: &[u8]) -> Result<Option<Message>, ApiError> {
-    #[derive(Deserialize)]
-    struct Reply {
-        message: Message,
-    }
-    match parse::<Reply>(answer) {
-        Ok(Reply { message }) => Ok(Some(message)),
-        Err(ApiError::Broker { err_code, .. }) if NO_MESSAGE.contains(&err_code) => Ok(None),
-        // For a deleted sequence, 2.9 answers with a 404 and the text of its storage layer.
-        Err(ApiError::Broker { err_code: _, description })
-            if description.contains("message") && description.contains("not found") =>
-        {
-            Ok(None)
-        }
-        Err(error) => Err(error),
-    }
-}
-
-/// Decodes the body of a message. An empty body is a deleted key, so unreadable data must not result in an empty body.
-pub(crate) fn body(data: &str) -> Result<Vec<u8>, ApiError> {
-    STANDARD.decode(data).map_err(|_| {
-        let what = "the body of the message is not Base64";
-        ApiError::Other(Fault::new(error::UNEXPECTED_ANSWER, what))
-    })
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+
     use super::*;
 
     #[test]
@@ -149,7 +115,7 @@ mod tests {
     #[test]
     fn an_encoded_id_is_the_id_of_its_event() {
         let id = |sent: &'static str| StoredHeaders::new(7, |name| (name == headers::MSG_ID).then_some(sent)).id;
-        // Earlier versions sent UTF-8.
+        // A stream may also have ids that an earlier release sent as plain UTF-8.
         for sent in ["=?UTF-8?Q?Zo=C3=AB?=", "Zo\u{eb}"] {
             assert_eq!(id(sent), Some(IdDigest::of("Zo\u{eb}")));
         }
@@ -180,7 +146,9 @@ mod tests {
 
     #[test]
     fn markers_of_the_server_are_distinguished_from_published_messages() {
-        let is_marker = |answer: &[u8]| message(answer).ok().flatten().is_some_and(|found| is_marker(&found.headers()));
+        let is_marker = |text: &[u8]| {
+            answer::message(text).ok().flatten().is_some_and(|found| is_marker(&MessageHead::from(found).headers))
+        };
         let of = |headers: &str| {
             let text = STANDARD.encode(format!("NATS/1.0\r\n{headers}\r\n\r\n"));
             is_marker(format!("{{\"message\":{{\"subject\":\"a\",\"seq\":7,\"hdrs\":\"{text}\"}}}}").as_bytes())

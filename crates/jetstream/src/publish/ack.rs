@@ -6,8 +6,8 @@
 //! ```
 
 use serde::Deserialize;
+use waljet_stream::answer::Reason;
 
-use crate::connect::answer::Reason;
 use crate::connect::link::Delivery;
 
 /// An answer to a published message.

@@ -7,9 +7,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use waljet_fault::{Action, Fault, shell_word};
+use waljet_stream::answer::NO_STREAM;
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
+use crate::connect::api_error::ApiError;
 use crate::{error, subject};
 
 /// How the acknowledgements are missing.
@@ -58,7 +59,7 @@ async fn explain(api: &Api, stream: &str, about: &str, silence: Silence) -> Faul
     };
     let info = match api.stream_info(stream).await {
         Ok(info) => info,
-        Err(ApiError::Broker { err_code: 10059, .. }) => {
+        Err(ApiError::Broker { err_code: NO_STREAM, .. }) => {
             return fault(error::STREAM_MISSING, format!("there is no stream {stream:?}"));
         }
         Err(ApiError::Other(cause)) if cause.code == error::TIMEOUT => {

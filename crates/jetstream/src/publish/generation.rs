@@ -7,6 +7,7 @@ use waljet_event::Position;
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::{Ack, PublisherMode, StoredEvent};
 
+use crate::connect::api_error::ApiError;
 use crate::connect::link::{Delivery, Link, Outgoing};
 use crate::connect::stored;
 use crate::error;
@@ -185,7 +186,7 @@ impl Generation {
         let outcome = if reply == PROOF {
             match stored::stored(&message.payload) {
                 Ok(found) => batches.prove(found.as_ref()),
-                Err(error) => FastOutcome::Failed(error.fault("read the end of a batch", stream)),
+                Err(error) => FastOutcome::Failed(ApiError::from(error).fault("read the end of a batch", stream)),
             }
         } else {
             batches.take(reply, ack::answer(message, stream), Instant::now())

@@ -31,9 +31,10 @@ use tokio::time::Instant;
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Ack, StoredEvent, StreamMark, StreamReading};
+use waljet_stream::answer::{AnswerError, parse};
 
-use crate::connect::answer::{ApiError, parse};
 use crate::connect::api::StreamInfo;
+use crate::connect::api_error::ApiError;
 use crate::connect::link::Delivery;
 use crate::connect::stored::stored;
 use crate::{error, subject};
@@ -288,13 +289,13 @@ impl Guard {
         other
     }
 
-    fn read<T>(&self, message: &Delivery, what: &str, parse: fn(&[u8]) -> Result<T, ApiError>) -> Result<T, Fault> {
+    fn read<T>(&self, message: &Delivery, what: &str, parse: fn(&[u8]) -> Result<T, AnswerError>) -> Result<T, Fault> {
         let stream = self.rules.stream.as_str();
         if message.status.is_some() {
             let fault = Fault::new(error::JETSTREAM_UNAVAILABLE, format!("{what}: nobody answers JetStream requests"));
             return Err(fault.hint(error::remedy(error::JETSTREAM_UNAVAILABLE, stream).unwrap_or_default()));
         }
-        parse(&message.payload).map_err(|error: ApiError| error.fault(what, stream))
+        parse(&message.payload).map_err(|error| ApiError::from(error).fault(what, stream))
     }
 
     /// Returns an error if the stream was replaced or lost messages. The next opening has more information, and decides

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use waljet_event::Position;
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
+use crate::connect::api_error::ApiError;
 use crate::error;
 
 /// After this many generations in a row that stored nothing and began with the same message, the relay checks the size.

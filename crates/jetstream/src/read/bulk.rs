@@ -14,11 +14,11 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::{Action, Fault};
 use waljet_stream::{Part, Receipt, Selection};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api_error::ApiError;
 use crate::connect::client::connect;
 use crate::connect::link::{self, Consumed, Link, Outgoing};
-use crate::connect::stored::Message;
+use crate::connect::stored::MessageHead;
 use crate::options::NatsOptions;
 use crate::read::failed;
 use crate::read::placed::places;
@@ -140,7 +140,7 @@ impl BulkReader {
     /// Any fault of a request.
     pub fn skip_to(&mut self, time: Timestamp) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
-            let is_before = |found: &Message| headers::parse_commit_time(&found.time).is_some_and(|at| at < time);
+            let is_before = |found: &MessageHead| headers::parse_commit_time(&found.time).is_some_and(|at| at < time);
             let mut high = self.info.state.last_seq + 1;
             while self.next < high {
                 let middle = self.next.midpoint(high);
@@ -301,7 +301,7 @@ impl BulkReader {
     }
 
     /// Requests the first message at or after a sequence from the leader.
-    async fn message_from(&self, sequence: u64) -> Result<Option<Message>, Fault> {
+    async fn message_from(&self, sequence: u64) -> Result<Option<MessageHead>, Fault> {
         let mut found = Vec::new();
         for filter in &self.filters {
             found.extend(self.api.next_head(&self.stream, filter, sequence).await.map_err(|error| self.failed(error))?);

@@ -11,9 +11,9 @@ use tokio::time::{Duration, Instant};
 use waljet_fault::Fault;
 use waljet_stream::{Cursor, Part, Selection};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::{Message, StoredHeaders};
+use crate::connect::api_error::ApiError;
+use crate::connect::stored::{MessageHead, StoredHeaders};
 use crate::read::placed::places;
 
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
@@ -70,7 +70,7 @@ impl<'a> Scan<'a> {
             found.extend(self.api.next_head(self.stream, filter, sequence).await.map_err(|e| self.failed(e))?);
         }
         self.messages += u64::from(!found.is_empty());
-        Ok(found.iter().min_by_key(|message| message.seq).map(Message::stored_headers))
+        Ok(found.iter().min_by_key(|message| message.seq).map(MessageHead::stored_headers))
     }
 
     /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in

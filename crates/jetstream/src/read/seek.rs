@@ -10,9 +10,9 @@ use waljet_event::{Lsn, Position, Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::IdDigest;
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
-use crate::connect::stored::{Message, StoredHeaders};
+use crate::connect::api_error::ApiError;
+use crate::connect::stored::{MessageHead, StoredHeaders};
 use crate::connect::version::{Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION, EVENT_NOT_FOUND};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
@@ -169,7 +169,7 @@ pub async fn find(
     let Some(StoredHeaders { sequence, position, late, commit_time, .. }) = found else { return Ok(None) };
     let position = position.or(late);
     let head = api.head(stream, sequence).await.map_err(|error| error.fault("read the message", stream))?;
-    Ok(head.map(|Message { subject, time, .. }| StoredEvent { sequence, subject, time, position, commit_time }))
+    Ok(head.map(|MessageHead { subject, time, .. }| StoredEvent { sequence, subject, time, position, commit_time }))
 }
 
 /// Finds the event with this id.

@@ -8,8 +8,8 @@ use waljet_event::Position;
 use waljet_fault::{Action, Fault, shell_word};
 use waljet_pipeline::{StoredEvent, StreamMark};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::scan::Scan;

@@ -3,8 +3,8 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::{Action, Check, Fault, shell_word};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::{Api, StreamInfo, nanos};
+use crate::connect::api_error::ApiError;
 use crate::connect::client::{Connection, Reconnect};
 use crate::connect::version::version;
 use crate::options::{DEFAULT_DUPLICATE_WINDOW, NatsOptions, StreamOptions};

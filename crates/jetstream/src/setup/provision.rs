@@ -5,8 +5,8 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use waljet_fault::{Action, Fault};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
+use crate::connect::api_error::ApiError;
 use crate::connect::version::{ATOMIC_SINCE, BATCHES_SINCE, Version, version};
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::Mutex;
 use waljet_fault::Fault;
+use waljet_stream::answer::NO_STREAM;
 use waljet_stream::{Cursor, Part, Refused, Selection};
 
-use crate::connect::answer::ApiError;
 use crate::connect::api::Api;
+use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::limits;
 use crate::setup::provision::{Done, Outcome};
@@ -120,7 +121,7 @@ impl Bucket {
             Ok(found) => {
                 Ok(found.map(|(sequence, value)| Value { key: key.to_owned(), sequence, value: value.into() }))
             }
-            Err(ApiError::Broker { err_code: 10059, .. }) => Err((self.missing)()),
+            Err(ApiError::Broker { err_code: NO_STREAM, .. }) => Err((self.missing)()),
             Err(error) => Err(error.fault("read the bucket", &stream)),
         }
     }
@@ -186,7 +187,7 @@ impl Bucket {
         let mut from = match api.next_value(&stream, &subject, 1).await {
             Ok(Some((first, ..))) => first,
             Ok(None) => return Ok(()),
-            Err(ApiError::Broker { err_code: 10059, .. }) => return Err((self.missing)()),
+            Err(ApiError::Broker { err_code: NO_STREAM, .. }) => return Err((self.missing)()),
             Err(error) => return Err(failed(error)),
         };
         // A replica that lacks the latest changes may serve the consumer. Only the leader knows which is the last one.
