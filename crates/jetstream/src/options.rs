@@ -120,10 +120,6 @@ impl Secret {
     }
 
     /// Returns the text, without a line break at the end of the file.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be read.
     pub(crate) fn read(&self) -> Result<String, Fault> {
         match &self.0 {
             Kept::Here(text) => Ok(text.clone()),

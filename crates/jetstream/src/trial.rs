@@ -59,10 +59,6 @@ pub struct Progress {
 impl TrialStream {
     /// Creates a stream with this name and these subjects. If another stream already has the name or the subjects, the
     /// new stream gets a different name, and its messages still have the same subjects.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection, and the broker's reason for not creating it.
     pub async fn create(nats: &NatsOptions, name: &str, subjects: &str) -> Result<Self, Fault> {
         let client = connect(nats).await?;
         let servers = addresses(nats, &[])?;
@@ -122,10 +118,6 @@ impl TrialStream {
     }
 
     /// Stores messages, in order.
-    ///
-    /// # Errors
-    ///
-    /// The broker did not store one.
     pub async fn publish(&self, messages: &[OutboundMessage]) -> Result<(), Fault> {
         let failed = |cause: Box<dyn std::error::Error + Send + Sync>| {
             Fault::new(error::BROKER, format!("store an event in stream {:?}", self.name)).cause(cause)
@@ -148,20 +140,12 @@ impl TrialStream {
     }
 
     /// Asks the broker to deliver a message again at once. `subject` is that of its acknowledgement.
-    ///
-    /// # Errors
-    ///
-    /// The connection is closed.
     pub async fn deliver_again(&self, subject: &str) -> Result<(), Fault> {
         let sent = self.client.publish(subject.to_owned(), "-NAK".into()).await;
         sent.map_err(|error| Fault::new(error::DISCONNECTED, "ask for another delivery").cause(error))
     }
 
     /// Reads the progress of its consumers.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub async fn progress(&self) -> Result<Progress, Fault> {
         let consumers = self.api.consumers(&self.name).await;
         let consumers = consumers.map_err(|error| error.fault("look at the consumers", &self.name))?;
@@ -176,10 +160,6 @@ impl TrialStream {
     }
 
     /// Removes it, with its messages and consumers.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub async fn remove(self) -> Result<(), Fault> {
         self.api.delete_stream(&self.name).await.map_err(|error| error.fault("remove the stream", &self.name))
     }

@@ -27,10 +27,6 @@ impl Message {
     }
 
     /// Returns the message's bytes.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`encode`](Self::encode).
     pub fn to_bytes(&self) -> Result<Bytes, EncodeError> {
         let mut out = BytesMut::new();
         self.encode(&mut out)?;

@@ -75,10 +75,6 @@ pub struct ConsumerTables(Mutex<Control>, Option<Duration>);
 
 impl ConsumerTables {
     /// Connects.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
         Ok(Self(Mutex::new(Box::pin(Control::connect(options)).await?), None))
     }
@@ -90,10 +86,6 @@ impl ConsumerTables {
     }
 
     /// Reads all consumers. There are none if the tables do not exist.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the query.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
         if usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version == 0 {

@@ -84,10 +84,6 @@ impl Session<'_> {
 
     /// Like [`prepare`](Self::prepare), for a cluster whose servers announce each other by address: the certificate of
     /// such a server may contain one of these names instead of its address.
-    ///
-    /// # Errors
-    ///
-    /// As for [`prepare`](Self::prepare).
     pub fn prepare_for(&self, hosts: &[&str]) -> Result<Prepared, Fault> {
         let provider = Arc::new(ciphers::provider());
         let asked = Arc::new(AtomicBool::new(false));

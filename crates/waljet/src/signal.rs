@@ -10,10 +10,6 @@ use waljet_job::error::START;
 use waljet_job::{Phase, Shutdown, Trigger, halt};
 
 /// Listens for signals from now on. The task runs as long as the runtime.
-///
-/// # Errors
-///
-/// The handlers could not be installed.
 pub(crate) fn listen() -> Result<Shutdown, Fault> {
     let install = |kind| signal(kind).map_err(|error| halt(START, "install the signal handlers").cause(error));
     let mut terminate = install(SignalKind::terminate())?;

@@ -30,10 +30,6 @@ pub(crate) fn start(log: &Log) -> Result<(), Fault> {
 }
 
 /// Starts the log of `waljet dev`, and prints the results of workers and webhooks to standard output.
-///
-/// # Errors
-///
-/// As for [`start`].
 pub(crate) fn start_with_results(log: &Log) -> Result<(), Fault> {
     let results = tracing_subscriber::fmt::layer().without_time().with_level(false).with_target(false);
     let results = results.with_ansi(false).fmt_fields(PlainFields).log_internal_errors(false);

@@ -151,10 +151,6 @@ impl Link {
 
     /// Waits until the server has handled everything that was sent to it, and has sent its information for new clients.
     /// Returns a publish operation that it refused, if there was one.
-    ///
-    /// # Errors
-    ///
-    /// As for [`subscribe`](Self::subscribe).
     pub(crate) async fn settle(&mut self, limit: Duration) -> Result<Option<Violation>, Fault> {
         self.ping();
         let answered = async {
@@ -207,10 +203,6 @@ impl Link {
     }
 
     /// Writes as much as the connection accepts at once. The rest is written while [`next`](Self::next) waits.
-    ///
-    /// # Errors
-    ///
-    /// The connection was lost.
     pub(crate) async fn flush(&mut self) -> Result<(), Fault> {
         let write = poll_fn(|cx| match self.poll_write(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -220,10 +212,6 @@ impl Link {
     }
 
     /// Waits for the next message of the server, and writes meanwhile.
-    ///
-    /// # Errors
-    ///
-    /// The connection was lost.
     ///
     /// # Cancel safety
     ///

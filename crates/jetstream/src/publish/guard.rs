@@ -198,10 +198,6 @@ impl Guard {
     }
 
     /// Starts a check if it is due, and returns the subject of the request and the end of its reply subject.
-    ///
-    /// # Errors
-    ///
-    /// The broker did not answer.
     pub(crate) fn check(
         &mut self,
         now: Instant,

@@ -62,10 +62,6 @@ pub fn largest_message<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<
 
 /// Returns the largest message that a server accepts from this user. An account or a user may have its own limit, which
 /// the server reports only after the login.
-///
-/// # Errors
-///
-/// The same as for [`connect`](crate::connect::client()).
 pub(crate) async fn max_payload(nats: &NatsOptions, known_servers: &[String]) -> Result<usize, Fault> {
     let mut link = link::open(nats, known_servers).await?;
     link.settle(nats.connect_timeout).await?;

@@ -238,10 +238,6 @@ impl JetStreamSink {
 }
 
 /// Returns whether a relay with this mode keeps the order while others publish to its stream.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub async fn works_with_other_publishers(
     client: &Client,
     nats: &NatsOptions,

@@ -124,20 +124,12 @@ impl BulkReader {
     }
 
     /// Reads the stream's last sequence.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub async fn last_sequence(&mut self) -> Result<u64, Fault> {
         self.info = self.api.stream_info(&self.stream).await.map_err(|error| self.failed(error))?;
         Ok(self.info.state.last_seq)
     }
 
     /// Skips the messages that were stored before a time.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub fn skip_to(&mut self, time: Timestamp) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
             let is_before = |found: &MessageHead| headers::parse_commit_time(&found.time).is_some_and(|at| at < time);
@@ -154,10 +146,6 @@ impl BulkReader {
     }
 
     /// Finds out which messages the stream's limits may have removed until now.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub fn expiry(&mut self) -> BoxFuture<'_, Result<Expiry, Fault>> {
         Box::pin(async move {
             self.last_sequence().await?;

@@ -94,10 +94,6 @@ struct Place {
 
 impl DurableConsumers {
     /// Reads them.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn read(client: &Client, nats: &NatsOptions, stream: &str, now: Timestamp) -> Result<Self, Fault> {
         let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let listed =

@@ -108,10 +108,6 @@ pub(crate) async fn read_copies(
 }
 
 /// Returns which of these ids are in messages after a sequence, with or without a position, each with its sequence.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub(crate) async fn find_behind(
     api: &Api,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
@@ -129,10 +125,6 @@ pub(crate) async fn find_behind(
 }
 
 /// Returns the numbers of those dead letters that the stream has, each with its sequence.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub(crate) async fn find_dead_letters(
     api: &Api,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,

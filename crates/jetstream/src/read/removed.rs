@@ -28,10 +28,6 @@ const LISTED: u64 = 100_000;
 
 impl Collected {
     /// Returns whether an event past the position where publishing resumes may have been stored and removed.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub(crate) async fn missing(&self, api: &Api, stream: &str, info: &StreamInfo) -> Result<Option<Missing>, Fault> {
         if self.forgotten {
             return Ok(Some(Missing::Unplaced));
@@ -62,10 +58,6 @@ async fn last_removed(api: &Api, stream: &str) -> Result<u64, Fault> {
 
 /// Reads what a stream has after the last message that it removed. `published` has the ids of the dead letters that
 /// were published, with their sequences.
-///
-/// # Errors
-///
-/// Any fault of a request.
 #[allow(clippy::implicit_hasher, reason = "there is one caller")]
 pub fn remains<'a>(
     client: &'a Client,

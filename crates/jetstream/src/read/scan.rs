@@ -75,10 +75,6 @@ impl<'a> Scan<'a> {
 
     /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in
     /// order; the result may be too early by one step of 1,024, and by the number of messages that are out of order.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub(crate) async fn in_front(
         &mut self,
         range: RangeInclusive<u64>,

@@ -72,10 +72,6 @@ impl Found {
 
 /// Finds the first event at or past a position.
 ///
-/// # Errors
-///
-/// Any fault of a request.
-///
 /// # Cancel safety
 ///
 /// May be cancelled.
@@ -136,10 +132,6 @@ pub struct StoredEvent {
 /// Searches for an event by its id, among those that were committed at `since` or later. It reads all headers from
 /// there on until it finds the event: a stream has no index of ids.
 ///
-/// # Errors
-///
-/// Any fault of a request.
-///
 /// # Cancel safety
 ///
 /// May be cancelled.
@@ -195,10 +187,6 @@ pub async fn seek_event(
 }
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub async fn ids_since(
     client: &Client,
     nats: &NatsOptions,
@@ -211,10 +199,6 @@ pub async fn ids_since(
 }
 
 /// Reads the positions and commit times of all events of the stream, by id.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub async fn commits(
     client: &Client,
     nats: &NatsOptions,
@@ -245,10 +229,6 @@ pub struct Consumer {
 }
 
 /// Reads a durable consumer; `None` if it does not exist.
-///
-/// # Errors
-///
-/// Any fault of the request.
 pub async fn consumer(
     client: &Client,
     nats: &NatsOptions,

@@ -47,10 +47,6 @@ impl Tail {
 }
 
 /// Reads the tail of `stream` below `subject_space`, with the API prefix or domain of `nats`.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub fn read_tail<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
@@ -64,10 +60,6 @@ pub fn read_tail<'a>(
 }
 
 /// Reads the information that identifies a stream.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub fn mark<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
@@ -86,10 +78,6 @@ pub fn mark<'a>(
 }
 
 /// Reads the position of the message at a sequence, in the form of [`waljet_pipeline::StreamReading::found`].
-///
-/// # Errors
-///
-/// Any fault of the request.
 pub fn event_at<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
@@ -107,10 +95,6 @@ pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result
 
 /// Returns whether a stream still contains all messages that it ever stored; this is also true for one that does not
 /// exist.
-///
-/// # Errors
-///
-/// Any fault of a request.
 pub fn is_whole<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
         let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);

@@ -29,10 +29,6 @@ pub struct StreamTimes {
 
 impl StreamTimes {
     /// Reads the state of a stream.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub fn read<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
             let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
@@ -44,10 +40,6 @@ impl StreamTimes {
     }
 
     /// Returns sequence and time of the first message with a subject of `filter`, at or after a sequence.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub async fn next(&self, filter: &str, sequence: u64) -> Result<Option<(u64, Timestamp)>, Fault> {
         let found = self.api.next_head(&self.stream, filter, sequence).await;
         let found = found.map_err(|error| error.fault("read a message", &self.stream))?;
@@ -55,20 +47,12 @@ impl StreamTimes {
     }
 
     /// Returns when a message was stored, if the stream still has it.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub async fn stored_at(&self, sequence: u64) -> Result<Option<Timestamp>, Fault> {
         let next = self.next(">", sequence.max(1)).await?;
         Ok(next.filter(|(found, _)| *found == sequence).map(|(_, time)| time))
     }
 
     /// Returns what is missing after a position, in the stream that was created at this time.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub fn gap(
         &self,
         created: Timestamp,
@@ -89,10 +73,6 @@ impl StreamTimes {
     }
 
     /// Returns the sequence after which all messages were stored at this time or later.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub fn last_before(&self, time: Timestamp) -> BoxFuture<'_, Result<u64, Fault>> {
         Box::pin(async move {
             let (mut low, mut high) = (self.first - 1, self.last);

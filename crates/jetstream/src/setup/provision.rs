@@ -106,10 +106,6 @@ pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxF
 }
 
 /// Creates the stream if it does not exist. An existing one is never changed.
-///
-/// # Errors
-///
-/// Any fault of the connection, and the broker's reason for not creating it.
 pub fn init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Result<Vec<Done>, Fault>> {
     Box::pin(async move {
         let client = crate::connect::client::connect(nats).await?;

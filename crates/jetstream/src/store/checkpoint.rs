@@ -53,10 +53,6 @@ impl CheckpointBucket {
     }
 
     /// Creates the bucket if it does not exist.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection, and the broker's reason for not creating it.
     pub fn init<'a>(&'a self, options: &'a StreamOptions) -> BoxFuture<'a, Result<Done, Fault>> {
         Box::pin(self.bucket.init(options))
     }

@@ -86,10 +86,6 @@ impl DeadLetterBucket {
     }
 
     /// Creates the bucket if it does not exist.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection, and the broker's reason for not creating it.
     pub async fn init(&self, options: &StreamOptions) -> Result<Done, Fault> {
         self.bucket.init(options).await
     }

@@ -18,10 +18,6 @@ pub(crate) const SYSTEM_ID: &str =
 
 /// Reads the cluster and the timeline of the server.
 ///
-/// # Errors
-///
-/// Any fault of the connection.
-///
 /// # Cancel safety
 ///
 /// May be cancelled.
@@ -33,10 +29,6 @@ pub fn identify(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault
 }
 
 /// Reads the position at which a timeline of the server began.
-///
-/// # Errors
-///
-/// Any fault of a replication connection.
 pub fn timeline_start(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move {
         let control = Control::connect(connect).await?;

@@ -31,10 +31,6 @@ enum IgnoredFile {
 
 impl Login {
     /// Finds role and password for one address.
-    ///
-    /// # Errors
-    ///
-    /// A configured file cannot be read.
     pub(crate) fn at(endpoint: &Endpoint, options: &ConnectOptions) -> Result<Self, Fault> {
         let mut login = Self { user: options.user().to_owned(), password: None, ignored_file: None };
         if let Some(path) = &options.password_file {

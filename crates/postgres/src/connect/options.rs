@@ -140,10 +140,6 @@ const IGNORED: &[(&str, &[&str])] = &[
 impl ConnectOptions {
     /// Parses a URL (`postgres://user@host:5432/db?sslmode=verify-full`) or the key-value form
     /// (`host=db1,db2 user=waljet dbname=shop`).
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Conninfo::parse`] and of [`new`](Self::new).
     pub fn parse(text: &str) -> Result<Self, Fault> {
         Self::new(&Conninfo::parse(text)?)
     }

@@ -34,19 +34,11 @@ impl SqlSession {
     }
 
     /// Connects.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection.
     pub fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(Self::new(options, Purpose::Any).connected())
     }
 
     /// Connects with a session that can only read.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection.
     pub fn read_only(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(Self::new(options, Purpose::Reading).connected())
     }
@@ -58,10 +50,6 @@ impl SqlSession {
     }
 
     /// Runs a query and returns the first column of each row, without NULL. `context` is a verb and its object.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection, and the server's reason for refusing the query.
     pub async fn first_column(&self, context: &str, query: &str) -> Result<Vec<String>, Fault> {
         let control = self.connection.turn(self.open()).await?;
         let rows = control.rows(context, query).await?;
@@ -71,10 +59,6 @@ impl SqlSession {
 
     /// Runs one statement on a table of schema `waljet`, and returns the first column of its first row. Whatever the
     /// table's owner has attached to it runs with the owner's privileges, not with those of a superuser who calls this.
-    ///
-    /// # Errors
-    ///
-    /// As for [`first_column`](Self::first_column).
     pub async fn value_as_owner(&self, context: &str, table: &str, statement: &str) -> Result<Option<String>, Fault> {
         let control = self.connection.turn(self.open()).await?;
         let value = control.value_as_owner(context, &[table], statement).await?;
@@ -93,10 +77,6 @@ impl SqlSession {
     }
 
     /// Returns the driver's client. The session ends when that is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection.
     pub async fn into_client(self) -> Result<tokio_postgres::Client, Fault> {
         Ok(self.connection.turn(self.open()).await?.into_control().into_client())
     }

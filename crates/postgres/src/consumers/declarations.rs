@@ -46,10 +46,6 @@ impl DeclarationRow {
 
 impl ConsumerTables {
     /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the query.
     pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
         let context = "read the declarations of workers";
         if self.query(context, IS_READABLE, &[], |row| row.try_get::<_, bool>(0)).await? != [true] {
@@ -69,10 +65,6 @@ impl ConsumerTables {
     }
 
     /// Lets a consumer continue after a gap, and get the copies of some runs of `waljet replay`.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statement.
     pub async fn accept_gap(&self, name: &str, gap: &str, replays: &[String]) -> Result<(), Fault> {
         let sql = "UPDATE waljet.consumer_declaration
             SET accepted_gaps = array_append(accepted_gaps, $2), replays = replays || $3::text[] WHERE name = $1";
@@ -81,10 +73,6 @@ impl ConsumerTables {
 
     /// Removes a declared type. The `narrower` ones count from its time on, if that is earlier: their events were
     /// wanted since then.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statement.
     pub async fn drop_type(&self, name: &str, pattern: &str, narrower: &[&String]) -> Result<(), Fault> {
         let sql = "
             WITH dropped AS (DELETE FROM waljet.consumer_type WHERE name = $1 AND pattern = $2 RETURNING since)
@@ -94,10 +82,6 @@ impl ConsumerTables {
     }
 
     /// Removes the declaration of a consumer that no dispatcher has served.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statement.
     pub async fn remove_declaration(&self, name: &str) -> Result<(), Fault> {
         let sql = "DELETE FROM waljet.consumer_declaration WHERE name = $1";
         self.query("remove the declaration", sql, &[&name], |_| Ok(())).await.map(drop)

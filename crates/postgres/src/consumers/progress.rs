@@ -50,10 +50,6 @@ pub struct OpenRow {
 
 impl ConsumerTables {
     /// Reads how far a consumer is with the message at a sequence.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the query.
     pub async fn progress(&self, consumer: &ConsumerRow, sequence: u64) -> Result<EventProgress, Fault> {
         let found =
             self.query("look for the event", PROGRESS, &[&consumer.id, &sequence.cast_signed()], progress).await;
@@ -61,10 +57,6 @@ impl ConsumerTables {
     }
 
     /// Reads the types and patterns that a consumer of workers takes of the events that were stored at a time.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the query.
     pub async fn types_at(&self, name: &str, stored_at: Timestamp) -> Result<Vec<String>, Fault> {
         let sql = "SELECT pattern FROM waljet.consumer_type
             WHERE name = $1 AND coalesce(extract(epoch FROM since) * 1e6 <= $2::bigint, true)";

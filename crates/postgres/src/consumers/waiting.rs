@@ -56,10 +56,6 @@ pub struct WaitingEvent {
 
 impl ConsumerTables {
     /// Reads events in the order of their numbers.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the query.
     pub async fn waiting(
         &self,
         consumer: &ConsumerRow,
@@ -91,10 +87,6 @@ impl ConsumerTables {
     }
 
     /// Reads the payload of an event.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the query.
     pub async fn payload(&self, consumer: &ConsumerRow, number: u64) -> Result<Option<Vec<u8>>, Fault> {
         let sql = "SELECT payload FROM waljet.consumer_event WHERE consumer = $1 AND number = $2";
         Ok(self
@@ -104,10 +96,6 @@ impl ConsumerTables {
     }
 
     /// Retries or discards an event. `false` if its state does not allow that any more.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statement.
     pub async fn decide(
         &self,
         consumer: &ConsumerRow,
@@ -127,10 +115,6 @@ impl ConsumerTables {
 
     /// Deletes the events that were discarded more than `keep` ago, and tells the consumers when to delete the others.
     /// Does nothing for a role that may only watch.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statements.
     pub async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {
         let end = format!("changed_at + interval '{} s'", keep.as_secs());
         let sql = format!(
@@ -150,10 +134,6 @@ impl ConsumerTables {
 
     /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was
     /// read.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection or the statement.
     pub async fn edit(
         &self,
         before: &WaitingEvent,

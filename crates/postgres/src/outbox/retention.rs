@@ -152,10 +152,6 @@ struct Partition {
 
 impl Cleaner {
     /// Connects for a preview. It must not delete rows, since a relay may clean up at the same time.
-    ///
-    /// # Errors
-    ///
-    /// As for [`connect`](Self::connect).
     pub fn preview(connect: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let control = Self::begin(connect).await?;

@@ -41,10 +41,6 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
 }
 
 /// Checks that the connected role can dispatch. Also returns whether workers have ever declared a consumer here.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub async fn check_dispatcher(connect: &ConnectOptions) -> Result<(Check, bool), Fault> {
     let (control, role, database) = (Box::pin(Control::connect(connect)).await?, connect.user(), connect.dbname());
     // The size needs no privilege.

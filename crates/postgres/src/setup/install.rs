@@ -163,10 +163,6 @@ pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
 
 /// Returns the owner of schema `waljet`, or of one of the relay's tables, if the connected role is a superuser and that
 /// owner is none. A relay would run code of that owner with all privileges.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn owner_below_superuser(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<String>, Fault>> {
     Box::pin(async move {
         let sql = "SELECT quote_ident(rolname) AS owner FROM pg_roles r, pg_namespace n \
@@ -180,10 +176,6 @@ pub fn owner_below_superuser(connect: &ConnectOptions) -> BoxFuture<'_, Result<O
 }
 
 /// Returns a warning if `role` can act as the owner of schema `waljet`, although another role has connected.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn ownership_warning<'a>(
     connect: &'a ConnectOptions,
     role: &'a str,

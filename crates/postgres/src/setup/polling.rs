@@ -71,10 +71,6 @@ pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Res
 }
 
 /// Returns why a relay with this role would refuse to poll the tables.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn polling_faults<'a>(
     options: &'a SourceOptions,
     role: Option<&'a str>,
@@ -88,10 +84,6 @@ pub fn polling_faults<'a>(
 
 /// Returns the gap for which a polling relay would not start from its checkpoint. The checkpoint is read as its owner,
 /// since a superuser may ask.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
     Box::pin(async move {
         let (control, context) = (Control::connect(&options.connect).await?, "read the checkpoint");
@@ -132,10 +124,6 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
 
 /// Lets the connected role give up deleting from a table that it has just created for the relay of another role.
 /// Returns `false` for a superuser, who cannot.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
         let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;

@@ -205,10 +205,6 @@ pub fn fingerprint(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Strin
 }
 
 /// Returns the names of a table's columns. The list is empty if the table does not exist.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn columns<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
     Box::pin(async move {
         let sql = format!(

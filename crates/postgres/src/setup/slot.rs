@@ -234,19 +234,11 @@ pub fn validate_name(name: &str) -> Result<(), Fault> {
 }
 
 /// Reads one slot.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn show<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Option<SlotState>, Fault>> {
     Box::pin(async move { read(&Control::connect(options).await?, name).await })
 }
 
 /// Returns whether a transaction was ever decoded from a slot. The server forgets this when it crashes.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn was_read<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
         let name = quote_literal(name);
@@ -257,10 +249,6 @@ pub fn was_read<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a,
 }
 
 /// Reads all slots of the server.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn list(options: &ConnectOptions) -> BoxFuture<'_, Result<Vec<SlotState>, Fault>> {
     Box::pin(async move {
         let rows = Control::connect(options).await?.rows("read the slots", &select("true")).await?;
@@ -269,10 +257,6 @@ pub fn list(options: &ConnectOptions) -> BoxFuture<'_, Result<Vec<SlotState>, Fa
 }
 
 /// Reads what keeps WAL on the server, besides the reader of a slot: old transactions, and slots that nobody reads.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 pub fn held_back<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Vec<WalHolder>, Fault>> {
     Box::pin(async move { held_back::read(&Control::connect(options).await?, name).await })
 }

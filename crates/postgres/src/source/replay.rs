@@ -134,10 +134,6 @@ impl Source for ReplaySource {
 
 /// Returns a position after all transactions that are committed now. A replay reaches it even on an idle server.
 ///
-/// # Errors
-///
-/// Any fault of the connection.
-///
 /// # Cancel safety
 ///
 /// May be cancelled.
@@ -156,10 +152,6 @@ pub fn end_of_wal(connect: &ConnectOptions) -> BoxFuture<'_, Result<Lsn, Fault>>
 }
 
 /// Returns the time of the server's clock.
-///
-/// # Errors
-///
-/// Any fault of the connection.
 ///
 /// # Cancel safety
 ///

@@ -25,10 +25,6 @@ use crate::error;
 use crate::options::NatsOptions;
 
 /// Connects once, to a configured server or to one that the cluster has announced earlier.
-///
-/// # Errors
-///
-/// The same as for [`connect`](crate::connect::client()).
 pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link, Fault> {
     let mut servers = addresses(options, known)?;
     let credentials = Credentials::read(options, &servers)?;

@@ -15,10 +15,6 @@ const SORTED: usize = 10_000;
 impl DeadLetterBucket {
     /// Reads dead letters ordered by number, without their payloads. Headers are included only if the dead letters are
     /// selected by number.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the broker.
     pub async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         if let Scope::These(numbers) = scope {
             for number in numbers {
@@ -56,20 +52,12 @@ impl DeadLetterBucket {
     }
 
     /// Reads the present payload of a dead letter. `None` if it is NULL, or was removed.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the broker.
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         let Some((_, record)) = self.record(number).await? else { return Ok(None) };
         Ok(self.event(number, &record).await?.and_then(|event| event.payload))
     }
 
     /// Stores the decision about a dead letter, for the relay to execute. `false` if its state has changed.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the broker.
     pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         let now = (self.clock)();
         let changed = self
@@ -88,10 +76,6 @@ impl DeadLetterBucket {
     }
 
     /// Edits a dead letter, and stores the old values in its history. `false` if it is no longer dead.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the broker.
     pub async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
         let Some((sequence, mut record)) = self.record(number).await? else { return Ok(false) };
         let event = self.event(number, &record).await?.filter(|_| record.state == DeadLetterState::Dead);

@@ -21,10 +21,6 @@ const POLLED_TABLES: &str = "tables";
 
 impl PolledDatabase {
     /// Returns whether the snapshot of the claimed checkpoint shows which rows of all tables are stored.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub fn is_covered_by<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, Result<bool, Fault>> {
         Box::pin(async move {
             let Some(visible) = &checkpoint.visible else { return Ok(false) };

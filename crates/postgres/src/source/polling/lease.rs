@@ -74,10 +74,6 @@ pub(crate) async fn check_not_polled(control: &Control, slot: &str) -> Result<()
 
 impl PolledDatabase {
     /// Returns whether any relay has the lease.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub fn is_owned(&self) -> BoxFuture<'_, Result<bool, Fault>> {
         Box::pin(async move {
             let sql = format!("SELECT FROM waljet.checkpoint WHERE slot = {} AND {}", self.name, is_owned());
@@ -87,10 +83,6 @@ impl PolledDatabase {
 
     /// Stores a checkpoint that says that nothing is published yet, unless there is one. A backfill needs it for its
     /// lease.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub fn prepare_backfill(&self) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
             let sql = format!(

@@ -20,10 +20,6 @@ use crate::sql::quote_literal;
 
 impl PolledDatabase {
     /// Returns whether any table has rows that are visible in the second snapshot, and not in the first.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub fn has_rows_between<'a>(&'a self, after: &'a str, up_to: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
         Box::pin(async move {
             self.read_layouts().await?;

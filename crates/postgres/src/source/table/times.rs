@@ -7,10 +7,6 @@ use crate::sql::{quote_ident, quote_literal};
 
 impl TableSource {
     /// Returns whether all rows of a replay that has not begun have a time before this one.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the connection.
     pub async fn is_before(&self, tables: &[ReplayTable], time: &str) -> Result<bool, Fault> {
         for (part, table) in self.remaining.iter().zip(tables) {
             let Some(column) = table.created_at.as_deref().map(quote_ident) else { return Ok(false) };

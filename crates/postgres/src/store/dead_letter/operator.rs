@@ -12,10 +12,6 @@ use crate::connect::control::Control;
 
 impl DeadLetterTable {
     /// Reads dead letters of the slot without their payloads, in the order of their numbers.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         let read = async |session: &mut Control| {
             let filter = match scope {
@@ -42,10 +38,6 @@ impl DeadLetterTable {
     }
 
     /// Reads the current payload of a dead letter. `None` if it is NULL or was deleted.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         let read = async |session: &mut Control| {
             let transaction = session.transaction().await?;
@@ -59,10 +51,6 @@ impl DeadLetterTable {
 
     /// Stores an operator's decision about a dead letter, which the relay then carries out. Returns `false` if its
     /// state has changed.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         let from: Vec<&str> = DeadLetterState::ALL
             .into_iter()
@@ -83,10 +71,6 @@ impl DeadLetterTable {
     }
 
     /// Edits a dead letter, and stores the old values in its history. Returns `false` if its state has changed.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the database.
     pub async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
         self.request("edit the dead letter", async |session| change(session, number, edit, entry).await).await
     }
