@@ -61,7 +61,8 @@ impl Admin {
         let listener = match TcpListener::bind(listen) {
             Ok(listener) => listener,
             Err(error) => {
-                let fault = halt(ADMIN_LISTEN, format!("listen on {listen} for the admin endpoint")).cause(error);
+                let fault =
+                    halt(ADMIN_LISTEN, format!("could not listen on {listen} for the admin endpoint")).cause(error);
                 let fault = fault.hint(format!("set {key} to a free address of this machine, or to \"off\""));
                 if !is_optional {
                     return Err(fault);
@@ -73,7 +74,7 @@ impl Admin {
         let has_token = config.admin_token.is_some() || config.deliver.token.is_some();
         let config = Arc::clone(config);
         let admin = Self::serve(listener, listen, || Process::start(config, main, others));
-        let admin = admin.map_err(|error| halt(START, "start the admin endpoint").cause(error))?;
+        let admin = admin.map_err(|error| halt(START, "could not start the admin endpoint").cause(error))?;
         let address = admin.address;
         info!(%address, "admin endpoint listens");
         if !address.ip().is_loopback() {

@@ -23,7 +23,8 @@ impl Listener {
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
-        let failed = |cause| halt(CONSUMER_TEST, "listen on a port of this machine for the consumer").cause(cause);
+        let failed =
+            |cause| halt(CONSUMER_TEST, "could not listen on a port of this machine for the consumer").cause(cause);
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let mut accepting = JoinSet::new();

@@ -68,7 +68,7 @@ impl Processes {
         // process.
         command.stdin(Stdio::null()).stdout(io::stderr()).process_group(0).kill_on_drop(true);
         let shown = program.to_string_lossy();
-        let failed = |cause| halt(CONSUMER_TEST, format!("start the consumer {shown:?}")).cause(cause);
+        let failed = |cause| halt(CONSUMER_TEST, format!("could not start the consumer {shown:?}")).cause(cause);
         let mut child = command.spawn().map_err(failed)?;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         let group = Group(pid.ok_or_else(|| halt(CONSUMER_TEST, format!("the consumer {shown:?} ended at once")))?);

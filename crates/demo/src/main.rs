@@ -60,7 +60,8 @@ fn main() -> ExitCode {
 fn demo(args: &Demo) -> Result<bool> {
     let phase = Duration::from_secs(if args.short { 1 } else { 4 });
     let options = DemoOptions { phase, large: args.large, keep: args.keep, json: args.json };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().context("could not start the runtime")?;
     let report = runtime.block_on(run::run(options))?;
     Ok(report.comparison.is_correct())
 }

@@ -40,7 +40,7 @@ impl Report {
         let text = if as_json { self.json() } else { self.table() };
         match std::io::stdout().write_all(text.as_bytes()) {
             // A closed pipe is not an error: the reader has what it wanted.
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error).context("write the result"),
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error).context("could not write the result"),
             _ => Ok(()),
         }
     }

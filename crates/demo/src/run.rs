@@ -91,7 +91,7 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
         let light = WorkloadOptions { workers: 1, rate: Some(IDLE_RATE), ..WorkloadOptions::new(rig.postgres.url()) };
         let workload = Workload::start(light).await?;
         progress.show(&commands(&rig, &token)?);
-        tokio::signal::ctrl_c().await.context("wait for Ctrl-C")?;
+        tokio::signal::ctrl_c().await.context("could not wait for Ctrl-C")?;
         workload.stop().await;
     }
     Ok(report)
@@ -114,10 +114,10 @@ async fn cause_faults(rig: &mut Rig, progress: &Progress, options: DemoOptions) 
     rig.relay()?.start_again()?;
     progress.show("waljet is back");
     flow().await;
-    large.await.context("wait for the large transaction")??;
+    large.await.context("could not wait for the large transaction")??;
 
     progress.show("kill -TERM waljet, and start it again");
-    let stop = clean_stop(rig).await.context("stop the relay and start it again")?;
+    let stop = clean_stop(rig).await.context("could not stop the relay and start it again")?;
     flow().await;
 
     progress.show("kill -9 nats-server");
@@ -154,7 +154,7 @@ async fn rig() -> Result<Rig> {
 
 /// Returns the path of the relay's program, which is in the same folder as this one.
 fn waljet() -> Result<PathBuf> {
-    let program = std::env::current_exe().context("find the folder of waljet-demo")?.with_file_name("waljet");
+    let program = std::env::current_exe().context("could not find the folder of waljet-demo")?.with_file_name("waljet");
     ensure!(program.is_file(), "the program {} does not exist, and the demo needs it", program.display());
     Ok(program)
 }

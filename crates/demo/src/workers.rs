@@ -70,7 +70,8 @@ async fn work(rig: &Rig, calls: &AtomicU32, mut stop: watch::Receiver<()>) -> Re
     let worker = waljet_consumer::connect(rig.nats.url(), Database::new(&rig.postgres.url(), NoTls)?).await?;
     let worker = worker.named("receipts").worker_for("payment.*").lanes(4);
     let worker = worker.stop_when(async move { _ = stop.changed().await }).run(async |tx, event| {
-        let (customer, payment): (_, i32) = (event.aggregate_id().context("a customer")?.into_owned(), event.json()?);
+        let (customer, payment): (_, i32) =
+            (event.aggregate_id().context("the event names no customer")?.into_owned(), event.json()?);
         tx.execute("INSERT INTO receipt (customer, payment) VALUES ($1, $2)", &[&customer, &payment]).await?;
         ensure!(!(calls.fetch_add(1, Relaxed) + 1).is_multiple_of(FAILING_CALL), "the printer is jammed");
         anyhow::Ok(())

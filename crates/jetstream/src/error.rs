@@ -365,7 +365,7 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
     })
 }
 
-/// Creates the fault for an error answer of the broker; `what` is the failed operation.
+/// Creates the fault for an error answer of the broker; `what` is a verb and its object: `write to the bucket`.
 pub(crate) fn broker_fault(err_code: u64, description: &str, what: &str, stream: &str) -> Fault {
     let failure = STORE_FAILURES.iter().find(|(words, ..)| err_code == STORE_FAILED && description.contains(words));
     let (code, hint) = match (err_code, failure) {
@@ -378,7 +378,10 @@ pub(crate) fn broker_fault(err_code: u64, description: &str, what: &str, stream:
         }
         _ => (classify(err_code), remedy(classify(err_code), stream)),
     };
-    Fault { hint, ..Fault::new(code, format!("{what}: the broker answered {description:?} (error {err_code})")) }
+    Fault {
+        hint,
+        ..Fault::new(code, format!("could not {what}: the broker answered {description:?} (error {err_code})"))
+    }
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ impl Secret {
             Kept::Here(text) => Ok(text.clone()),
             Kept::File(path) => {
                 let text = waljet_tls::read_text(path).map_err(|error| {
-                    let what = format!("read the secret in {:?}", path.display().to_string());
+                    let what = format!("could not read the secret in {:?}", path.display().to_string());
                     Fault::acting(error::OPTIONS, Action::Retry, what)
                         .hint("check the path, and that the user of this process may read the file")
                         .cause(error)

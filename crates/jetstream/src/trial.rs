@@ -120,7 +120,7 @@ impl TrialStream {
     /// Stores messages, in order.
     pub async fn publish(&self, messages: &[OutboundMessage]) -> Result<(), Fault> {
         let failed = |cause: Box<dyn std::error::Error + Send + Sync>| {
-            Fault::new(error::BROKER, format!("store an event in stream {:?}", self.name)).cause(cause)
+            Fault::new(error::BROKER, format!("could not store an event in stream {:?}", self.name)).cause(cause)
         };
         let jetstream = jetstream::new(self.client.clone());
         for some in messages.chunks(AT_ONCE) {
@@ -142,7 +142,7 @@ impl TrialStream {
     /// Asks the broker to deliver a message again at once. `subject` is that of its acknowledgement.
     pub async fn deliver_again(&self, subject: &str) -> Result<(), Fault> {
         let sent = self.client.publish(subject.to_owned(), "-NAK".into()).await;
-        sent.map_err(|error| Fault::new(error::DISCONNECTED, "ask for another delivery").cause(error))
+        sent.map_err(|error| Fault::new(error::DISCONNECTED, "could not ask for another delivery").cause(error))
     }
 
     /// Reads the progress of its consumers.

@@ -52,7 +52,7 @@ impl Service {
         let registry = Registry::new();
         let recorder = traces.map(|traces| traces.recorder(&registry)).transpose()?;
         let observer = ProcessObserver::new(registry, recorder);
-        let observer = Arc::new(observer.map_err(|error| halt(START, "register the metrics").cause(error))?);
+        let observer = Arc::new(observer.map_err(|error| halt(START, "could not register the metrics").cause(error))?);
         Ok(Self { config, inputs, on_gap, settings: watch::Sender::new(Arc::new(prepared)), observer })
     }
 
@@ -95,7 +95,7 @@ impl Service {
             // call.
             tokio::select! {
                 ended = tokio::spawn(deliverer.run()) => {
-                    Ok(ended.map_err(|error| halt(START, "run the deliverer").cause(error))??)
+                    Ok(ended.map_err(|error| halt(START, "could not run the deliverer").cause(error))??)
                 }
                 fault = aborted => Err(fault.into()),
             }

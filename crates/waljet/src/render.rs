@@ -50,7 +50,7 @@ pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
             Err(Failure { exit: Exit::Done, faults: Vec::new() })
         }
-        Err(error) => Err(halt(OUTPUT, "write the result to standard output").cause(error).into()),
+        Err(error) => Err(halt(OUTPUT, "could not write the result to standard output").cause(error).into()),
     }
 }
 

@@ -11,7 +11,8 @@ use waljet_job::{Phase, Shutdown, Trigger, halt};
 
 /// Listens for signals from now on. The task runs as long as the runtime.
 pub(crate) fn listen() -> Result<Shutdown, Fault> {
-    let install = |kind| signal(kind).map_err(|error| halt(START, "install the signal handlers").cause(error));
+    let install =
+        |kind| signal(kind).map_err(|error| halt(START, "could not install the signal handlers").cause(error));
     let mut terminate = install(SignalKind::terminate())?;
     let (mut interrupt, mut quit) = (install(SignalKind::interrupt())?, install(SignalKind::quit())?);
     let mut hangup = install(SignalKind::hangup())?;

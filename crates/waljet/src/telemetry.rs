@@ -49,7 +49,10 @@ fn lines(log: &Log) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault>
 }
 
 fn install(layer: impl Layer<Registry> + Send + Sync) -> Result<(), Fault> {
-    tracing_subscriber::registry().with(layer).try_init().map_err(|error| halt(START, "start the log").cause(error))?;
+    tracing_subscriber::registry()
+        .with(layer)
+        .try_init()
+        .map_err(|error| halt(START, "could not start the log").cause(error))?;
     std::panic::set_hook(Box::new(end_on_panic));
     Ok(())
 }

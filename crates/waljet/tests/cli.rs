@@ -163,7 +163,10 @@ fn run_names_an_address_that_is_taken() {
     let address = taken.local_addr().unwrap().to_string();
     let (code, _, err) = ended(unreachable("run").env("WALJET_ADMIN__LISTEN", &address));
     assert_eq!(code, 1);
-    assert!(err.contains(&format!("error: listen on {address} for the admin endpoint [admin-listen]")), "{err}");
+    assert!(
+        err.contains(&format!("error: could not listen on {address} for the admin endpoint [admin-listen]")),
+        "{err}"
+    );
 }
 
 #[test]

@@ -46,7 +46,7 @@ async fn what_cannot_be_tested_is_no_fault_of_the_consumer() -> Result<()> {
     let rig = newest().await?;
     for (name, effects, command, expected) in [
         ("ends", INVOICES, "true", "ended by itself"),
-        ("missing", INVOICES, "/nowhere/billing", "start the consumer"),
+        ("missing", INVOICES, "/nowhere/billing", "could not start the consumer"),
         ("query", "SELECT nothing", "true", "--effects"),
     ] {
         let TestOutput { code, stderr, .. } = test_consumer(&rig, name, small(0), effects, &[], &[command]).await?;

@@ -394,7 +394,7 @@ impl Api {
                     RequestErrorKind::InvalidSubject
                     | RequestErrorKind::MaxPayloadExceeded
                     | RequestErrorKind::Other => {
-                        Fault::new(error::DISCONNECTED, format!("send a request to {subject:?}")).cause(error)
+                        Fault::new(error::DISCONNECTED, format!("could not send a request to {subject:?}")).cause(error)
                     }
                 },
                 Err(_) => silent(&subject, self.timeout),

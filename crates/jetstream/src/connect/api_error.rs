@@ -16,15 +16,16 @@ pub(crate) enum ApiError {
 }
 
 impl ApiError {
-    /// Creates the fault for an operation (`what`) on `stream` that failed.
+    /// Creates the fault for a failed operation on `stream`. `what` is a verb and its object: `read the bucket`.
     pub(crate) fn fault(self, what: &str, stream: &str) -> Fault {
         match self {
             Self::Broker { err_code: NO_STREAM, .. } => {
-                Fault::new(error::STREAM_MISSING, format!("{what}: there is no stream {stream:?}")).hint("waljet init")
+                Fault::new(error::STREAM_MISSING, format!("could not {what}: there is no stream {stream:?}"))
+                    .hint("waljet init")
             }
             Self::Broker { err_code, description } => error::broker_fault(err_code, &description, what, stream),
             Self::Other(mut fault) => {
-                fault.message = format!("{what}: {}", fault.message);
+                fault.message = format!("could not {what}: {}", fault.message);
                 fault
             }
         }

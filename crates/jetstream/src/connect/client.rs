@@ -82,10 +82,13 @@ impl Violation {
     /// Creates the fault. It names the missing permission, not the subject, which may contain values of a row.
     pub(crate) fn fault(&self, user_needs: &str) -> Fault {
         let permission = self.permission;
-        Fault::new(error::PERMISSION, format!("{permission} on subject {user_needs:?}: this user lacks the permission"))
-            .hint(format!(
-                "add it to the user's permissions: permissions: {{ {permission}: {{ allow: [{user_needs:?}] }} }}"
-            ))
+        Fault::new(
+            error::PERMISSION,
+            format!("this user lacks the permission to {permission} on subject {user_needs:?}"),
+        )
+        .hint(format!(
+            "add it to the user's permissions: permissions: {{ {permission}: {{ allow: [{user_needs:?}] }} }}"
+        ))
     }
 }
 
@@ -161,7 +164,7 @@ pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<S
 /// Parses a server's address.
 fn address(server: &str) -> Result<ServerAddr, Fault> {
     server.trim().parse().map_err(|error: std::io::Error| {
-        Fault::new(error::OPTIONS, format!("parse the server address {:?}", shown(server)))
+        Fault::new(error::OPTIONS, format!("could not parse the server address {:?}", shown(server)))
             .hint("nats://host:4222")
             .cause(error)
     })
@@ -227,7 +230,8 @@ fn fault(options: &NatsOptions, witness: &Witness, error: ConnectError) -> Fault
         ConnectErrorKind::Tls => tls(options, error),
         ConnectErrorKind::TimedOut => silent(options),
         ConnectErrorKind::ServerParse => {
-            Fault::new(error::OPTIONS, format!("parse the server addresses {}", options.describe())).cause(error)
+            Fault::new(error::OPTIONS, format!("could not parse the server addresses {}", options.describe()))
+                .cause(error)
         }
         // The server may refuse for another reason, and its message names it: the maximum of connections, or an expired
         // JWT.
@@ -247,7 +251,7 @@ pub(crate) fn silent(options: &NatsOptions) -> Fault {
 
 /// Creates the fault for refused credentials.
 pub(crate) fn unauthorized(options: &NatsOptions, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Fault {
-    let what = format!("connect to {}: the server refused the credentials", options.describe());
+    let what = format!("could not connect to {}: the server refused the credentials", options.describe());
     Fault::new(error::AUTHENTICATION, what)
         .hint("correct nats.user and nats.password, nats.token, nats.nkey or nats.credentials")
         .cause(cause)
@@ -255,14 +259,14 @@ pub(crate) fn unauthorized(options: &NatsOptions, cause: impl Into<Box<dyn Error
 
 /// Creates the fault for servers that cannot be reached.
 pub(crate) fn unreachable(options: &NatsOptions, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Fault {
-    Fault::new(error::UNREACHABLE, format!("connect to {}", options.describe()))
+    Fault::new(error::UNREACHABLE, format!("could not connect to {}", options.describe()))
         .hint("start the server, or correct nats.url")
         .cause(cause)
 }
 
 /// Creates the fault for a failed TLS handshake.
 pub(crate) fn tls(options: &NatsOptions, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Fault {
-    Fault::new(error::TLS, format!("negotiate TLS with {}", options.describe()))
+    Fault::new(error::TLS, format!("could not negotiate TLS with {}", options.describe()))
         .hint("compare nats.tls.ca, nats.tls.cert and nats.tls.first with the server's tls block")
         .cause(cause)
 }

@@ -43,7 +43,7 @@ impl Credentials {
             Auth::Jwt { jwt, seed } => Self::Jwt { jwt: jwt.read()?, seed: seed.read()? },
             Auth::Credentials(path) => {
                 let fault = || {
-                    let what = format!("read the credentials file {:?}", path.display().to_string());
+                    let what = format!("could not read the credentials file {:?}", path.display().to_string());
                     Fault::acting(error::OPTIONS, Action::Retry, what)
                         .hint("use a file that `nsc generate creds` has written and that waljet may read")
                 };

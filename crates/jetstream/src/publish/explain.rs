@@ -55,7 +55,7 @@ async fn explain(api: &Api, stream: &str, about: &str, silence: Silence) -> Faul
     };
     let fault = |code, why: String| {
         let hint = error::remedy(code, stream);
-        Fault { hint, ..Fault::acting(code, Action::Retry, format!("{what}; {why}")) }
+        Fault { hint, ..Fault::acting(code, Action::Retry, format!("could not {what}; {why}")) }
     };
     let info = match api.stream_info(stream).await {
         Ok(info) => info,

@@ -147,7 +147,7 @@ impl Generation {
             // Old clusters answer like this, with a predicted sequence, for an id that is still being stored.
             Answer::Stored { sequence, duplicate: true } if sequence > self.last_sequence => {
                 let what = format!(
-                    "publish {}: the broker reports its id at sequence {sequence}, but the message is perhaps not \
+                    "could not publish {}: the broker reports its id at sequence {sequence}, but the message is perhaps not \
                      stored yet",
                     self.event(token)
                 );
@@ -208,7 +208,7 @@ impl Generation {
             Answer::Elsewhere { stream: other } => {
                 let fault = Fault::new(
                     error::ACK_STREAM,
-                    format!("publish {event}: stream {other:?} acknowledged it, expected {stream:?}"),
+                    format!("could not publish {event}: stream {other:?} acknowledged it, expected {stream:?}"),
                 );
                 let hint = format!("remove the subject from the other stream: nats stream edit {}", shell_word(&other));
                 Ending::known(token, fault.hint(hint))

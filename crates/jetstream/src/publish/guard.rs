@@ -288,7 +288,10 @@ impl Guard {
     fn read<T>(&self, message: &Delivery, what: &str, parse: fn(&[u8]) -> Result<T, AnswerError>) -> Result<T, Fault> {
         let stream = self.rules.stream.as_str();
         if message.status.is_some() {
-            let fault = Fault::new(error::JETSTREAM_UNAVAILABLE, format!("{what}: nobody answers JetStream requests"));
+            let fault = Fault::new(
+                error::JETSTREAM_UNAVAILABLE,
+                format!("could not {what}: nobody answers JetStream requests"),
+            );
             return Err(fault.hint(error::remedy(error::JETSTREAM_UNAVAILABLE, stream).unwrap_or_default()));
         }
         parse(&message.payload).map_err(|error| ApiError::from(error).fault(what, stream))

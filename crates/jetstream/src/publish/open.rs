@@ -229,7 +229,7 @@ impl JetStreamSink {
         };
         match missing {
             Some((code, mode, (why, hint))) => {
-                let what = format!("publish in batches (publisher.mode = {mode:?}): {why}");
+                let what = format!("could not publish in batches (publisher.mode = {mode:?}): {why}");
                 Err(Fault::acting(code, Action::Retry, what).hint(hint))
             }
             None => Ok(self.modes.next(traits, Instant::now())),

@@ -188,7 +188,7 @@ impl BulkReader {
             match result {
                 Err(fault) if fault.action != Action::Retry || failures >= ATTEMPTS => return Err(fault),
                 Ok(()) if failures >= ATTEMPTS => {
-                    let what = format!("read stream {:?}: message {before} did not arrive", self.stream);
+                    let what = format!("could not read stream {:?}: message {before} did not arrive", self.stream);
                     return Err(Fault::new(error::TIMEOUT, what));
                 }
                 _ => sleep(Duration::from_secs(failures.into())).await,

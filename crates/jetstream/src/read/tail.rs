@@ -147,7 +147,7 @@ pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &str) -> Resul
             return Ok((info, tail));
         }
         if attempt == ATTEMPTS {
-            let what = format!("read the tail of stream {stream:?}: it changes faster than it can be read");
+            let what = format!("could not read the tail of stream {stream:?}: it changes faster than it can be read");
             return Err(Fault::new(crate::error::FENCE, what));
         }
     }

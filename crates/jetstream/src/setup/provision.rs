@@ -133,12 +133,13 @@ async fn create(client: &Client, api: &Api, options: &StreamOptions) -> Result<O
 /// Returns why the broker does not create the stream, and how to fix it.
 async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description: &str) -> Fault {
     let name = &options.stream;
-    let mut message = format!("create stream {name:?}: the broker answered {description:?} (error {err_code})");
+    let mut message =
+        format!("could not create stream {name:?}: the broker answered {description:?} (error {err_code})");
     let (code, hint) = match err_code {
         10065 => {
             let others = api.streams_on(&options.subject_space).await.unwrap_or_default().join(", ");
             message = format!(
-                "create stream {name:?} on {:?}: stream {others} already stores such subjects",
+                "could not create stream {name:?} on {:?}: stream {others} already stores such subjects",
                 options.subject_space
             );
             (error::STREAM_OVERLAP, format!("set nats.stream to {others}, or choose another prefix in route.subject"))

@@ -155,7 +155,7 @@ impl Bucket {
         let (subject, stream) = (self.subject(key), self.stream());
         let request = Request::new().payload(value).headers(headers).timeout(Some(WRITE_TIMEOUT));
         let failed = |cause: Box<dyn std::error::Error + Send + Sync>| {
-            Fault::new(error::TIMEOUT, format!("write to the bucket {:?}", self.name))
+            Fault::new(error::TIMEOUT, format!("could not write to the bucket {:?}", self.name))
                 .cause(cause)
                 .hint(format!("check that the user may publish to {subject:?}"))
         };

@@ -98,7 +98,7 @@ impl CheckpointBucket {
                 return Ok(());
             }
         }
-        Err(Fault::new(error::FENCE, "store the checkpoint: its key changes faster than it can be written"))
+        Err(Fault::new(error::FENCE, "could not store the checkpoint: its key changes faster than it can be written"))
     }
 }
 

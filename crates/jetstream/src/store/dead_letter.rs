@@ -164,7 +164,10 @@ impl DeadLetterBucket {
                 return Ok(Some(record));
             }
         }
-        Err(Fault::new(error::FENCE, format!("change dead letter {number}: it changes faster than it can be written")))
+        Err(Fault::new(
+            error::FENCE,
+            format!("could not change dead letter {number}: it changes faster than it can be written"),
+        ))
     }
 
     /// Stores an event in parts. Nobody else writes to these keys, and no dead letter uses them yet.
@@ -201,7 +204,7 @@ impl DeadLetterBucket {
         }
         Err(Fault::new(
             DEAD_LETTERS_TAKEN,
-            format!("store dead letters: another relay has taken over {:?}", self.prefix),
+            format!("could not store dead letters: another relay has taken over {:?}", self.prefix),
         ))
     }
 
@@ -240,7 +243,10 @@ impl DeadLetterBucket {
                     return Ok(());
                 }
             }
-            Err(Fault::new(error::FENCE, format!("write key {key:?}: it changes faster than it can be written")))
+            Err(Fault::new(
+                error::FENCE,
+                format!("could not write key {key:?}: it changes faster than it can be written"),
+            ))
         };
         self.bucket.settle(write.await).await
     }

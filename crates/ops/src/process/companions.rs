@@ -103,7 +103,7 @@ impl Companions {
         name: &'static str,
         part: impl FnOnce(Shutdown) -> Job<'static, ()> + Send + 'static,
     ) -> Result<Ending, Fault> {
-        let failed = |error| halt(START, format!("start the thread of the {name}")).cause(error);
+        let failed = |error| halt(START, format!("could not start the thread of the {name}")).cause(error);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let (ending, shutdown, running) = (Ending::default(), self.shutdown.clone(), self.running.0.clone());
         let shown = Arc::clone(&ending);

@@ -175,12 +175,13 @@ impl DeadLetterTable {
         let mut session = self.session().await?;
         let result = work(&mut session).await.map_err(|failed| match failed {
             Failed::Client(cause) => self.explain(session.failed(what, cause)),
-            Failed::TakenOver => {
-                Fault::new(DEAD_LETTERS_TAKEN, format!("{what}: another relay has taken over slot {:?}", self.slot))
-            }
+            Failed::TakenOver => Fault::new(
+                DEAD_LETTERS_TAKEN,
+                format!("could not {what}: another relay has taken over slot {:?}", self.slot),
+            ),
             Failed::TimedOut => Fault::new(
                 DEAD_LETTERS_UNAVAILABLE,
-                format!("{what}: no answer within {STEP_LIMIT:?}"),
+                format!("could not {what}: no answer within {STEP_LIMIT:?}"),
             )
             .hint(
                 "pg_stat_activity shows what the server waits for: a lock, or a standby in synchronous_standby_names",

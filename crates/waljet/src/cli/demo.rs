@@ -36,7 +36,7 @@ pub(super) fn is_installed() -> bool {
 /// Runs the command.
 pub(crate) fn run(args: &Demo) -> Result<Exit, Failure> {
     let found = std::env::current_exe().map(|waljet| waljet.with_file_name(PROGRAM));
-    let program = found.map_err(|error| halt(DEMO, "find the folder of waljet").cause(error))?;
+    let program = found.map_err(|error| halt(DEMO, "could not find the folder of waljet").cause(error))?;
     let flags = [("--json", args.json), ("--keep", args.keep), ("--short", args.short)];
     let mut command = Command::new(&program);
     command.args(flags.iter().filter(|(_, given)| *given).map(|(flag, _)| flag));
@@ -44,5 +44,8 @@ pub(crate) fn run(args: &Demo) -> Result<Exit, Failure> {
     // Replaces this process, so that signals reach the demo. Returns only if the demo cannot be started.
     let error = command.exec();
     let hint = "./demo in waljet's repository builds and starts it: git clone, then ./demo";
-    Err(halt(DEMO, format!("start {}, the program of the demo", program.display())).cause(error).hint(hint).into())
+    Err(halt(DEMO, format!("could not start {}, the program of the demo", program.display()))
+        .cause(error)
+        .hint(hint)
+        .into())
 }

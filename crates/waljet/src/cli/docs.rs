@@ -65,7 +65,8 @@ fn meaning(name: &str) -> Result<String, Failure> {
 /// Writes all man pages.
 fn man_pages(folder: &Path) -> Result<(), Failure> {
     let written = clap_mangen::generate_to(Cli::command(), folder);
-    written.map_err(|error| halt(OUTPUT, format!("write man pages to {}", folder.display())).cause(error).into())
+    written
+        .map_err(|error| halt(OUTPUT, format!("could not write man pages to {}", folder.display())).cause(error).into())
 }
 
 /// Makes a script for a shell.
