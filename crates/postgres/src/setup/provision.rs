@@ -26,7 +26,7 @@ const OUTBOX: &str = include_str!("../../../../migrations/0001_outbox.up.sql");
 const OUTBOX_PARTITIONED: &str = include_str!("../../../../migrations/alternatives/0001_outbox_partitioned.up.sql");
 
 const CHECKPOINT: &str = include_str!("../../../../migrations/0003_checkpoint.up.sql");
-/// Adds the column that a table of format 1 lacks.
+/// Adds the column `stream_event`, which [`CHECKPOINT`] does not create.
 const CHECKPOINT_EVENT: &str = include_str!("../../../../migrations/0006_checkpoint_event.up.sql");
 const EMIT: &str = include_str!("../../../../migrations/0005_emit.up.sql");
 const DEAD_LETTER: &str = include_str!("../../../../migrations/0004_dead_letter.up.sql");

@@ -23,8 +23,8 @@ use crate::sql::{quote_ident, quote_literal};
 /// The table, which `migrations/0003` creates.
 pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
 
-/// The condition that the table has the column `stream_event`. A table of format 1 lacks it. A cast to regclass would
-/// need a privilege on the schema.
+/// The condition that the table has the column `stream_event`. A table that only migration 3 has made lacks it. A cast
+/// to regclass would need a privilege on the schema.
 pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
       JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
       AND attname = 'stream_event' AND NOT attisdropped)";
@@ -39,7 +39,8 @@ pub struct CheckpointTable {
     connect: ConnectOptions,
     slot: String,
     control: SharedControl,
-    /// Whether the table has the column `stream_event`. A table of format 1 lacks it until `waljet init` runs again.
+    /// Whether the table has the column `stream_event`. If not, checkpoints are stored without the stream's last event,
+    /// until `waljet init` adds the column.
     has_event: Arc<AtomicBool>,
     /// The row that this process read or wrote last. If it is missing later, the database was reset to an earlier
     /// state.
@@ -146,7 +147,7 @@ impl CheckpointTable {
                 let what = format!("the table {CHECKPOINT_TABLE} does not exist");
                 Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint("create it: waljet init")
             }
-            // The table was created before the first release.
+            // A column of migration 3 is missing. No later migration adds it, so the table must be created anew.
             Some("42703") => {
                 let what = format!("the table {CHECKPOINT_TABLE} lacks a column that this version needs");
                 Fault::acting(CHECKPOINT_MISSING, Action::Halt, what)
