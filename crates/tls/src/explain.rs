@@ -9,12 +9,12 @@ use rustls::{AlertDescription, CertificateError};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Action, Fault};
 
-use crate::Witness;
+use crate::FailureExplainer;
 
 /// What is wrong, and how to fix it.
 type Reason = (String, String);
 
-impl Witness {
+impl FailureExplainer {
     /// Creates the fault of a failed session with `host`, if the reason is related to TLS. The caller adds the error as
     /// its cause.
     ///

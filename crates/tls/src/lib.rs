@@ -3,7 +3,7 @@
 //!
 //! This is a separate crate because the source must not depend on the sink, the pipeline must depend on neither sockets
 //! nor TLS, and both connections must follow the same rules. [`Session`] contains the settings, [`Session::prepare`]
-//! reads the files, and [`Witness::explain`] converts a failure into a fault with a hint.
+//! reads the files, and [`FailureExplainer::explain`] converts a failure into a fault with a hint.
 
 #![forbid(unsafe_code)]
 
@@ -60,12 +60,13 @@ pub struct Prepared {
     /// The configuration for rustls.
     pub config: ClientConfig,
     /// Explains failures of the session.
-    pub witness: Witness,
+    pub explainer: FailureExplainer,
 }
 
-/// Remembers the settings of a session, and whether the server asked for a certificate.
+/// Explains why a session failed. For this it remembers the settings of the session, and whether the server asked for
+/// a certificate.
 #[derive(Clone, Debug)]
-pub struct Witness {
+pub struct FailureExplainer {
     names: &'static Names,
     authorities: Option<String>,
     certificate: Option<String>,
@@ -98,13 +99,13 @@ impl Session<'_> {
             .with_custom_certificate_verifier(Arc::new(verify::Verifier::new(self, provider, hosts)?))
             .with_client_cert_resolver(Arc::new(Presenter { key, asked: Arc::clone(&asked) }));
         let shown = |path: &Path| path.display().to_string();
-        let witness = Witness {
+        let explainer = FailureExplainer {
             names: self.names,
             authorities: self.authorities.map(shown),
             certificate: self.identity.map(|(certificate, _)| shown(certificate)),
             asked,
         };
-        Ok(Prepared { config, witness })
+        Ok(Prepared { config, explainer })
     }
 
     fn identity(&self, certificate: &Path, key: &Path) -> Result<CertifiedKey, Fault> {

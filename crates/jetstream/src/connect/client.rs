@@ -12,7 +12,7 @@ use async_nats::{AuthError, Client, ConnectError, ConnectErrorKind, ConnectOptio
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_fault::Fault;
-use waljet_tls::{Names, Prepared, Session, Verify, Witness};
+use waljet_tls::{FailureExplainer, Names, Prepared, Session, Verify};
 
 use crate::connect::credentials::Credentials;
 use crate::error;
@@ -102,7 +102,7 @@ impl Connection {
         Box::pin(async move {
             let servers = addresses(options, known)?;
             let (sender, events) = watch::channel(ConnectionEvents::default());
-            let (mut connect, witness) = settings(options, &servers)?;
+            let (mut connect, explainer) = settings(options, &servers)?;
             connect = connect.event_callback(move |event| {
                 note(&sender, &event);
                 async {}
@@ -113,7 +113,7 @@ impl Connection {
             let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
             match tokio::time::timeout(limit, connect.connect(servers)).await {
                 Ok(Ok(client)) => Ok(Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) }),
-                Ok(Err(error)) => Err(fault(options, &witness, error)),
+                Ok(Err(error)) => Err(fault(options, &explainer, error)),
                 Err(_) => Err(silent(options)),
             }
         })
@@ -171,7 +171,7 @@ fn address(server: &str) -> Result<ServerAddr, Fault> {
 }
 
 /// Converts the options.
-fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, Witness), Fault> {
+fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
     // Report unreadable credentials now; they are read again for each connection.
     Credentials::read(options, servers)?.answer(b"")?;
     let of_client = (options.clone(), servers.to_vec());
@@ -180,7 +180,7 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
         let proof = Credentials::read(options, servers).and_then(|credentials| credentials.answer(&nonce));
         ready(proof.map_err(|fault| AuthError::new(fault.summary())))
     });
-    let Prepared { config, witness } = tls_session(options)?;
+    let Prepared { config, explainer } = tls_session(options)?;
     let mut connect = connect
         .name(&options.name)
         .connection_timeout(options.connect_timeout)
@@ -194,7 +194,7 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
     if let Some(prefix) = &options.inbox_prefix {
         connect = connect.custom_inbox_prefix(prefix);
     }
-    Ok((connect, witness))
+    Ok((connect, explainer))
 }
 
 /// The configuration keys for error messages.
@@ -221,8 +221,8 @@ pub(crate) fn tls_session(options: &NatsOptions) -> Result<Prepared, Fault> {
 }
 
 /// Converts an error of a connection attempt.
-fn fault(options: &NatsOptions, witness: &Witness, error: ConnectError) -> Fault {
-    if let Some(fault) = witness.explain(&options.describe(), &error) {
+fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectError) -> Fault {
+    if let Some(fault) = explainer.explain(&options.describe(), &error) {
         return fault.cause(error);
     }
     match error.kind() {

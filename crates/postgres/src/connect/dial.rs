@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::timeout;
 use waljet_fault::Fault;
-use waljet_tls::Witness;
+use waljet_tls::FailureExplainer;
 
 use crate::connect::channel_binding::server_end_point;
 use crate::connect::frames::send;
@@ -57,9 +57,9 @@ where
         let (used_tls, result) = match dial(options, endpoint, *encryption).await {
             Err(fault) => (true, Err(fault)),
             Ok((stream, None)) => (false, start(stream).await),
-            Ok((stream, Some(witness))) => {
+            Ok((stream, Some(explainer))) => {
                 // With TLS 1.3, the server may reject the client's certificate only now.
-                let explained = |fault: Fault| match witness.explain(&endpoint.host(), &fault) {
+                let explained = |fault: Fault| match explainer.explain(&endpoint.host(), &fault) {
                     Some(explained) => explained.cause(fault),
                     None => fault,
                 };
@@ -150,7 +150,7 @@ async fn dial(
     options: &ConnectOptions,
     endpoint: &Endpoint,
     encryption: Encryption,
-) -> Result<(Stream, Option<Witness>), Fault> {
+) -> Result<(Stream, Option<FailureExplainer>), Fault> {
     let limit = options.connect_timeout;
     let unreachable = || unreachable(endpoint);
     let opened = timeout(limit, open(endpoint)).await;
@@ -187,7 +187,7 @@ async fn start_tls(
     host: &str,
     mut tcp: TcpStream,
     encryption: Encryption,
-) -> Result<(Stream, Option<Witness>), Fault> {
+) -> Result<(Stream, Option<FailureExplainer>), Fault> {
     if options.ssl_negotiation == SslNegotiation::Postgres {
         let request = |to: &mut _| {
             ssl_request(to);
@@ -208,8 +208,8 @@ async fn start_tls(
             }
         }
     }
-    let (stream, witness) = tls::handshake(options, host, tcp).await?;
-    Ok((Stream::Tls(Box::new(stream)), Some(witness)))
+    let (stream, explainer) = tls::handshake(options, host, tcp).await?;
+    Ok((Stream::Tls(Box::new(stream)), Some(explainer)))
 }
 
 #[cfg(unix)]

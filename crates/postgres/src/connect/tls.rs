@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use waljet_fault::Fault;
-use waljet_tls::{Names, Session, Verify, Witness};
+use waljet_tls::{FailureExplainer, Names, Session, Verify};
 
 use crate::connect::options::{ConnectOptions, SslMode, SslNegotiation};
 use crate::error::{TLS, lost};
@@ -33,7 +33,7 @@ pub(crate) async fn handshake(
     options: &ConnectOptions,
     host: &str,
     stream: TcpStream,
-) -> Result<(Encrypted, Witness), Fault> {
+) -> Result<(Encrypted, FailureExplainer), Fault> {
     let session = Session {
         verify: match (options.ssl_mode, &options.ssl_root_cert) {
             (SslMode::VerifyFull, _) => Verify::Name,
@@ -53,13 +53,13 @@ pub(crate) async fn handshake(
     let stream = BufReader::with_capacity(READ_BLOCK, stream);
     let connected = TlsConnector::from(Arc::new(prepared.config)).connect(name, stream).await;
     match connected {
-        Ok(stream) => Ok((stream, prepared.witness)),
-        Err(error) => Err(failed(options, host, &prepared.witness, error)),
+        Ok(stream) => Ok((stream, prepared.explainer)),
+        Err(error) => Err(failed(options, host, &prepared.explainer, error)),
     }
 }
 
-fn failed(options: &ConnectOptions, host: &str, witness: &Witness, error: io::Error) -> Fault {
-    if let Some(fault) = witness.explain(host, &error) {
+fn failed(options: &ConnectOptions, host: &str, explainer: &FailureExplainer, error: io::Error) -> Fault {
+    if let Some(fault) = explainer.explain(host, &error) {
         return fault.cause(error);
     }
     if options.ssl_negotiation == SslNegotiation::Direct {

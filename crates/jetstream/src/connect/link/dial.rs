@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use waljet_fault::Fault;
-use waljet_tls::{Prepared, Witness};
+use waljet_tls::{FailureExplainer, Prepared};
 
 use super::Link;
 use super::protocol::{self, ServerMessage};
@@ -68,20 +68,20 @@ async fn log_in(
     tcp.set_nodelay(true).map_err(unreachable)?;
     let mut link =
         Link::new(Box::new(tcp), format!("nats://{}:{}", server.host(), server.port()), options.ping_interval);
-    let mut witness = None;
+    let mut explainer = None;
     if options.tls.first {
-        (link, witness) = secure(options, server, link).await?;
+        (link, explainer) = secure(options, server, link).await?;
     }
     // A server may refuse the client's certificate only after the TLS session has begun.
-    let lost = |witness: &Option<Witness>, error: Error| {
-        let explained = witness.as_ref().and_then(|witness| witness.explain(&options.describe(), &error));
+    let lost = |explainer: &Option<FailureExplainer>, error: Error| {
+        let explained = explainer.as_ref().and_then(|explainer| explainer.explain(&options.describe(), &error));
         match explained {
             Some(fault) => fault.cause(error),
             None => client::unreachable(options, error),
         }
     };
     // Ignore servers that accept no payload: all events would become dead letters.
-    let info = match server_message(&mut link).await.map_err(|error| lost(&witness, error))? {
+    let info = match server_message(&mut link).await.map_err(|error| lost(&explainer, error))? {
         ServerMessage::Info(info) if info.max_payload > 0 => info,
         _ => return Err(client::unreachable(options, "it is not a NATS server")),
     };
@@ -89,7 +89,7 @@ async fn log_in(
         return Err(client::unreachable(options, "it is another server"));
     }
     if !options.tls.first && (options.tls.required || info.tls_required || server.tls_required()) {
-        (link, witness) = secure(options, server, link).await?;
+        (link, explainer) = secure(options, server, link).await?;
     }
     let proof = credentials.clone().answer(info.nonce.as_bytes())?;
     let login = Login::new(options, server, &proof);
@@ -99,7 +99,7 @@ async fn log_in(
     link.output.text(&format!("CONNECT {}\r\n", serde_json::to_string(&login).unwrap_or_default()));
     link.ping();
     loop {
-        match server_message(&mut link).await.map_err(|error| lost(&witness, error))? {
+        match server_message(&mut link).await.map_err(|error| lost(&explainer, error))? {
             ServerMessage::Pong => break,
             ServerMessage::Error(text) if text.to_ascii_lowercase().contains("auth") => {
                 return Err(client::unauthorized(options, text));
@@ -126,16 +126,20 @@ async fn server_message(link: &mut Link) -> Result<ServerMessage, Error> {
 }
 
 /// Starts a TLS session on a connection.
-async fn secure(options: &NatsOptions, server: &ServerAddr, link: Link) -> Result<(Link, Option<Witness>), Fault> {
+async fn secure(
+    options: &NatsOptions,
+    server: &ServerAddr,
+    link: Link,
+) -> Result<(Link, Option<FailureExplainer>), Fault> {
     // Data that came before the session is not protected, and must not be used.
     if !link.input.is_empty() {
         return Err(client::tls(options, "the server sent something before the session began"));
     }
-    let Prepared { config, witness } = client::tls_session(options)?;
+    let Prepared { config, explainer } = client::tls_session(options)?;
     let name = ServerName::try_from(server.host().to_owned()).map_err(|error| client::tls(options, error))?;
     match TlsConnector::from(Arc::new(config)).connect(name, link.stream).await {
-        Ok(session) => Ok((Link::new(Box::new(session), link.server, options.ping_interval), Some(witness))),
-        Err(error) => Err(match witness.explain(&options.describe(), &error) {
+        Ok(session) => Ok((Link::new(Box::new(session), link.server, options.ping_interval), Some(explainer))),
+        Err(error) => Err(match explainer.explain(&options.describe(), &error) {
             Some(fault) => fault.cause(error),
             None => client::tls(options, error),
         }),
