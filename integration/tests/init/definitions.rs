@@ -11,6 +11,10 @@ use waljet_testbed::{Rig, connect};
 /// A line for each fact about schema `waljet`, including its rows.
 const CATALOG: &str = include_str!("definitions/catalog.sql");
 
+/// [`CATALOG`] reads the rows of each table with this. An upgrade fills `first_declared_at` with its own time.
+const ROWS_OF: &str = "CREATE FUNCTION pg_temp.rows_of(regclass) RETURNS SETOF jsonb LANGUAGE plpgsql AS $$ BEGIN
+    RETURN QUERY EXECUTE format('SELECT to_jsonb(t) - %L FROM %s t', 'first_declared_at', $1); END $$";
+
 /// Rows, grants and settings for those parts that the database has, which an upgrade must keep.
 const IN_USE: &str = include_str!("definitions/in_use.sql");
 
@@ -43,7 +47,7 @@ async fn the_migrations_lead_to_todays_definitions() -> Result<()> {
         ["relay", "inbox", "consumers", "webhooks"].map(read).into_iter().collect::<Result<String, _>>()?;
     let migrations = joined(&migrations()?) + HAND_OVER_CHECK_TARGET;
     for rig in [newest().await?, oldest().await?] {
-        let client = connect_with_roles(&rig).await?;
+        let client = connect_and_prepare(&rig).await?;
         for setup in [BY_SUPERUSER, BY_SERVICE, IN_SCHEMA_OF_SERVICE, WITH_DEFAULT_PRIVILEGES] {
             compare(&client, setup, &migrations, &definitions).await.with_context(|| format!("after {setup:?}"))?;
         }
@@ -57,7 +61,7 @@ async fn the_printed_script_does_to_a_database_of_each_version_what_the_missing_
     let mut migrations = migrations()?;
     migrations.retain(|migration| !OF_RELAY.contains(&migration.number));
     for (rig, setup) in [(newest().await?, BY_SERVICE), (oldest().await?, IN_SCHEMA_OF_SERVICE)] {
-        let (client, twice) = (connect_with_roles(&rig).await?, run_cli(&rig, &["schema"]).await?.out.repeat(2));
+        let (client, twice) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out.repeat(2));
         for count in 0..=migrations.len() {
             let (applied, missing) = migrations.split_at(count);
             let before = format!("{setup};\n{}\n{IN_USE}", joined(applied));
@@ -91,9 +95,10 @@ async fn catalog_after(client: &Client, sql: &str) -> Result<BTreeSet<String>> {
     Ok(lines)
 }
 
-async fn connect_with_roles(rig: &Rig) -> Result<Client> {
+async fn connect_and_prepare(rig: &Rig) -> Result<Client> {
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute("CREATE ROLE shop; CREATE ROLE billing; SET jit = off").await?;
+    client.batch_execute(ROWS_OF).await?;
     Ok(client)
 }
 

@@ -35,7 +35,4 @@ UNION ALL
 SELECT pg_describe_object(classid, objid, objsubid) FROM pg_depend
 WHERE refclassid = 'pg_namespace'::regclass AND refobjid = 'waljet'::regnamespace
 UNION ALL
--- An upgrade fills first_declared_at with its own time.
-SELECT format('rows of %s: %s', name, query_to_xml(
-    format('SELECT to_jsonb(t) - %L AS row FROM %s t ORDER BY 1', 'first_declared_at', name), true, true, ''))
-FROM relation WHERE relkind = 'r'
+SELECT format('row of %s: %s', name, pg_temp.rows_of(oid)) FROM relation WHERE relkind = 'r'
