@@ -4,32 +4,27 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::FusedFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use tokio::io::{AsyncRead, BufReader};
 use tokio::time::{Instant, timeout_at};
 use waljet_fault::Fault;
 use waljet_tls::{Names, Session, Verify};
 
 use super::answer::Answer;
-use super::connection::{ANSWER_BYTES, Connection};
+use super::connection::Connection;
 use super::connector::{Connector, Tls};
 use super::names::Resolver;
 use super::pool::Pool;
+use super::reading::read_answer;
 use super::sessions::Sessions;
 use super::syntax::check_proxy;
-use super::wire::{self, Framing, Head, Header, Request, Spelling};
+use super::wire::{Header, Request, Spelling};
 use crate::error::SETTINGS;
 use crate::options::{Access, HeaderSource};
 use crate::rules::Reason;
-
-/// How long a body is read whose end cannot be reached or cannot be recognised. Its beginning may say what is wrong.
-const GLANCE: Duration = Duration::from_millis(250);
-/// The buffer of each request in flight.
-const READ_AT_ONCE: usize = 1024;
 
 const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 
@@ -140,7 +135,7 @@ pub(crate) fn replaced<'a>(
 async fn exchange(over: &mut Connection, request: Request<'_>, deadline: Instant) -> (Answer, Duration) {
     let (reader, mut writer) = tokio::io::split(over.socket());
     let mut writing = pin!(request.write(&mut writer).fuse());
-    let (mut reading, mut is_written) = (pin!(read(reader, deadline)), false);
+    let (mut reading, mut is_written) = (pin!(read_answer(reader, deadline)), false);
     let (answer, keep_alive) = loop {
         tokio::select! {
             biased;
@@ -153,26 +148,6 @@ async fn exchange(over: &mut Connection, request: Request<'_>, deadline: Instant
         is_written = matches!(timeout_at(deadline, writing).await, Ok(Ok(())));
     }
     (answer, if is_written { keep_alive } else { Duration::ZERO })
-}
-
-/// The status decides. The body is read anyway, because frameworks cancel a handler whose client has gone.
-async fn read(socket: impl AsyncRead + Unpin, deadline: Instant) -> (Answer, Duration) {
-    let mut socket = BufReader::with_capacity(READ_AT_ONCE, socket);
-    let head = match timeout_at(deadline, Head::read(&mut socket)).await {
-        Ok(Ok(head)) => head,
-        Ok(Err(error)) => return (Answer::of_error(&error, Reason::ConnectionClosed), Duration::ZERO),
-        Err(_) => return (Reason::Timeout.into(), Duration::ZERO),
-    };
-    let (now, mut beginning) = (SystemTime::now(), Vec::new());
-    let has_end = match head.framing {
-        Framing::Length(length) => length < ANSWER_BYTES as u64,
-        Framing::Chunks | Framing::UntilClosed => true,
-        Framing::Unknown => false,
-    };
-    let deadline = if has_end { deadline } else { deadline.min(Instant::now() + GLANCE) };
-    let body = timeout_at(deadline, wire::read_body(&mut socket, head.framing, &mut beginning)).await;
-    let is_whole = matches!(body, Ok(Ok(()))) && socket.buffer().is_empty();
-    (Answer::new(&head, beginning, now), if is_whole { head.keep_alive } else { Duration::ZERO })
 }
 
 fn value(name: &HeaderName, source: &HeaderSource) -> Result<HeaderValue, Fault> {

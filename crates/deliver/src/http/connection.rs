@@ -15,9 +15,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::room::{FOR_ANSWERS, FOR_CERTIFICATES, LARGEST, Room};
+use super::wire::ANSWER_BYTES;
 
-/// The most bytes from the connection for one request: interim answers, headers, body, and what TLS adds.
-pub(super) const ANSWER_BYTES: usize = 256 << 10;
 /// The memory of a connection with TLS besides its certificates, roughly.
 const OVERHEAD: usize = 8 << 10;
 

@@ -11,8 +11,6 @@ use tokio::time::{Instant, sleep};
 use super::connection::Connection;
 use super::files::most_requests;
 
-/// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
-pub(super) const IDLE: Duration = Duration::from_secs(4);
 /// How often old connections are closed.
 const SWEEP: Duration = Duration::from_millis(500);
 /// The memory of the idle connections of all pools. Beyond it, a new one is closed, not an old one: if more hosts take

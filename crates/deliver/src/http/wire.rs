@@ -11,15 +11,18 @@ use bytes::Buf;
 use http::Uri;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::pool::IDLE;
 use crate::mask::READ_OF_ANSWER;
 
 /// The bytes of a request before its body, unless the target adds long headers.
 const USUAL_HEAD: usize = 768;
+/// The most bytes from the connection for one request: interim answers, headers, body, and what TLS adds.
+pub(super) const ANSWER_BYTES: usize = 256 << 10;
 /// The most lines before the body, with those of interim answers.
 const HEAD_LINES: usize = 2000;
 /// The rest of a longer line is skipped.
 const LINE_BYTES: usize = 1024;
+/// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
+const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(4);
 
 /// How the names of headers are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +128,7 @@ impl Head {
             location: None,
             retry_after: None,
             framing: Framing::UntilClosed,
-            keep_alive: if version == "1.1" { IDLE } else { Duration::ZERO },
+            keep_alive: if version == "1.1" { LONGEST_KEEP_ALIVE } else { Duration::ZERO },
         })
     }
 
