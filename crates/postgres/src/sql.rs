@@ -9,8 +9,30 @@ pub fn quote_ident(name: &str) -> String {
 /// Quotes a text as a literal. Its meaning does not depend on `standard_conforming_strings`.
 #[must_use]
 pub fn quote_literal(text: &str) -> String {
-    let quoted = text.replace('\'', "''");
-    if quoted.contains('\\') { format!("E'{}'", quoted.replace('\\', "\\\\")) } else { format!("'{quoted}'") }
+    let mut literal = String::with_capacity(text.len() + 2);
+    push_literal(&mut literal, [text]);
+    literal
+}
+
+/// Appends what [`quote_literal`] returns for the joined parts. A large text can come in parts, so that it is never in
+/// memory twice.
+pub fn push_literal(sql: &mut String, parts: impl IntoIterator<Item = impl AsRef<str>>) {
+    let (begin, mut has_backslash) = (sql.len(), false);
+    sql.push('\'');
+    for part in parts {
+        let part = part.as_ref();
+        if part.contains('\\') || part.contains('\'') {
+            has_backslash |= part.contains('\\');
+            sql.push_str(&part.replace('\\', "\\\\").replace('\'', "''"));
+        } else {
+            sql.push_str(part);
+        }
+    }
+    sql.push('\'');
+    // Only in the form `E'…'` are two backslashes one with any setting of the server.
+    if has_backslash {
+        sql.insert(begin, 'E');
+    }
 }
 
 /// The longest name in bytes. The server truncates longer names.
@@ -35,5 +57,12 @@ mod tests {
         assert_eq!(quote_ident("My \"Slot\""), "\"My \"\"Slot\"\"\"");
         assert_eq!(quote_literal("it's"), "'it''s'");
         assert_eq!(quote_literal("a\\'b"), "E'a\\\\''b'");
+    }
+
+    #[test]
+    fn a_backslash_in_any_part_changes_the_form_of_the_whole_literal() {
+        let mut sql = "SELECT ".to_owned();
+        push_literal(&mut sql, ["it's", " a\\", "b"]);
+        assert_eq!(sql, "SELECT E'it''s a\\\\b'");
     }
 }

@@ -1,12 +1,14 @@
 //! A connection that is opened again after a fault, and JSON in both directions.
 
+use std::borrow::Cow;
+use std::iter::once;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use waljet_fault::{Action, Fault, INSUFFICIENT_PRIVILEGE, shell_option};
-use waljet_postgres::sql::quote_literal;
+use waljet_postgres::sql::{push_literal, quote_literal};
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
 use crate::error::TABLES;
@@ -79,22 +81,20 @@ fn explained(fault: Fault, role: &str) -> Fault {
 
 /// Writes a value as a literal of JSON.
 pub(super) fn json(value: &impl Serialize) -> String {
-    quote_literal(&serde_json::to_string(value).expect("records have only numbers and texts"))
+    quote_literal(&json_text(value))
 }
 
 /// Appends a list as a literal of JSON, without a copy of the whole.
 pub(super) fn push_json(sql: &mut String, values: &[impl Serialize]) {
-    sql.push_str("E'[");
-    for (index, value) in values.iter().enumerate() {
-        let json = serde_json::to_string(value).expect("records have only numbers and texts");
-        let escaped = if memchr::memchr2(b'\\', b'\'', json.as_bytes()).is_some() {
-            json.replace('\\', "\\\\").replace('\'', "''")
-        } else {
-            json
-        };
-        sql.extend([if index == 0 { "" } else { "," }, &escaped]);
-    }
-    sql.push_str("]'");
+    let items = values
+        .iter()
+        .enumerate()
+        .flat_map(|(index, value)| [Cow::Borrowed(if index == 0 { "" } else { "," }), Cow::Owned(json_text(value))]);
+    push_literal(sql, once("[".into()).chain(items).chain(once("]".into())));
+}
+
+fn json_text(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("records have only numbers and texts")
 }
 
 /// Writes numbers as an array.
