@@ -126,10 +126,6 @@ impl AttemptLog {
     }
 
     /// Reads the last attempts of a target, the oldest one first.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn of(targets: &Targets, source: &Source, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
         let Some(installation) = targets.overview().await?.installation else { return Ok(Vec::new()) };
         let log = Self::new(source, &installation);
@@ -143,7 +139,8 @@ impl AttemptLog {
         Ok(attempts)
     }
 
-    /// The first subject is the only one of format 2.
+    /// Returns one of a target's subjects. The first one has no number, because logs that older versions have written
+    /// have only this subject, and must still be read.
     fn subject(&self, target: TargetId, place: usize) -> String {
         let first = format!("{SUBJECTS}.{}.{target}", self.installation);
         if place == 0 { first } else { format!("{first}.{place}") }

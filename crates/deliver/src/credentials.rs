@@ -47,7 +47,7 @@ impl NewCredentials {
     ///
     /// # Errors
     ///
-    /// It has another form. The message does not repeat it.
+    /// The JSON has another form. The message does not repeat the JSON, which may have secrets.
     pub fn from_json(json: &[u8]) -> Result<Self, Fault> {
         let is_object = json.trim_ascii_start().starts_with(b"{");
         serde_json::from_slice(json).ok().filter(|_| is_object).ok_or_else(|| {

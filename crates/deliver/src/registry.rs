@@ -39,10 +39,6 @@ pub struct Prepared {
 
 impl Prepared {
     /// Reads the files.
-    ///
-    /// # Errors
-    ///
-    /// One cannot be read, or has the wrong content.
     pub fn new(options: Options) -> Result<Self, Fault> {
         let key = MasterKey::read(options.master_key_file.as_deref())?;
         let (mut of_configured, mut tls) = (HashMap::new(), TlsSettings::default());

@@ -18,13 +18,13 @@
 
 mod backlog;
 mod concurrency;
-mod dispatcher;
 mod health;
 mod lanes;
 mod outcome;
 mod pace;
 mod permits;
 mod policy;
+mod scheduler;
 #[cfg(test)]
 mod simulation;
 mod tail;
@@ -33,12 +33,12 @@ mod time;
 mod tries;
 
 pub(crate) use backlog::{Arrival, Matched, Summary};
-pub(crate) use dispatcher::{Changes, Dispatcher, Handover, Instruction};
 pub(crate) use lanes::EventRecord;
 pub(crate) use outcome::{Failure, Notice, Outcome};
 pub use outcome::{PauseCause, Reason};
 pub(crate) use policy::Policy;
 pub use policy::{AfterDeadLetter, Limits, Ordering};
+pub(crate) use scheduler::{Changes, Handover, Instruction, Scheduler};
 pub(crate) use target::{Request, TargetRecord};
 pub use time::Time;
 

@@ -4,10 +4,10 @@ mod attempt_lines;
 mod maintenance;
 mod notices;
 mod observer;
+mod restore;
 mod saver;
 mod sender;
 mod session;
-mod witness;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use waljet_postgres::ConnectOptions;
 use waljet_stream::reader::{Gap, Stream};
 
 pub use self::observer::{Ended, Observer, State};
+use self::restore::RestoreDetector;
 use self::session::{End, Session};
-use self::witness::Witness;
 use crate::registry::Prepared;
 use crate::rules::Time;
 use crate::store::{Database, Lease};
@@ -117,13 +117,13 @@ impl Deliverer {
         // This process may have stood by for long.
         database.check_policies_again().await;
         let session = async {
-            let witness = Witness::new(&self.source, &lease);
-            if let Some(fault) = witness.restore(&stream, database, &lease).await {
+            let restore_detector = RestoreDetector::new(&self.source, &lease);
+            if let Some(fault) = restore_detector.find_restore(&stream, database, &lease).await {
                 self.accept(fault, "rotations of secrets and deletions of targets may be undone")?;
             }
             self.find_position(&stream, database, &mut lease).await?;
             if self.on_gap == OnGap::Accept {
-                witness.write(lease.progress()).await;
+                restore_detector.write(lease.progress()).await;
             }
             Session::load(self, database, stream, (lease.clone(), taken)).await
         };

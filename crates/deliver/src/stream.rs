@@ -53,10 +53,6 @@ impl Source {
     }
 
     /// Reads the event that was stored at a sequence and time, if the stream still has it.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of a request.
     pub async fn event(
         &self,
         sequence: u64,
@@ -70,20 +66,12 @@ impl Source {
     }
 
     /// Checks that the stream can be read by position.
-    ///
-    /// # Errors
-    ///
-    /// It cannot.
     pub fn check(&self) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async { self.open().await.map(drop) })
     }
 
     /// Returns how long the stream keeps a message, if that is limited. If it is nearly full, this is the age of its
     /// oldest message.
-    ///
-    /// # Errors
-    ///
-    /// Any fault of the request.
     pub fn keeps_for(&self) -> BoxFuture<'_, Result<Option<Duration>, Fault>> {
         Box::pin(self.read_limits())
     }

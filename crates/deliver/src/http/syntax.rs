@@ -8,10 +8,6 @@ use url::Url;
 use crate::options::Access;
 
 /// Returns a target's URL in its normal form, in which `0x7f.1` and `2130706433` are `127.0.0.1`.
-///
-/// # Errors
-///
-/// It is not a URL, or not allowed.
 pub fn check_url(text: &str, access: &Access) -> Result<Uri, &'static str> {
     const EXPECTED: &str = "expected a URL such as https://example.com/hooks";
     let url = Url::parse(without_blanks(text)).map_err(|_| EXPECTED)?;
@@ -36,10 +32,6 @@ pub(crate) fn without_blanks(text: &str) -> &str {
 }
 
 /// Returns the address of a proxy, and the value of `Proxy-Authorization`.
-///
-/// # Errors
-///
-/// It is not the URL of an HTTP proxy.
 pub fn check_proxy(text: &str) -> Result<(Uri, Option<HeaderValue>), &'static str> {
     const EXPECTED: &str = "expected a URL such as http://proxy.internal:3128";
     let url = Url::parse(text).ok().filter(|url| url.scheme() == "http").ok_or(EXPECTED)?;

@@ -36,7 +36,7 @@ pub(super) struct Queue {
 
 /// The place of a target in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ticket {
+pub(super) struct Place {
     pub(super) queue: Queue,
     number: u64,
 }
@@ -57,12 +57,13 @@ pub(super) struct Permits {
     /// permits would come free together, and a target that is fast again would wait for the whole wave.
     slow_at: Time,
     queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
-    tickets: u64,
+    /// Places are numbered across all queues, so the lowest number shows which target has waited longest.
+    last_number: u64,
 }
 
 impl Permits {
     pub(super) fn new(most: usize) -> Self {
-        Self { most, used: [0; 3], bytes: 0, slow_at: Time::default(), queues: Default::default(), tickets: 0 }
+        Self { most, used: [0; 3], bytes: 0, slow_at: Time::default(), queues: Default::default(), last_number: 0 }
     }
 
     pub(super) fn are_all_used(&self) -> bool {
@@ -89,16 +90,16 @@ impl Permits {
         &mut self.queues[queue.class as usize][usize::from(queue.is_large)]
     }
 
-    pub(super) fn join(&mut self, target: TargetId, queue: Queue) -> Ticket {
-        self.tickets += 1;
-        let number = self.tickets;
+    pub(super) fn join(&mut self, target: TargetId, queue: Queue) -> Place {
+        self.last_number += 1;
+        let number = self.last_number;
         self.waiting(queue).push_back((number, target));
-        Ticket { queue, number }
+        Place { queue, number }
     }
 
-    pub(super) fn leave(&mut self, ticket: Ticket) {
-        let waiting = self.waiting(ticket.queue);
-        if let Ok(index) = waiting.binary_search_by_key(&ticket.number, |(number, _)| *number) {
+    pub(super) fn leave(&mut self, place: Place) {
+        let waiting = self.waiting(place.queue);
+        if let Ok(index) = waiting.binary_search_by_key(&place.number, |(number, _)| *number) {
             waiting.remove(index);
         }
     }

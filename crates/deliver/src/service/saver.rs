@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use waljet_fault::Fault;
 
-use super::witness::Witness;
+use super::restore::RestoreDetector;
 use crate::rules::EventRecord;
 use crate::store::{Change, Database, LEASE, Lease, NewChanges, Next, PAGE, Progress, Save};
 
@@ -47,7 +47,7 @@ pub(super) struct Saver {
     lease: Lease,
     saves: u64,
     progress: Progress,
-    witness: Witness,
+    restore_detector: RestoreDetector,
     /// When the last save was sent that has succeeded.
     renewed: Option<Instant>,
     begun: Instant,
@@ -63,10 +63,10 @@ pub(super) struct Saver {
 }
 
 impl Saver {
-    pub(super) fn new(database: Database, lease: Lease, witness: Witness) -> Self {
+    pub(super) fn new(database: Database, lease: Lease, restore_detector: RestoreDetector) -> Self {
         Self {
             progress: lease.progress(),
-            witness,
+            restore_detector,
             database,
             lease,
             saves: 0,
@@ -164,7 +164,7 @@ impl Saver {
             return Reply::Done { changes, has_failures: false };
         };
         (self.saves, self.renewed, self.progress) = (save.number, Some(sent), save.advance(self.progress));
-        self.witness.saved(self.progress, sent);
+        self.restore_detector.saved(self.progress, sent);
         Reply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }
 
@@ -178,7 +178,7 @@ impl Saver {
 
     /// Leaves the mark of the last save.
     pub(super) async fn finish(self) {
-        self.witness.write(self.progress).await;
+        self.restore_detector.write(self.progress).await;
     }
 
     /// Waits until nothing is under way.

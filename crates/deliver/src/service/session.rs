@@ -16,9 +16,9 @@ use waljet_stream::reader::{Gap, Position, Stream};
 use self::intake::{Held, Scanner};
 use super::maintenance::Maintenance;
 use super::observer::State;
+use super::restore::RestoreDetector;
 use super::saver::{Reply, Saver};
 use super::sender::{Finished, Sender};
-use super::witness::Witness;
 use super::{Deliverer, notices};
 use crate::attempts::AttemptLog;
 use crate::endpoint::Endpoint;
@@ -26,7 +26,7 @@ use crate::error::STREAM;
 use crate::http::most_requests;
 use crate::message::Message;
 use crate::registry::Registry;
-use crate::rules::{Dispatcher, Limits, Outcome, Sequence, Time};
+use crate::rules::{Limits, Outcome, Scheduler, Sequence, Time};
 use crate::store::{Database, Lease, Next, Recent, Save};
 use crate::stream::follow;
 
@@ -44,7 +44,7 @@ pub(super) enum End {
 }
 
 pub(super) struct Session {
-    dispatcher: Dispatcher<Arc<Message>>,
+    scheduler: Scheduler<Arc<Message>>,
     registry: Registry,
     /// The same moment on the database's clock and on this process's, which never jumps.
     clock: (Time, Instant),
@@ -75,7 +75,7 @@ impl Session {
         let sender = Arc::new(Sender::new(stream, Database::new(&deliverer.database), deliverer.observer.clone()));
         let log = AttemptLog::new(&deliverer.source, &lease.installation);
         let mut session = Self {
-            dispatcher: Dispatcher::new(
+            scheduler: Scheduler::new(
                 within_open_files(prepared.options.limits),
                 head.sequence.cast_signed(),
                 lease.handover(),
@@ -90,7 +90,7 @@ impl Session {
             maintenance: Maintenance::start(sender.clone(), log, deliverer.settings.clone()),
             sender,
             requests: JoinSet::new(),
-            saver: Saver::new(database.clone(), lease.clone(), Witness::new(&deliverer.source, &lease)),
+            saver: Saver::new(database.clone(), lease.clone(), RestoreDetector::new(&deliverer.source, &lease)),
             recent: Recent::default(),
             applied: Vec::new(),
             reported: (State::Delivering, taken),
@@ -110,7 +110,7 @@ impl Session {
                 self.follow_settings(&mut deliverer.settings);
             }
             self.act(now);
-            let of_rules = self.dispatcher.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
+            let of_rules = self.scheduler.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
             let times = [of_rules, self.saver.due(), self.poll_at()];
             let wake = times.into_iter().flatten().fold(self.reported.1, Instant::min);
             if wake < timer.deadline() || timer.is_elapsed() {
@@ -141,7 +141,7 @@ impl Session {
     /// Tells the rules the time.
     fn advance(&mut self) -> Instant {
         let now = Instant::now();
-        self.dispatcher.advance(self.clock.0 + (now - self.clock.1));
+        self.scheduler.advance(self.clock.0 + (now - self.clock.1));
         now
     }
 
@@ -149,16 +149,16 @@ impl Session {
     fn act(&mut self, now: Instant) {
         self.read(now);
         while self.saver.may_send(now)
-            && let Some(request) = self.dispatcher.start()
+            && let Some(request) = self.scheduler.start()
         {
             // Looked up for each try, so that a retry uses the current URL and secret.
             match self.registry.get(request.target) {
                 Some(endpoint) => drop(self.requests.spawn(self.sender.clone().send(endpoint.clone(), request))),
-                None => self.dispatcher.finished(&request, Outcome::NotSent),
+                None => self.scheduler.finished(&request, Outcome::NotSent),
             }
         }
         self.scan();
-        if self.saver.due().is_some_and(|due| due <= now || self.dispatcher.needs_save()) {
+        if self.saver.due().is_some_and(|due| due <= now || self.scheduler.needs_save()) {
             self.save(Next::Continue);
         }
     }
@@ -173,8 +173,8 @@ impl Session {
                 self.registry.get(request.target).is_some_and(|now| now.row.options.url != used.row.options.url)
             };
             let is_outdated = outcome != Outcome::Delivered && attempt.as_ref().is_some_and(has_moved);
-            self.dispatcher.finished(&request, if is_outdated { Outcome::NotSent } else { outcome });
-            if let Some(((attempt, endpoint), delivered)) = attempt.zip(self.dispatcher.delivered(request.target)) {
+            self.scheduler.finished(&request, if is_outdated { Outcome::NotSent } else { outcome });
+            if let Some(((attempt, endpoint), delivered)) = attempt.zip(self.scheduler.delivered(request.target)) {
                 if outcome == Outcome::Delivered {
                     self.recent.push(request.target, delivered, &attempt);
                 }
@@ -186,14 +186,14 @@ impl Session {
 
     fn save(&mut self, next: Next) {
         let (changes, recent, applied) =
-            (self.dispatcher.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));
+            (self.scheduler.take_changes(), self.recent.take(), std::mem::take(&mut self.applied));
         self.saver.begin(Save { number: self.saver.next_number(), head: self.head, changes, recent, applied, next });
     }
 
     /// Returns false if this process is not the owner any more.
     fn saved(&mut self, reply: Reply) -> bool {
         let Reply::Done { changes, has_failures } = reply else { return matches!(reply, Reply::Failed) };
-        self.dispatcher.saved();
+        self.scheduler.saved();
         changes.into_iter().for_each(|change| self.apply(change));
         if has_failures {
             self.maintenance.copy_events();
@@ -220,7 +220,7 @@ impl Session {
         }
         deliverer.observer.state(&state);
         self.reported = (state, now + REPORT_EVERY);
-        notices::log(self.dispatcher.take_notices(), &self.registry, &*self.sender.observer);
+        notices::log(self.scheduler.take_notices(), &self.registry, &*self.sender.observer);
         self.maintenance.publish_attempts(now);
         self.scanner.close_unused();
     }
@@ -248,7 +248,7 @@ impl Session {
             );
         }
         self.requests.abort_all();
-        notices::log(self.dispatcher.take_notices(), &self.registry, &*self.sender.observer);
+        notices::log(self.scheduler.take_notices(), &self.registry, &*self.sender.observer);
         let saved = async {
             self.saver.settle().await;
             self.save(Next::Stop);

@@ -11,10 +11,6 @@ use crate::registry::Prepared;
 impl Targets {
     /// Changes the credentials of a target, and lets it send at once unless it is paused. `false` if the row has
     /// changed since it was read.
-    ///
-    /// # Errors
-    ///
-    /// They are not valid, or any fault of the statement.
     pub async fn set_credentials(
         &self,
         row: &TargetRow,

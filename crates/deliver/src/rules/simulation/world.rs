@@ -9,8 +9,8 @@ use crate::rules::lanes::Stage;
 use crate::rules::permits::{LARGE_BYTES, SMALL};
 use crate::rules::policy::Statuses;
 use crate::rules::{
-    AfterDeadLetter, Arrival, Changes, Dispatcher, EventRecord, Failure, Handover, Instruction, Limits, Matched,
-    Ordering, Outcome, Policy, Reason, Request, Sequence, Summary, TargetId, TargetRecord, Time,
+    AfterDeadLetter, Arrival, Changes, EventRecord, Failure, Handover, Instruction, Limits, Matched, Ordering, Outcome,
+    Policy, Reason, Request, Scheduler, Sequence, Summary, TargetId, TargetRecord, Time,
 };
 
 const SAVE_EVERY: Duration = Duration::from_millis(200);
@@ -65,7 +65,7 @@ struct Save {
 }
 
 struct Process {
-    dispatcher: Dispatcher<()>,
+    scheduler: Scheduler<()>,
     head: Sequence,
     in_flight: Vec<(Time, Request<()>, Answer)>,
     scan: Option<Sequence>,
@@ -174,12 +174,12 @@ impl World {
     pub(super) fn step(&mut self) {
         self.now = self.now + self.step;
         let mut process = self.process.take().unwrap_or_else(|| self.take_over());
-        process.dispatcher.advance(self.now);
+        process.scheduler.advance(self.now);
         let survives = self.answer(&mut process);
         if survives {
             self.read(&mut process);
             self.save(&mut process);
-            while let Some(request) = process.dispatcher.start() {
+            while let Some(request) = process.scheduler.start() {
                 self.send(&mut process, request);
             }
         }
@@ -191,19 +191,19 @@ impl World {
 
     fn take_over(&mut self) -> Process {
         let head = self.database.head;
-        let mut dispatcher = Dispatcher::new(self.limits, head, self.handover, self.random.u64(..));
-        dispatcher.advance(self.now);
+        let mut scheduler = Scheduler::new(self.limits, head, self.handover, self.random.u64(..));
+        scheduler.advance(self.now);
         for (id, (policy, start_after)) in &self.database.rows {
             match self.database.targets.get(id) {
-                Some(record) => dispatcher.restore_target(*policy, record),
-                None => dispatcher.set_target(*id, *policy, *start_after),
+                Some(record) => scheduler.restore_target(*policy, record),
+                None => scheduler.set_target(*id, *policy, *start_after),
             }
         }
-        self.database.events.values().for_each(|record| dispatcher.restore_event(record));
-        dispatcher.restored();
+        self.database.events.values().for_each(|record| scheduler.restore_event(record));
+        scheduler.restored();
         let (in_flight, scan, save, instructions, delivered) = Default::default();
         let mut process =
-            Process { dispatcher, head, in_flight, scan, save, saved_at: self.now, instructions, delivered };
+            Process { scheduler, head, in_flight, scan, save, saved_at: self.now, instructions, delivered };
         self.follow_rows(&mut process);
         process
     }
@@ -230,31 +230,31 @@ impl World {
     }
 
     fn read(&mut self, process: &mut Process) {
-        if process.dispatcher.reader_waits_until().is_none() && self.random.bool() {
+        if process.scheduler.reader_waits_until().is_none() && self.random.bool() {
             let (messages, to) = self.page(process.head);
-            process.dispatcher.read(messages.into_iter(), to);
+            process.scheduler.read(messages.into_iter(), to);
             process.head = to;
         }
         match process.scan.take() {
-            Some(after) if after < self.expired_to => process.dispatcher.expired(self.expired_to),
+            Some(after) if after < self.expired_to => process.scheduler.expired(self.expired_to),
             Some(after) => {
                 let (messages, to) = self.page(after);
-                process.dispatcher.scanned(after, messages.into_iter(), to);
+                process.scheduler.scanned(after, messages.into_iter(), to);
             }
             None => {}
         }
-        process.scan = process.dispatcher.next_scan();
+        process.scan = process.scheduler.next_scan();
         assert!(process.scan.is_none_or(|after| after < process.head), "a scan would wait for ever");
     }
 
     fn save(&mut self, process: &mut Process) {
         if let Some(save) = process.save.take() {
             self.commit(save);
-            process.dispatcher.saved();
+            process.scheduler.saved();
             self.follow_rows(process);
         }
-        if process.dispatcher.needs_save() || self.now.since(process.saved_at) >= SAVE_EVERY {
-            let (changes, delivered) = (process.dispatcher.take_changes(), std::mem::take(&mut process.delivered));
+        if process.scheduler.needs_save() || self.now.since(process.saved_at) >= SAVE_EVERY {
+            let (changes, delivered) = (process.scheduler.take_changes(), std::mem::take(&mut process.delivered));
             process.save = Some(Save { head: process.head, changes, instructions: process.instructions, delivered });
             process.saved_at = self.now;
         }
@@ -262,10 +262,10 @@ impl World {
 
     fn follow_rows(&self, process: &mut Process) {
         for (id, (policy, start_after)) in &self.database.rows {
-            process.dispatcher.set_target(*id, *policy, *start_after);
+            process.scheduler.set_target(*id, *policy, *start_after);
         }
         for (id, instruction) in &self.database.instructions {
-            process.dispatcher.instruct(*id, *instruction);
+            process.scheduler.instruct(*id, *instruction);
         }
         process.instructions = self.database.instructions.len();
     }
@@ -295,7 +295,7 @@ impl World {
     fn send(&mut self, process: &mut Process, request: Request<()>) {
         let Request { target, sequence, .. } = request;
         if request.body.is_none() && sequence <= self.expired_to {
-            return process.dispatcher.finished(&request, Outcome::Expired);
+            return process.scheduler.finished(&request, Outcome::Expired);
         }
         let policy = *self.policy(target);
         let others = process.in_flight.iter().filter(|(_, other, _)| other.target == target).count();
@@ -350,7 +350,7 @@ impl World {
                 Answer::Never => Outcome::Failed(Reason::Timeout.into()),
                 Answer::Crash => return false,
             };
-            process.dispatcher.finished(&request, outcome);
+            process.scheduler.finished(&request, outcome);
         }
         true
     }

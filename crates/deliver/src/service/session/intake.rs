@@ -76,8 +76,8 @@ impl Scanner {
 
 impl Session {
     pub(super) fn takes_page(&self) -> bool {
-        let has_room = self.held.events < HELD.0 && self.held.bytes < HELD.1 && !self.dispatcher.has_read_enough();
-        (has_room || self.held.pages.is_empty()) && self.dispatcher.reader_waits_until().is_none()
+        let has_room = self.held.events < HELD.0 && self.held.bytes < HELD.1 && !self.scheduler.has_read_enough();
+        (has_room || self.held.pages.is_empty()) && self.scheduler.reader_waits_until().is_none()
     }
 
     /// Passes the pages of the main reader to the rules, and asks for the changes that others wait for.
@@ -87,7 +87,7 @@ impl Session {
     pub(super) fn read(&mut self, now: Instant) {
         while let Some(page) = self.held.pop_if(|arrived| self.saver.knows_changes_until(arrived)) {
             let messages = matched(&page, &mut self.registry, &self.sender.memory);
-            self.dispatcher.read(messages, page.to.sequence.cast_signed());
+            self.scheduler.read(messages, page.to.sequence.cast_signed());
             self.head = page.to;
         }
         if self.poll_at().is_some_and(|at| at <= now) {
@@ -102,7 +102,7 @@ impl Session {
     /// Begins to read the page that the rules want next.
     pub(super) fn scan(&mut self) {
         if self.scanner.under_way.is_none()
-            && let Some(after) = self.dispatcher.next_scan()
+            && let Some(after) = self.scheduler.next_scan()
         {
             let (mut scans, sender) = (std::mem::take(&mut self.scanner.scans), self.sender.clone());
             self.scanner.under_way = Some(Box::pin(async move {
@@ -117,9 +117,9 @@ impl Session {
         match page {
             Ok(page) => {
                 let messages = matched(&page, &mut self.registry, &self.sender.memory);
-                self.dispatcher.scanned(page.after.cast_signed(), messages, page.to.sequence.cast_signed());
+                self.scheduler.scanned(page.after.cast_signed(), messages, page.to.sequence.cast_signed());
             }
-            Err(Gap::Expired { to, .. }) => self.dispatcher.expired(to.cast_signed()),
+            Err(Gap::Expired { to, .. }) => self.scheduler.expired(to.cast_signed()),
             Err(gap) => return Err(gap),
         }
         Ok(())

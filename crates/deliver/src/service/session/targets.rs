@@ -21,7 +21,7 @@ impl Session {
             for (row, record) in database.targets_after(id).await? {
                 after = Some(row.id);
                 match record {
-                    Some(record) => self.dispatcher.restore_target(self.registry.set(row), &record),
+                    Some(record) => self.scheduler.restore_target(self.registry.set(row), &record),
                     None => self.set_target(row),
                 }
             }
@@ -32,18 +32,18 @@ impl Session {
             self.advance();
             for record in database.events_after(lease, last).await? {
                 after = Some((record.target, record.sequence));
-                self.dispatcher.restore_event(&record);
+                self.scheduler.restore_event(&record);
             }
             lease.renew(database).await?;
         }
-        self.dispatcher.restored();
+        self.scheduler.restored();
         self.warn_of_unknown_targets();
         Ok(())
     }
 
     fn set_target(&mut self, row: TargetRow) {
         let (id, start_after) = (row.id, row.start_after.max(self.began_after));
-        self.dispatcher.set_target(id, self.registry.set(row), start_after);
+        self.scheduler.set_target(id, self.registry.set(row), start_after);
     }
 
     pub(super) fn apply(&mut self, mut change: Change) {
@@ -51,8 +51,8 @@ impl Session {
         let (id, instruction) = (change.target, change.instruction());
         self.applied.push(change.number);
         let Some(row) = change.current else {
-            self.dispatcher.remove_target(id);
-            notices::log(self.dispatcher.take_notices(), &self.registry, &*self.sender.observer);
+            self.scheduler.remove_target(id);
+            notices::log(self.scheduler.take_notices(), &self.registry, &*self.sender.observer);
             self.registry.remove(id);
             self.recent.forget(id);
             // If it is a target of the configuration, it gets a new row.
@@ -60,10 +60,10 @@ impl Session {
         };
         self.set_target(row);
         if let Some(instruction) = instruction {
-            self.dispatcher.instruct(id, instruction);
+            self.scheduler.instruct(id, instruction);
         }
         if let Some(event) = event {
-            self.dispatcher.resend_event(id, event);
+            self.scheduler.resend_event(id, event);
         }
     }
 
@@ -76,7 +76,7 @@ impl Session {
         for row in before.rows() {
             self.set_target(row.clone());
             if !row.paused && self.registry.get(row.id).is_some_and(|now| now.row.options.url != row.options.url) {
-                self.dispatcher.instruct(row.id, Instruction::Resume);
+                self.scheduler.instruct(row.id, Instruction::Resume);
             }
         }
         self.warn_of_unknown_targets();

@@ -2,7 +2,7 @@
 
 use std::mem::take;
 
-use super::Dispatcher;
+use super::Scheduler;
 use super::crashes::Interruption;
 use crate::rules::lanes::{EventRecord, Stage};
 use crate::rules::policy::Policy;
@@ -41,7 +41,7 @@ impl<B> Saving<B> {
     }
 }
 
-impl<B: Clone> Dispatcher<B> {
+impl<B: Clone> Scheduler<B> {
     /// Adds a target as the last owner has saved it.
     pub(crate) fn restore_target(&mut self, policy: Policy, record: &TargetRecord) {
         let (id, head) = (record.target, self.reading.head);

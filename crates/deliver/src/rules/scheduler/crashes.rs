@@ -11,7 +11,7 @@
 use std::mem::take;
 use std::time::Duration;
 
-use super::Dispatcher;
+use super::Scheduler;
 use crate::rules::lanes::Stage;
 use crate::rules::outcome::{Notice, Reason};
 use crate::rules::target::Request;
@@ -77,7 +77,7 @@ impl Crashes {
     }
 }
 
-impl<B: Clone> Dispatcher<B> {
+impl<B: Clone> Scheduler<B> {
     /// Decides about the events that were being sent, once all rows are restored.
     pub(crate) fn restored(&mut self) {
         let mut all = take(&mut self.crashes.interruptions);

@@ -24,22 +24,24 @@ const REPEAT: Duration = Duration::from_secs(600);
 /// How long NATS may take. A user without the permissions for the mark never gets an answer.
 const PATIENCE: Duration = Duration::from_millis(1500);
 
-pub(super) struct Witness {
+/// Writes the mark, and compares it with the database when a process takes over.
+pub(super) struct RestoreDetector {
     context: Context,
     subject: String,
-    /// The last mark, and the next one. Each with its time.
+    /// The last mark, and when it was written.
     written: Option<(Progress, Instant)>,
+    /// The save that becomes the next mark, and when it was sent to the database.
     next: Option<(Progress, Instant)>,
 }
 
-impl Witness {
+impl RestoreDetector {
     pub(super) fn new(source: &Source, lease: &Lease) -> Self {
         let subject = format!("_{ATTEMPTS_STREAM}.{}.saved", lease.installation);
         Self { context: source.context.clone(), subject, written: None, next: None }
     }
 
     /// Returns the gap if the database has lost something that the stream or the mark shows.
-    pub(super) async fn restore(&self, stream: &Stream, database: &Database, lease: &Lease) -> Option<Fault> {
+    pub(super) async fn find_restore(&self, stream: &Stream, database: &Database, lease: &Lease) -> Option<Fault> {
         let (saved, mark) = (lease.progress(), timeout(PATIENCE, self.read()).await.ok().flatten());
         let what = match mark.filter(|mark| mark.is_beyond(&saved)) {
             Some(mark) if mark.head > saved.head => {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use super::Dispatcher;
+use super::Scheduler;
 use crate::rules::backlog::{Arrival, Matched, Visit};
 use crate::rules::outcome::Notice;
 use crate::rules::target::{Shared, Target};
@@ -116,7 +116,7 @@ impl Reading {
     }
 }
 
-impl<B: Clone> Dispatcher<B> {
+impl<B: Clone> Scheduler<B> {
     /// Returns whether hundreds of targets are being sent to, and these events keep them busy. Reading on would leave no
     /// memory for bodies, so most events would be read a second time, one by one. Fewer or slow targets never cause this.
     fn is_plenty(&self, events: usize) -> bool {
