@@ -142,6 +142,9 @@ impl Head {
         let (name, value) = (name.trim_ascii_end(), value.trim_ascii());
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         let mut items = value.split(',').map(str::trim_ascii);
+        if may_be_cut(line.as_bytes()) && ["content-length", "transfer-encoding", "connection"].into_iter().any(is) {
+            self.keep_alive = Duration::ZERO;
+        }
         if is("content-length") {
             self.framing = items.fold(self.framing, |earlier, item| match (earlier, item.parse()) {
                 (Framing::Chunks, _) => earlier,
@@ -149,8 +152,16 @@ impl Head {
                 (Framing::Length(length), Ok(again)) if again == length => earlier,
                 _ => Framing::Unknown,
             });
-        } else if is("transfer-encoding") && items.any(|item| item.eq_ignore_ascii_case("chunked")) {
-            self.framing = Framing::Chunks;
+        } else if is("transfer-encoding") {
+            let is_chunked = |coding: &str| coding.eq_ignore_ascii_case("chunked");
+            if items.clone().any(is_chunked) {
+                self.framing = Framing::Chunks;
+            }
+            // With another last coding, as in `chunked, gzip`, the body may go on until the connection is closed,
+            // whatever the chunks or `Content-Length` say (RFC 9112, section 6.3).
+            if items.rfind(|coding| !coding.is_empty()).is_some_and(|last| !is_chunked(last)) {
+                self.keep_alive = Duration::ZERO;
+            }
         } else if is("connection") && items.any(|item| item.eq_ignore_ascii_case("close")) {
             self.keep_alive = Duration::ZERO;
         } else if is("keep-alive")
@@ -202,8 +213,8 @@ async fn read_chunks(socket: &mut (impl AsyncBufRead + Unpin), beginning: &mut V
     let mut line = Vec::new();
     loop {
         read_line(socket, &mut line).await?;
-        let digits = line.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
-        let size = str::from_utf8(digits).ok().and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        let digits = line.split(|byte| *byte == b';').next().filter(|digits| !may_be_cut(digits)).unwrap_or_default();
+        let size = str::from_utf8(digits.trim_ascii()).ok().and_then(|digits| u64::from_str_radix(digits, 16).ok());
         let size = size.ok_or(ErrorKind::InvalidData)?;
         read_bytes(socket, size, beginning).await?;
         read_line(socket, &mut line).await?;
@@ -246,6 +257,12 @@ async fn read_line(socket: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>)
             return Ok(());
         }
     }
+}
+
+/// Returns whether [`read_line`] may have skipped what followed these first bytes of a line.
+fn may_be_cut(beginning: &[u8]) -> bool {
+    // If the last byte that was kept is a carriage return, it is removed, too.
+    beginning.len() >= LINE_BYTES - 1
 }
 
 async fn fill(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<&[u8]> {

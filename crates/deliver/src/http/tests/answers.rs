@@ -65,6 +65,34 @@ async fn a_connection_is_used_again_only_if_the_end_of_its_answer_is_certain() {
 }
 
 #[tokio::test]
+async fn a_connection_is_not_used_again_if_the_last_coding_of_its_answer_is_not_chunked() {
+    for (rest, is_certain) in [
+        ("transfer-encoding: gzip, chunked,\r\n\r\n2\r\nok\r\n0\r\n\r\n", true),
+        ("transfer-encoding: chunked, gzip\r\n\r\n2\r\nok\r\n0\r\n\r\n", false),
+        ("transfer-encoding: chunked\r\ntransfer-encoding: gzip\r\n\r\n2\r\nok\r\n0\r\n\r\n", false),
+        ("transfer-encoding: gzip\r\ncontent-length: 2\r\n\r\nok", false),
+    ] {
+        let answer = format!("HTTP/1.1 200 OK\r\n{rest}");
+        assert_eq!(parse(answer.as_bytes()).await, Some((200, "ok".into(), is_certain)), "{answer:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_connection_is_not_used_again_if_the_skipped_rest_of_a_long_line_may_move_the_end_of_its_answer() {
+    let (zeros, blanks) = ("0".repeat(2000), " ".repeat(2000));
+    for (rest, is_certain) in [
+        (format!("content-length: {zeros}2\r\n\r\n"), false),
+        (format!("content-length: 0\r\nconnection: x,{blanks}close\r\n\r\n"), false),
+        (format!("transfer-encoding: chunked,{blanks}gzip\r\n\r\n0\r\n\r\n"), false),
+        (format!("transfer-encoding: chunked\r\n\r\n{zeros}2\r\n\r\n"), false),
+        (format!("transfer-encoding: chunked\r\n\r\n0;a={zeros}\r\n\r\n"), true),
+    ] {
+        let answer = format!("HTTP/1.1 200 OK\r\n{rest}");
+        assert_eq!(parse(answer.as_bytes()).await, Some((200, String::new(), is_certain)), "{answer:.70}");
+    }
+}
+
+#[tokio::test]
 async fn no_answer_is_a_success_without_its_status_line() {
     let parts = "HTTP/1.1 200\r\n|HTTP/1.1 100\n|HTTP/1.1 |500|\r\n|\n| |:|content-length:|\
                  transfer-encoding: chunked\n|ffffffffffffffff|99999999999999999999|0|2|;|\u{e9}|\
