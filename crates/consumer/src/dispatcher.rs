@@ -8,6 +8,8 @@
 
 mod hints;
 mod post;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod properties;
 mod remote;
 mod results;
 pub(crate) mod rules;

@@ -75,25 +75,10 @@ impl Post {
 
     fn request(&self, message: &Message) -> Option<Mail> {
         let address = WorkerAddress::from(message.reply.as_deref()?);
-        let request =
-            serde_json::from_slice::<protocol::Request<'_>>(&message.payload).map_err(|error| error.to_string());
-        let request = match request.and_then(|request| request.check().map(|()| request)) {
-            Ok(request) => request,
-            Err(error) => return Some(Mail::Refused(address, error)),
-        };
-        let number = |task: &str| task.strip_prefix(&self.task_prefix)?.parse().ok();
-        let handler = |handler: protocol::Handler| Handler {
-            types: handler.types,
-            timeout: handler.timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis),
-            batch: handler.batch.unwrap_or(1),
-        };
-        let heard = Request {
-            concurrency: request.concurrency,
-            handlers: request.handlers.into_iter().map(handler).collect(),
-            working: request.working.iter().map(|task| number(task)).collect(),
-            answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),
-        };
-        Some(Mail::Request(address, request.worker.into_owned(), heard))
+        Some(match read_request(&message.payload, &self.task_prefix) {
+            Ok((worker, request)) => Mail::Request(address, worker, request),
+            Err(error) => Mail::Refused(address, error),
+        })
     }
 
     /// Sends a message to the owner itself.
@@ -163,6 +148,26 @@ struct Letter<'a> {
 /// expect messages to get lost.
 fn at_once<T>(publish: impl Future<Output = T>) {
     tokio::task::unconstrained(publish).now_or_never();
+}
+
+/// Returns the name of a worker and what it says, or why its request is refused. Answers to the tasks of other owners
+/// are left out.
+pub(super) fn read_request(body: &[u8], task_prefix: &str) -> Result<(String, Request), String> {
+    let request: protocol::Request<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    request.check()?;
+    let number = |task: &str| task.strip_prefix(task_prefix)?.parse().ok();
+    let handler = |handler: protocol::Handler| Handler {
+        types: handler.types,
+        timeout: handler.timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis),
+        batch: handler.batch.unwrap_or(1),
+    };
+    let heard = Request {
+        concurrency: request.concurrency,
+        handlers: request.handlers.into_iter().map(handler).collect(),
+        working: request.working.iter().map(|task| number(task)).collect(),
+        answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),
+    };
+    Ok((request.worker.into_owned(), heard))
 }
 
 fn signal(message: &Message) -> Option<Mail> {
