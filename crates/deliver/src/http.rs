@@ -3,7 +3,7 @@
 //! 1. `syntax` checks a URL.
 //! 2. `pool` may have a connection to its origin. Otherwise `names` resolves the host, and `connector` connects to an
 //!    address that `address` allows.
-//! 3. `client` writes the request while `reading` reads the answer, within one deadline. `wire` knows the bytes of both.
+//! 3. `client` writes the request while `reading` reads the answer, within one deadline. `wire` has their formats.
 //! 4. `answer` says what the result means.
 //!
 //! `room` and `sessions` limit the memory that servers can make TLS use.

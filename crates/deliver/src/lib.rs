@@ -3,7 +3,7 @@
 //! This is a separate crate because the relay must not depend on anything that a customer's endpoint does. The path of
 //! an event:
 //!
-//! 1. `stream` reads it, with the reader of `waljet-consumer`.
+//! 1. `stream` reads it, with the reader of `waljet-stream`.
 //! 2. `registry` finds the targets that want it, and `message` makes the body of the request, once for all of them.
 //! 3. `rules` decides when it is sent to each. It has no I/O, and runs in a simulation.
 //! 4. `endpoint` makes the request, `signing` signs it, and `http` sends it to an address that is allowed.
