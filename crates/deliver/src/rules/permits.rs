@@ -36,7 +36,7 @@ pub(super) struct Queue {
 
 /// The place of a target in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     pub(super) queue: Queue,
     number: u64,
 }
@@ -57,7 +57,7 @@ pub(super) struct Permits {
     /// permits would come free together, and a target that is fast again would wait for the whole wave.
     slow_at: Time,
     queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
-    /// Places are numbered across all queues, so the lowest number shows which target has waited longest.
+    /// Entries are numbered across all queues, so the lowest number shows which target has waited longest.
     last_number: u64,
 }
 
@@ -90,16 +90,16 @@ impl Permits {
         &mut self.queues[queue.class as usize][usize::from(queue.is_large)]
     }
 
-    pub(super) fn join(&mut self, target: TargetId, queue: Queue) -> Place {
+    pub(super) fn join(&mut self, target: TargetId, queue: Queue) -> QueueEntry {
         self.last_number += 1;
         let number = self.last_number;
         self.waiting(queue).push_back((number, target));
-        Place { queue, number }
+        QueueEntry { queue, number }
     }
 
-    pub(super) fn leave(&mut self, place: Place) {
-        let waiting = self.waiting(place.queue);
-        if let Ok(index) = waiting.binary_search_by_key(&place.number, |(number, _)| *number) {
+    pub(super) fn leave(&mut self, entry: QueueEntry) {
+        let waiting = self.waiting(entry.queue);
+        if let Ok(index) = waiting.binary_search_by_key(&entry.number, |(number, _)| *number) {
             waiting.remove(index);
         }
     }

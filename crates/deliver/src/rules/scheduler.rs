@@ -16,7 +16,7 @@ use self::saving::Saving;
 use super::backlog::{Arrival, Summary};
 use super::lanes::Stage;
 use super::outcome::{Notice, Outcome};
-use super::permits::{Permits, Place};
+use super::permits::{Permits, QueueEntry};
 use super::policy::{Limits, Policy};
 use super::target::{Request, Shared, Target};
 use super::{Sequence, TargetId, Time};
@@ -53,7 +53,7 @@ pub(crate) struct Scheduler<B> {
 struct Slot<B> {
     target: Target<B>,
     /// Its place in a queue for a permit, while it has a request that could start.
-    place: Option<Place>,
+    queue_entry: Option<QueueEntry>,
     timer: Option<Time>,
     demand: Demand,
     is_changed: bool,
@@ -109,7 +109,7 @@ impl<B: Clone> Scheduler<B> {
     }
 
     fn insert(&mut self, id: TargetId, target: Target<B>) {
-        let slot = Slot { target, place: None, timer: None, demand: Demand::default(), is_changed: false };
+        let slot = Slot { target, queue_entry: None, timer: None, demand: Demand::default(), is_changed: false };
         self.targets.insert(id, Box::new(slot));
     }
 
@@ -171,7 +171,7 @@ impl<B: Clone> Scheduler<B> {
     fn next_request(&mut self) -> Option<Request<B>> {
         while self.crashes.alone_until(self.shared.now).is_none() {
             let (id, class) = self.permits.next(self.shared.now)?;
-            self.targets.get_mut(&id)?.place = None;
+            self.targets.get_mut(&id)?.queue_entry = None;
             let has_bytes = self.permits.has_bytes(class);
             if let Some(request) = self.update(id, |target, shared| target.start(class, has_bytes, shared))? {
                 return Some(request);
@@ -197,7 +197,7 @@ impl<B: Clone> Scheduler<B> {
 
     /// Changes a target, and then everything that depends on its state. Nothing else may change one.
     fn update<T>(&mut self, id: TargetId, change: impl FnOnce(&mut Target<B>, &mut Shared) -> T) -> Option<T> {
-        let Slot { target, place, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
+        let Slot { target, queue_entry, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
         let shared = &mut self.shared;
         let (ahead, in_lanes, parked) = (target.backlog.ahead.len(), target.lanes.len(), target.lanes.parked());
         let was_busy = target.is_busy();
@@ -217,10 +217,10 @@ impl<B: Clone> Scheduler<B> {
             // Other targets may make room.
             None => (None, target.is_blocked(shared).then_some(shared.now + shared.limits.first_pause)),
         };
-        if let Some(outdated) = place.take_if(|place| Some(place.queue) != queue) {
+        if let Some(outdated) = queue_entry.take_if(|entry| Some(entry.queue) != queue) {
             self.permits.leave(outdated);
         }
-        *place = place.or_else(|| queue.map(|queue| self.permits.join(id, queue)));
+        *queue_entry = queue_entry.or_else(|| queue.map(|queue| self.permits.join(id, queue)));
         if *timer != wake {
             if let Some(outdated) = std::mem::replace(timer, wake) {
                 self.timers.remove(&(outdated, id));
