@@ -45,8 +45,8 @@ pub fn check(lines: &[u8]) -> u64 {
             now += Duration::from_secs(1);
             rules.beat(&mut flow, now);
         }
-        if let Some(asked) = rules.check(&flow) {
-            rules.checked(&mut flow, &asked.into_iter().filter(|event| committed.contains(event)).collect(), now);
+        if let Some(asked) = rules.begin_check(&flow) {
+            rules.finish_check(&mut flow, &asked.into_iter().filter(|event| committed.contains(event)).collect(), now);
         }
         let is_committed = |sequence| committed.contains(&Place::Stream(Position { sequence, stored_at: 0 }));
         assert!((1..=flow.done_to().sequence).all(is_committed), "an answer alone has finished an event");
