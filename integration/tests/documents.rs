@@ -162,42 +162,47 @@ fn every_test_that_the_guarantees_rest_on_exists() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn every_fault_case_names_tests_that_exist() -> Result<()> {
-    let page = read(&root().join("integration/tests/README.md"))?;
+/// Checks a page that lists faults of other programs: each row names a fault first, and its tests last.
+fn each_fault_names_tests_that_exist(path: &str, expected: usize) -> Result<()> {
+    let page = read(&root().join(path))?;
     let tests = Tests::read()?;
     let mut wrong = Vec::new();
     let mut cases = HashSet::new();
     let heading = |row: &str| row.starts_with("| what goes wrong") || row.starts_with("| ---");
-    for row in page.lines().filter(|line| line.starts_with("| ") && !heading(line)) {
+    let mut columns = 0;
+    for row in page.lines().filter(|line| line.starts_with("| ")) {
         let cells: Vec<&str> = row.trim_matches('|').split(" | ").map(str::trim).collect();
-        let [case, here, shown] = cells[..] else {
-            wrong.push(format!("{row}: expected three columns"));
+        if heading(row) {
+            columns = cells.len();
             continue;
-        };
+        }
+        if cells.len() != columns || cells.contains(&"") {
+            wrong.push(format!("{row}: expected {columns} columns with a text"));
+            continue;
+        }
+        let case = cells[0];
         if !cases.insert(case) {
             wrong.push(format!("{case}: is listed twice"));
         }
-        let names = spans(shown);
-        if names.is_empty() || here.is_empty() {
+        let names = spans(cells[columns - 1]);
+        if names.is_empty() {
             wrong.push(format!("{case}: names no test"));
         }
         wrong.extend(names.iter().filter(|name| !tests.test(name)).map(|name| format!("{case}: no test {name}")));
     }
-    ensure!(wrong.is_empty(), "integration/tests/README.md: {wrong:#?}");
-    ensure!(cases.len() == 143, "{} cases were found", cases.len());
+    ensure!(wrong.is_empty(), "{path}: {wrong:#?}");
+    ensure!(cases.len() == expected, "{} cases were found", cases.len());
     Ok(())
 }
 
 #[test]
+fn every_fault_case_names_tests_that_exist() -> Result<()> {
+    each_fault_names_tests_that_exist("integration/tests/README.md", 143)
+}
+
+#[test]
 fn every_fault_of_webhook_senders_has_a_test() -> Result<()> {
-    let (page, tests) = (read(&root().join("integration/tests/webhooks/README.md"))?, Tests::read()?);
-    let names: String =
-        tests.sources.iter().flat_map(|(_, text)| text.lines()).filter(|line| line.contains("fn hd")).collect();
-    let numbers: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("| hd")?.get(..2)).collect();
-    let missing: Vec<_> = numbers.iter().filter(|number| !names.contains(&format!("hd{number}_"))).collect();
-    ensure!(missing.is_empty() && numbers.len() == 52, "{missing:?} of {} have no test", numbers.len());
-    Ok(())
+    each_fault_names_tests_that_exist("integration/tests/webhooks/README.md", 52)
 }
 
 #[test]

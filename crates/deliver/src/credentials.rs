@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn hd42_headers_go_only_to_their_target_and_origin() {
+    fn headers_go_only_to_their_target_and_origin() {
         let mut row = row();
         put(&mut row, &json!({ "headers": { "Authorization": " Bearer hunter2\n" } })).unwrap();
         put(&mut row, &json!({ "secret": FIRST })).unwrap();

@@ -32,7 +32,7 @@ async fn retry_after_delays_the_whole_target_for_at_most_six_hours() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd18_a_request_that_takes_longer_than_the_lease_is_sent_once() -> Result<()> {
+async fn a_request_that_takes_longer_than_the_lease_is_sent_once() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     let _standby = world.rig.deliverer(&[("WALJET_DELIVER__LISTEN", "off")], &[])?;
     world.reply(|_| Reply::Late(Duration::from_secs(7)));
@@ -42,7 +42,7 @@ async fn hd18_a_request_that_takes_longer_than_the_lease_is_sent_once() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd19_hd45_a_late_answer_and_headers_that_drip_end_at_one_deadline() -> Result<()> {
+async fn a_late_answer_and_headers_that_drip_end_at_one_deadline() -> Result<()> {
     let world = World::start(&[("deliver.timeout", "300ms")], &["late", "drip"]).await?;
     world.reply(|request| match request.path() {
         "late" => Reply::Late(Duration::from_secs(3)),
@@ -56,7 +56,7 @@ async fn hd19_hd45_a_late_answer_and_headers_that_drip_end_at_one_deadline() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd43_hd44_the_status_decides_whatever_the_body_is() -> Result<()> {
+async fn the_status_decides_whatever_the_body_is() -> Result<()> {
     let world = World::start(NO_RETRY, &["a"]).await?;
     let huge = "HTTP/1.1 200 OK\r\ncontent-encoding: gzip\r\ncontent-length: 10000000000\r\n\r\n";
     world.reply_first([
@@ -74,7 +74,7 @@ async fn hd43_hd44_the_status_decides_whatever_the_body_is() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd34_hd35_a_redirect_is_a_failure_that_names_the_new_host() -> Result<()> {
+async fn a_redirect_is_a_failure_that_names_the_new_host() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     let location = format!("location: {}", world.receiver.url("elsewhere"));
     world.reply_first([301, 302, 303, 307, 308].map(|status| Reply::with(status, &location, &location)));
@@ -87,7 +87,7 @@ async fn hd34_hd35_a_redirect_is_a_failure_that_names_the_new_host() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd21_a_request_that_was_read_is_not_repeated_at_once_when_the_connection_closes() -> Result<()> {
+async fn a_request_that_was_read_is_not_repeated_at_once_when_the_connection_closes() -> Result<()> {
     let world = World::start(NO_RETRY, &["a"]).await?;
     world.reply_first([OK, Reply::Close]);
     world.commit("a", 1..=2, "1").await?;
@@ -97,7 +97,7 @@ async fn hd21_a_request_that_was_read_is_not_repeated_at_once_when_the_connectio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd52_a_clock_that_differs_is_reported() -> Result<()> {
+async fn a_clock_that_differs_is_reported() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     world.reply(|_| Reply::with(200, "date: Sat, 01 Jan 2000 00:00:00 GMT", ""));
     world.commit("a", 1..=3, "n").await?;

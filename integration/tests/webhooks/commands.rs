@@ -27,7 +27,7 @@ async fn first_ones(world: &World) -> Result<Vec<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd16_a_dead_letter_that_is_retried_three_times_is_sent_once() -> Result<()> {
+async fn a_dead_letter_that_is_retried_three_times_is_sent_once() -> Result<()> {
     let (world, number) = with_dead_letter().await?;
     // A try that fails again does not change since when it waits.
     let since = async || anyhow::Ok(world.json("dead-letters list --target a").await?[0]["set_aside_at"].to_string());

@@ -51,7 +51,7 @@ async fn with_tls(world: &World) -> Result<(Authority, u16)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd53_hd54_each_way_to_fail_has_its_reason() -> Result<()> {
+async fn each_way_to_fail_has_its_reason() -> Result<()> {
     let world = World::start(NO_RETRY, &[]).await?;
     world.reply(|request| match request.path() {
         "long" => Reply::Endless("HTTP/1.1 200 OK\r\nx: ", "x".repeat(8000), Duration::ZERO),
@@ -100,7 +100,7 @@ async fn a_row_gets_neither_the_networks_nor_the_connections_of_a_target_in_the_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd39_only_a_proxy_of_the_configuration_is_used() -> Result<()> {
+async fn only_a_proxy_of_the_configuration_is_used() -> Result<()> {
     let mut world = World::start(&[], &["a"]).await?;
     let closed = PortLease::take()?;
     let proxy = format!("http://127.0.0.1:{}", closed.port());
@@ -121,7 +121,7 @@ async fn hd39_only_a_proxy_of_the_configuration_is_used() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd23_a_connection_is_used_again_but_not_when_a_server_may_be_closing_it() -> Result<()> {
+async fn a_connection_is_used_again_but_not_when_a_server_may_be_closing_it() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     world.commit("a", 1..=20, "1").await?;
     world.delivered("a", 20).await?;

@@ -10,7 +10,7 @@ use super::world::{NO_RETRY, OK, World, numbers};
 const STANDBY: &[(&str, &str)] = &[("WALJET_DELIVER__LISTEN", "off")];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd08_hd20_tries_are_counted_across_crashes_and_other_targets_get_nothing_again() -> Result<()> {
+async fn tries_are_counted_across_crashes_and_other_targets_get_nothing_again() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a", "b"]).await?;
     world.update("tenant_id = NULL").await?;
     world.reply(|request| if request.path() == "a" && request.number("n") == 1 { Reply::Status(400) } else { OK });
@@ -29,7 +29,7 @@ async fn hd08_hd20_tries_are_counted_across_crashes_and_other_targets_get_nothin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd22_hd24_hd25_a_standby_takes_over_and_repeats_the_request_in_flight_first_with_its_id() -> Result<()> {
+async fn a_standby_takes_over_and_repeats_the_request_in_flight_first_with_its_id() -> Result<()> {
     let mut world = World::start(NO_RETRY, &["a"]).await?;
     let _standby = world.rig.deliverer(STANDBY, &[])?;
     world.reply_first([OK, Reply::Never]);
@@ -146,7 +146,7 @@ async fn a_restored_database_is_a_gap_whether_it_lost_a_deletion_or_events() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd11_a_restart_of_the_broker_changes_nothing_and_a_lost_stream_is_a_gap() -> Result<()> {
+async fn a_restart_of_the_broker_changes_nothing_and_a_lost_stream_is_a_gap() -> Result<()> {
     let mut world = World::start(&[], &["a"]).await?;
     world.reply(|_| Reply::Status(500));
     world.commit("a", 1..=3, "1").await?;

@@ -8,7 +8,7 @@ use waljet_testbed::{Reply, STREAM};
 use super::world::{NO_RETRY, OK, World, numbers};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd01_hd02_a_target_that_never_answers_delays_nobody_and_its_events_stay_in_the_stream() -> Result<()> {
+async fn a_target_that_never_answers_delays_nobody_and_its_events_stay_in_the_stream() -> Result<()> {
     let world = World::start(NO_RETRY, &["silent", "b"]).await?;
     world.reply(|request| if request.path() == "silent" { Reply::Never } else { OK });
     world.commit("silent", 1..=30_000, "n").await?;
@@ -19,7 +19,7 @@ async fn hd01_hd02_a_target_that_never_answers_delays_nobody_and_its_events_stay
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd03_an_event_that_hangs_delays_only_its_aggregate() -> Result<()> {
+async fn an_event_that_hangs_delays_only_its_aggregate() -> Result<()> {
     let world = World::start(NO_RETRY, &["a"]).await?;
     world.reply(|request| if request.number("n") == 1 { Reply::Never } else { OK });
     world.commit("a", 1..=10, "n % 2").await?;
@@ -30,7 +30,7 @@ async fn hd03_an_event_that_hangs_delays_only_its_aggregate() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd04_events_that_wait_for_a_retry_occupy_nothing_in_the_broker() -> Result<()> {
+async fn events_that_wait_for_a_retry_occupy_nothing_in_the_broker() -> Result<()> {
     let world = World::start(NO_RETRY, &["a"]).await?;
     world.update("concurrency = 1").await?;
     world.reply(|request| if request.number("n") % 2 == 1 { Reply::Status(500) } else { OK });
@@ -45,7 +45,7 @@ async fn hd04_events_that_wait_for_a_retry_occupy_nothing_in_the_broker() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd05_an_event_waits_for_the_retry_of_an_earlier_one() -> Result<()> {
+async fn an_event_waits_for_the_retry_of_an_earlier_one() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     world.reply_first([Reply::Status(500)]);
     world.commit("a", 1..=2, "1").await?;
@@ -54,7 +54,7 @@ async fn hd05_an_event_waits_for_the_retry_of_an_earlier_one() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd07_hd31_one_bad_event_becomes_one_dead_letter_even_without_the_log_of_attempts() -> Result<()> {
+async fn one_bad_event_becomes_one_dead_letter_even_without_the_log_of_attempts() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     world.commit("a", 1..=1, "n").await?;
     world.attempts("a", 1).await?;
@@ -115,7 +115,7 @@ async fn an_outage_makes_no_dead_letter_and_everything_arrives_in_order_afterwar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd28_a_target_that_is_resumed_begins_anew() -> Result<()> {
+async fn a_target_that_is_resumed_begins_anew() -> Result<()> {
     let world = World::start(&[("deliver.max_outage", "1s")], &["a"]).await?;
     world.reply(|_| Reply::Status(500));
     world.commit("a", 1..=3, "1").await?;
@@ -127,7 +127,7 @@ async fn hd28_a_target_that_is_resumed_begins_anew() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd29_hd30_hd33_status_410_pauses_at_once_is_reported_and_loses_nothing() -> Result<()> {
+async fn status_410_pauses_at_once_is_reported_and_loses_nothing() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     world.reply_first([Reply::Status(410)]);
     world.commit("a", 1..=100, "1").await?;

@@ -38,7 +38,7 @@ async fn both_processes_report_a_target_whose_events_will_expire() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd41_hd42_a_trace_reaches_the_request_and_nothing_shows_its_path_or_its_headers() -> Result<()> {
+async fn a_trace_reaches_the_request_and_nothing_shows_its_path_or_its_headers() -> Result<()> {
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let collector = Collector::start(Manner::Takes, None).await?;
     let mut world = World::start(

@@ -7,7 +7,7 @@ use waljet_testbed::Reply;
 use super::world::{World, is_signed};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd46_hd47_hd49_the_payload_is_signed_and_sent_byte_for_byte_with_its_length() -> Result<()> {
+async fn the_payload_is_signed_and_sent_byte_for_byte_with_its_length() -> Result<()> {
     let rig = newest().await?;
     rig.init().await?;
     sql_on(&rig, "ALTER TABLE outbox ALTER payload TYPE json").await?;
@@ -36,7 +36,7 @@ async fn hd46_hd47_hd49_the_payload_is_signed_and_sent_byte_for_byte_with_its_le
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd48_header_names_can_be_sent_in_title_case() -> Result<()> {
+async fn header_names_can_be_sent_in_title_case() -> Result<()> {
     let mut world = World::start(&[], &["a"]).await?;
     world.configure(&world.receiver.url("own"), "title_case_headers = true").await?;
     for (name, spelling) in [("a", "\nwebhook-signature: "), ("own", "\nWebhook-Signature: ")] {
@@ -48,7 +48,7 @@ async fn hd48_header_names_can_be_sent_in_title_case() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd50_a_retry_has_the_same_id_and_body_and_a_new_signature() -> Result<()> {
+async fn a_retry_has_the_same_id_and_body_and_a_new_signature() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     world.reply_first([Reply::with(503, "retry-after: 1", "")]);
     world.commit("a", 1..=1, "n").await?;
@@ -61,7 +61,7 @@ async fn hd50_a_retry_has_the_same_id_and_body_and_a_new_signature() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd51_the_previous_secret_signs_too_for_24_hours() -> Result<()> {
+async fn the_previous_secret_signs_too_for_24_hours() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     let secrets = [world.waljet("targets secret a").await?, world.waljet("targets secret a --rotate").await?];
     world.sql("ALTER TABLE waljet.target DISABLE TRIGGER complete").await?;

@@ -37,7 +37,7 @@ async fn a_target_gets_exactly_what_is_committed_after_its_row_even_while_nothin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hd06_hd17_a_removed_target_gets_no_retry_and_leaves_no_row() -> Result<()> {
+async fn a_removed_target_gets_no_retry_and_leaves_no_row() -> Result<()> {
     let world = World::start(&[], &["a", "b"]).await?;
     world.reply(|request| if request.path() == "a" { Reply::Status(500) } else { OK });
     world.commit("a", 1..=20, "n").await?;

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn hd38_an_ipv4_address_is_not_hidden_by_ipv6() {
+    fn an_ipv4_address_is_not_hidden_by_ipv6() {
         let hidden = "::ffff:127.0.0.1 ::127.0.0.1 ::ffff:0:10.0.0.1 64:ff9b::169.254.169.254 64:ff9b:1::11.0.0.1 \
                       2002:7f00:1:: 2001::80ff:fffe";
         assert_eq!(allowed(hidden, &[]), [""; 0]);

@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn hd14_retry_after_is_understood_as_seconds_and_as_all_forms_of_a_date() {
+    fn retry_after_is_understood_as_seconds_and_as_all_forms_of_a_date() {
         let forms =
             ["300", "Fri, 25 Dec 2026 12:05:00 GMT", "Friday, 25-Dec-26 12:05:00 GMT", "Fri Dec 25 12:05:00 2026"];
         assert_eq!(forms.map(seconds), [Some(300); 4]);
     }
 
     #[test]
-    fn hd13_nonsense_in_retry_after_is_ignored_and_huge_values_do_not_overflow() {
+    fn nonsense_in_retry_after_is_ignored_and_huge_values_do_not_overflow() {
         assert_eq!(["-5", "1e999", "", "Thu, 01 Jan 1970 00:00:00 GMT"].map(seconds), [None; 4]);
         assert_eq!(seconds(&"9".repeat(40)), Some(u64::MAX));
         assert!(seconds("Fri, 31 Dec 9999 23:59:59 GMT") > Some(1 << 37));

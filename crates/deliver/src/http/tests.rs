@@ -84,7 +84,7 @@ fn serve(listener: TcpListener) -> Arc<AtomicUsize> {
 }
 
 #[tokio::test]
-async fn hd36_the_address_that_was_checked_is_the_one_that_is_used() {
+async fn the_address_that_was_checked_is_the_one_that_is_used() {
     let hosts = Hosts::start().await;
     assert_eq!(hosts.failure("changing.test").await, None);
     assert_eq!(hosts.failure("changing.test").await, Some(Reason::AddressNotAllowed));
@@ -92,7 +92,7 @@ async fn hd36_the_address_that_was_checked_is_the_one_that_is_used() {
 }
 
 #[tokio::test]
-async fn hd37_an_address_in_the_url_is_checked_in_every_spelling() {
+async fn an_address_in_the_url_is_checked_in_every_spelling() {
     let hosts = Hosts::start().await;
     for host in [
         BAD,
@@ -112,7 +112,7 @@ async fn hd37_an_address_in_the_url_is_checked_in_every_spelling() {
 }
 
 #[tokio::test]
-async fn hd40_addresses_that_are_not_allowed_or_drop_packets_do_not_hide_a_good_one() {
+async fn addresses_that_are_not_allowed_or_drop_packets_do_not_hide_a_good_one() {
     let hosts = Hosts::start().await;
     // A server whose queue of connections is full drops the packets of further ones.
     let socket = TcpSocket::new_v4().unwrap();
@@ -123,7 +123,7 @@ async fn hd40_addresses_that_are_not_allowed_or_drop_packets_do_not_hide_a_good_
 }
 
 #[tokio::test]
-async fn hd15_a_name_that_is_unknown_is_resolved_again_at_the_next_try() {
+async fn a_name_that_is_unknown_is_resolved_again_at_the_next_try() {
     let hosts = Hosts::start().await;
     assert_eq!([hosts.failure("late.test").await, hosts.failure("late.test").await], [Some(Reason::Dns), None]);
 }

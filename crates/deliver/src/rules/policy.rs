@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hd09_pauses_grow_up_to_the_limit_without_an_overflow() {
+    fn pauses_grow_up_to_the_limit_without_an_overflow() {
         let (limits, mut random) = (Limits::default(), fastrand::Rng::with_seed(1));
         assert!((20..30).contains(&limits.pause(2, 2, &mut random).as_secs()));
         for steps in [6, 20, 40, u32::MAX] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn hd10_what_has_failed_together_is_spread_over_half_of_the_pause() {
+    fn what_has_failed_together_is_spread_over_half_of_the_pause() {
         let (limits, mut random) = (Limits::default(), fastrand::Rng::with_seed(1));
         let mut half_seconds = [0; 15];
         for _ in 0..1000 {

@@ -19,7 +19,7 @@ fn pauses(world: &World) -> Vec<u64> {
 }
 
 #[test]
-fn hd32_a_target_that_fails_all_gets_single_probes_and_then_more_and_more_requests() {
+fn a_target_that_fails_all_gets_single_probes_and_then_more_and_more_requests() {
     let mut world = world(10_000, |_| Answer::Status(404));
     world.run(3600);
     let probes = sent(&world);
@@ -62,7 +62,7 @@ fn targets_that_are_down_do_not_use_the_memory_for_failed_events_of_others() {
 }
 
 #[test]
-fn hd12_no_request_comes_before_retry_after_even_after_a_crash() {
+fn no_request_comes_before_retry_after_even_after_a_crash() {
     let mut world = world(1000, |_| Answer::RetryAfter(Duration::from_secs(300)));
     for _ in 0..10 {
         world.run(170);
