@@ -106,7 +106,8 @@ async fn each_login_works_with_each_encryption_and_a_wrong_one_with_none() {
             }
         }
     }
-    let broken = NatsOptions { auth: by_key("SUNOSEED"), ..NatsOptions::default() };
+    let nats = start(&authority, &users).await;
+    let broken = NatsOptions { servers: vec![nats.url()], auth: by_key("SUNOSEED"), ..NatsOptions::default() };
     expect(&broken, Err((OPTIONS, &["the seed of the nkey is invalid", "starts with SU"])), "no seed").await;
 }
 
