@@ -1,7 +1,7 @@
 # Alerts for waljet. Each links to its section in docs/monitoring.md, which says what to do.
 #
 #   promtool check rules rules.yml
-#   promtool test rules rules_test.yml
+#   promtool test rules rules_test.yml recorded_test.yml
 #
 # A slot can have several relays: one works, the others wait. So the first group combines the series of the relays into one series
 # for each slot, and alerts are about slots. It expects the labels job and instance, which every scrape sets.

@@ -37,7 +37,7 @@ fn promtool(folder: &Path, args: &[&str], input: &str) -> Result<()> {
 fn alerts_fire_when_they_should() -> Result<()> {
     let folder = programs()?;
     promtool(&folder, &["check", "rules", "rules.yml"], "")?;
-    promtool(&folder, &["test", "rules", "rules_test.yml"], "")
+    promtool(&folder, &["test", "rules", "rules_test.yml", "recorded_test.yml"], "")
 }
 
 /// Encodes a text as a part of a URL.
