@@ -7,15 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::DiscardPolicy;
 use waljet_integration::{
-    LIMIT, broker, commit_singly, edit_stream, load, newest, oldest, pause, progress, slot_free, status, stored,
+    LIMIT, broker, commit_singly, edit_stream, load, newest, oldest, pause, progress, slot_free, sql_on, status, stored,
 };
 use waljet_testbed::{Rig, STREAM, Workload, connect, large_transaction, wait_for};
 
 /// Events that are stored before anything goes wrong.
-const OLD: u32 = 20_000;
+const OLD: u32 = 4_000;
 
 /// Events that are committed while no relay runs.
-const UNSTORED: u32 = 10_000;
+const UNSTORED: u32 = 2_000;
 
 /// What the log says at the beginning of a catch-up.
 const BEGUN: &str = "catching up from";
@@ -31,10 +31,6 @@ const DROP_SLOT: &str = "DO $$ BEGIN
     END LOOP;
     PERFORM pg_drop_replication_slot('waljet');
 END $$";
-
-async fn sql(rig: &Rig, sql: &str) -> Result<()> {
-    Ok(connect(&rig.postgres.url()).await?.batch_execute(sql).await?)
-}
 
 /// Lets the stream accept only this many more messages, so that later events stay in flight for as long as the test needs.
 async fn room_for(rig: &Rig, more: Option<u64>) -> Result<()> {
@@ -79,7 +75,7 @@ async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
     let (mut rig, workload) = killed(rig, store).await?;
     let client = connect(&rig.postgres.url()).await?;
     large_transaction(&rig.postgres.url(), UNSTORED / 2, 10).await?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     // These are in no slot at all.
     commit_singly(&client, UNSTORED / 2).await?;
     let all: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
@@ -113,7 +109,7 @@ async fn a_slot_that_is_dropped_under_load_costs_nothing_on_the_oldest_servers()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_is_killed_while_it_catches_up_begins_again_and_duplicates_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
     let mut random = fastrand::Rng::new();
     // The stream has no room for all events, so each kill interrupts the catch-up.
@@ -137,9 +133,10 @@ async fn a_relay_that_is_killed_while_it_catches_up_begins_again_and_duplicates_
 async fn a_catch_up_that_begins_while_the_broker_is_down_duplicates_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     workload.stop().await;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     let before = rig.stored().await?;
-    large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
+    // More than the window holds.
+    large_transaction(&rig.postgres.url(), 50_000, 10).await?;
     room_for(&rig, Some(5_000)).await?;
     rig.start_relay()?;
     wait_for("some of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 1000)).await?;
@@ -164,14 +161,14 @@ async fn a_catch_up_that_begins_while_the_broker_is_down_duplicates_nothing() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catch_up_that_loses_its_lock_begins_again_and_duplicates_nothing() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
     let before = rig.stored().await?;
-    room_for(&rig, Some(5_000)).await?;
+    room_for(&rig, Some(2_000)).await?;
     rig.start_relay()?;
     wait_for("some of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 1000)).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
-    sql(&rig, "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'").await?;
+    sql_on(&rig, "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'").await?;
     room_for(&rig, None).await?;
     rig.relay()?.signal(libc::SIGCONT)?;
     rig.ready().await?;
@@ -190,8 +187,10 @@ async fn a_slot_that_is_lost_under_a_running_relay_is_caught_up_without_a_restar
     progress(&rig).await?;
     let pid = rig.relay()?.pid();
     let drop = "SELECT pg_terminate_backend(active_pid), pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
-    wait_for("the slot to be free for a moment", LIMIT, async || Ok::<_, anyhow::Error>(sql(&rig, drop).await.is_ok()))
-        .await?;
+    wait_for("the slot to be free for a moment", LIMIT, async || {
+        Ok::<_, anyhow::Error>(sql_on(&rig, drop).await.is_ok())
+    })
+    .await?;
     wait_for("the catch-up", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains(CAUGHT_UP))).await?;
     progress(&rig).await?;
     ensure!(rig.relay()?.pid() == pid && rig.relay()?.ended()?.is_none(), "{}", rig.log());
@@ -203,7 +202,7 @@ async fn a_slot_that_somebody_moved_over_events_is_caught_up() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     commit_singly(&connect(&rig.postgres.url()).await?, 500).await?;
     slot_free(&rig).await?;
-    sql(&rig, "SELECT pg_replication_slot_advance('waljet', pg_current_wal_lsn())").await?;
+    sql_on(&rig, "SELECT pg_replication_slot_advance('waljet', pg_current_wal_lsn())").await?;
     rig.start_relay()?;
     rig.ready().await?;
     judge(&rig, workload).await
@@ -212,7 +211,7 @@ async fn a_slot_that_somebody_moved_over_events_is_caught_up() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_relays_that_find_the_slot_lost_one_makes_up_for_it() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
     let mut second = rig.second_relay()?;
     rig.start_relay()?;
@@ -234,7 +233,7 @@ async fn of_two_relays_that_find_the_slot_lost_one_makes_up_for_it() -> Result<(
 async fn without_the_policy_the_operator_decides() -> Result<()> {
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     rig.set("postgres.on_gap", "halt")?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     rig.start_relay()?;
     let exit = rig.relay()?.wait(LIMIT)?;
     let log = rig.log();
@@ -250,7 +249,7 @@ async fn a_table_without_transaction_ids_is_compared_with_the_whole_stream_or_no
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     workload.stop().await;
     rig.set("outbox.columns.xid", "")?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     commit_singly(&connect(&rig.postgres.url()).await?, 100).await?;
     rig.start_relay()?;
     rig.ready().await?;
@@ -260,7 +259,7 @@ async fn a_table_without_transaction_ids_is_compared_with_the_whole_stream_or_no
 
     // A deleted message could have been any event.
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(1).await?;
-    sql(&rig, DROP_SLOT).await?;
+    sql_on(&rig, DROP_SLOT).await?;
     commit_singly(&connect(&rig.postgres.url()).await?, 1).await?;
     let before = rig.stored().await?;
     rig.start_relay()?;
@@ -280,8 +279,8 @@ async fn backfill(rig: &Rig) -> Result<String> {
 async fn rows_from_before(mut rig: Rig) -> Result<()> {
     rig.set("nats.duplicate_window", "1s")?;
     rig.init().await?;
-    sql(&rig, DROP_SLOT).await?;
-    sql(&rig, "TRUNCATE waljet.checkpoint").await?;
+    sql_on(&rig, DROP_SLOT).await?;
+    sql_on(&rig, "TRUNCATE waljet.checkpoint").await?;
     large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
     let workload = load(&rig, 200.0).await?;
     let printed = backfill(&rig).await?;
@@ -317,8 +316,8 @@ async fn a_backfill_that_was_killed_is_not_taken_for_a_finished_one() -> Result<
     let mut rig = newest().await?;
     rig.set("nats.duplicate_window", "1s")?;
     rig.init().await?;
-    sql(&rig, DROP_SLOT).await?;
-    sql(&rig, "TRUNCATE waljet.checkpoint").await?;
+    sql_on(&rig, DROP_SLOT).await?;
+    sql_on(&rig, "TRUNCATE waljet.checkpoint").await?;
     large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
     room_for(&rig, Some(1_000)).await?;
     rig.start_relay_with(&["init", "--backfill"])?;

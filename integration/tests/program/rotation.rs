@@ -142,7 +142,8 @@ async fn credentials_that_live_for_seconds_cost_no_event() -> Result<()> {
         ensure!(count >= 3, "{count} so far");
         Ok::<_, anyhow::Error>(true)
     })
-    .await?;
+    .await
+    .with_context(|| rig.log())?;
     workload.stop().await;
     let client = connect(&rig.postgres.url()).await?;
     let committed: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;
