@@ -23,16 +23,19 @@ const INBOX: PartFiles = PartFiles {
     part: waljet_schema::INBOX,
     definitions: include_str!("../../../schema/inbox.sql"),
     upgrades: include_str!("../../../schema/upgrades/inbox.sql"),
+    sufficient: None,
 };
 const CONSUMERS: PartFiles = PartFiles {
     part: waljet_schema::CONSUMERS,
     definitions: include_str!("../../../schema/consumers.sql"),
     upgrades: include_str!("../../../schema/upgrades/consumers.sql"),
+    sufficient: Some(4),
 };
 const WEBHOOKS: PartFiles = PartFiles {
     part: waljet_schema::WEBHOOKS,
     definitions: include_str!("../../../schema/webhooks.sql"),
     upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
+    sufficient: None,
 };
 
 /// It needs a privilege even if the schema exists, so the script has a condition instead.
@@ -62,6 +65,9 @@ struct PartFiles {
     part: Part,
     definitions: &'static str,
     upgrades: &'static str,
+    /// An older version that behaves like today's. A role that does not own it may leave it as it is. So the migrations
+    /// of a service do not fail because an operator has installed the part with `waljet init`.
+    sufficient: Option<usize>,
 }
 
 /// Writes the script. With `since`, it has only the migrations after that release.
@@ -111,7 +117,7 @@ fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
 }
 
 /// Writes one statement that brings a part from any version, or from none, to today's.
-fn install_or_upgrade(PartFiles { part, definitions, upgrades }: PartFiles) -> String {
+fn install_or_upgrade(PartFiles { part, definitions, upgrades, sufficient }: PartFiles) -> String {
     let definitions = without_first_paragraph(definitions).replace(CREATE_SCHEMA, "");
     let mut sections = definitions.split(HEADING);
     let mut body = format!("\n{}\n", sections.next().unwrap_or_default().trim_end());
@@ -129,7 +135,16 @@ fn install_or_upgrade(PartFiles { part, definitions, upgrades }: PartFiles) -> S
     }
     let steps = without_first_paragraph(upgrades);
     let _ = write!(body, "\nIF installed > 0 THEN\n{HEADING}Only for an older database ====\n\n{steps}END IF;\n\n");
-    block(part, &format!("IF installed >= {} THEN RETURN; END IF;", part.latest()), &body)
+    let mut early_return = format!("IF installed >= {} THEN RETURN; END IF;", part.latest());
+    if let Some(version) = sufficient {
+        let _ = write!(
+            early_return,
+            "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet stays at version %, \
+             which works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
+            part.name
+        );
+    }
+    block(part, &early_return, &body)
 }
 
 /// Writes one statement that applies the migrations of a part after version `known`.
@@ -145,15 +160,18 @@ fn migrations_after(part: Part, known: usize) -> String {
     block(part, &early_return, &steps)
 }
 
-/// Writes a block of PL/pgSQL in which the variable `installed` has the database's version of the part, or 0.
+/// Writes a block of PL/pgSQL in which the variable `installed` has the database's version of the part, or 0, and
+/// `is_owner` says whether the role can act as the part's owner.
 fn block(part: Part, early_return: &str, body: &str) -> String {
     let (name, query) = (part.name, part.query());
     // The tool goes on in the same transaction, so it gets its search path back.
     format!(
-        "\nDO ${name}$\n#variable_conflict use_column\nDECLARE installed integer; path constant text := \
-         current_setting('search_path'); BEGIN\n\
+        "\nDO ${name}$\n#variable_conflict use_column\nDECLARE part_state text; installed integer; is_owner boolean;\n\
+         path constant text := current_setting('search_path'); BEGIN\n\
          PERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
-         installed := split_part(({query}), ' ', 1);\n\
+         part_state := ({query});\n\
+         installed := split_part(part_state, ' ', 1);\n\
+         is_owner := split_part(part_state, ' ', 3) = 'true';\n\
          {early_return}\n\
          PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);\n\
          {body}\

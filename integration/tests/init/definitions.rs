@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 use waljet_integration::{newest, oldest, run_cli};
 use waljet_testbed::{Rig, connect};
 
@@ -71,6 +72,26 @@ async fn the_printed_script_does_to_a_database_of_each_version_what_the_missing_
             let compared = compare(&client, &before, &expected, &twice).await;
             compared.with_context(|| format!("after {setup:?} and migration {last:?}"))?;
         }
+    }
+    Ok(())
+}
+
+/// Django runs the script at each upgrade of the library, as the service's role.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_does_not_own_the_schema_leaves_a_sufficient_version_and_fails_at_an_older_one() -> Result<()> {
+    let rig = newest().await?;
+    let (client, script) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out);
+    for (last_migration, expected) in [(20, Some(4)), (18, None)] {
+        let mut applied = migrations()?;
+        applied.retain(|migration| migration.number <= last_migration && !OF_RELAY.contains(&migration.number));
+        client.batch_execute(&format!("BEGIN; {}; SET LOCAL ROLE shop", joined(&applied))).await?;
+        let version = match client.batch_execute(&format!("{script}; RESET ROLE")).await {
+            Ok(()) => Some(client.query_one("SELECT version FROM waljet.consumers_version()", &[]).await?.get(0)),
+            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => None::<i32>,
+            Err(error) => return Err(error.into()),
+        };
+        assert_eq!(version, expected, "after migration {last_migration}");
+        client.batch_execute("ROLLBACK").await?;
     }
     Ok(())
 }

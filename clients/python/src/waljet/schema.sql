@@ -44,9 +44,10 @@ END $outbox$;
 
 DO $inbox$
 #variable_conflict use_column
-DECLARE installed integer; path constant text := current_setting('search_path'); BEGIN
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
-installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
             objects AS (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
@@ -62,7 +63,9 @@ installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_na
                 (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
                     )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
-                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 3 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 
@@ -392,9 +395,10 @@ END $inbox$;
 
 DO $consumers$
 #variable_conflict use_column
-DECLARE installed integer; path constant text := current_setting('search_path'); BEGIN
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
-installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
             objects AS (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
@@ -410,8 +414,11 @@ installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_na
                 (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
                     )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
-                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 5 THEN RETURN; END IF;
+IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet stays at version %, which works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 
 -- Part consumers: where each consumer is in the stream, which of its events have failed, and what its workers have
@@ -975,9 +982,10 @@ END $consumers$;
 
 DO $webhooks$
 #variable_conflict use_column
-DECLARE installed integer; path constant text := current_setting('search_path'); BEGIN
+DECLARE part_state text; installed integer; is_owner boolean;
+path constant text := current_setting('search_path'); BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
-installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
+part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'waljet'),
             objects AS (
                 SELECT proname AS name, proowner AS owner, prosrc AS body
                 FROM pg_catalog.pg_proc WHERE pronamespace = (SELECT oid FROM own)
@@ -993,7 +1001,9 @@ installed := split_part((WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_na
                 (SELECT (pg_has_role(oid, 'USAGE') AND pg_has_role(oid,
                         CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)
                     )::text || ' ' || rolsuper || ' ' || (rolname = current_user) || ' ' || quote_ident(rolname)
-                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own))))), ' ', 1);
+                FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
+installed := split_part(part_state, ' ', 1);
+is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 4 THEN RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 
