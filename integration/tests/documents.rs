@@ -32,7 +32,7 @@ fn files(folder: &Path, extension: &str) -> Result<Vec<PathBuf>> {
 /// Returns all pages, wherever they are.
 fn pages() -> Result<Vec<PathBuf>> {
     let mut pages = Vec::new();
-    for folder in ["docs", "examples", "integration"] {
+    for folder in ["docs", "examples", "integration", "schema"] {
         pages.extend(files(&root().join(folder), "md")?);
     }
     // All other pages in the top folder.
