@@ -29,6 +29,11 @@ pub(crate) trait Reader: Send + 'static {
 
     /// Connects if necessary, and reads. Nothing cancels it, so each wait for a server must have a time limit.
     fn read(&mut self) -> impl Future<Output = Result<Self::Value, Fault>> + Send;
+
+    /// Returns whether a value shows that the servers have answered. A value may also describe their silence.
+    fn is_an_answer(&self, _value: &Self::Value) -> bool {
+        true
+    }
 }
 
 /// When a cache reads.
@@ -140,7 +145,7 @@ async fn read_when_asked<R: Reader>(
         }
         let start = Instant::now();
         let result = Box::pin(reader.read()).await;
-        has_answered |= result.is_ok();
+        has_answered |= result.as_ref().is_ok_and(|value| reader.is_an_answer(value));
         let is_left_alone = !has_answered && !is_first && start.elapsed() >= PATIENCE;
         is_first = false;
         let fresh_for = if is_left_alone { AFTER_SILENCE } else { FRESH };
@@ -166,8 +171,10 @@ mod tests {
         Quick,
         Slow,
         Silent,
+        /// The reader returns 0 instead of an error.
+        SilentAsValue,
     }
-    use Manner::{Quick, Silent, Slow};
+    use Manner::{Quick, Silent, SilentAsValue, Slow};
 
     /// Answers each reading with its number, from 1 on: first in the given manners, and then quickly.
     #[derive(Clone, Default)]
@@ -185,7 +192,15 @@ mod tests {
             if !matches!(manner, Quick) {
                 sleep(LONG).await;
             }
-            if matches!(manner, Silent) { Err(Fault::new(Code::retry("silent"), "silent")) } else { Ok(before + 1) }
+            match manner {
+                Silent => Err(Fault::new(Code::retry("silent"), "silent")),
+                SilentAsValue => Ok(0),
+                Quick | Slow => Ok(before + 1),
+            }
+        }
+
+        fn is_an_answer(&self, value: &u32) -> bool {
+            *value > 0
         }
     }
 
@@ -244,5 +259,15 @@ mod tests {
             }
             assert_eq!(cache.read().await.is_ok(), is_asked_again);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_is_also_left_alone_if_its_reader_returns_the_silence_as_a_value() {
+        let cache = cache(Schedule::OnDemand, &[SilentAsValue, SilentAsValue]);
+        for _ in 0..2 {
+            assert!(cache.read().await.is_err());
+            sleep(LONG).await;
+        }
+        assert_eq!(cache.read().await, Ok(0));
     }
 }

@@ -139,8 +139,8 @@ fn install_or_upgrade(PartFiles { part, definitions, upgrades, sufficient }: Par
     if let Some(version) = sufficient {
         let _ = write!(
             early_return,
-            "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet stays at version %, \
-             which works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
+            "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version %, \
+             which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
             part.name
         );
     }

@@ -165,4 +165,9 @@ impl Reader for DatabaseReader {
         let fault = fault.map(|fault| DatabaseFault { database, code: fault.code, message: fault.summary() });
         Ok(Snapshot { consumers, fault })
     }
+
+    /// A watched database is never left alone, so that its metrics stay fresh.
+    fn is_an_answer(&self, snapshot: &Snapshot) -> bool {
+        self.is_watched || snapshot.fault.is_none()
+    }
 }

@@ -54,8 +54,8 @@ pub(crate) struct TargetMonitor {
 #[derive(Clone)]
 struct Snapshot {
     status: WebhooksStatus,
-    /// `None` if nobody uses webhooks.
-    webhooks: Option<Webhooks>,
+    /// `None` if nobody uses webhooks. It needs further queries, whose failure must not empty the status.
+    webhooks: Result<Option<Webhooks>, String>,
     /// The reader that has made it. A search uses its connection.
     reader: TargetReader,
 }
@@ -64,6 +64,8 @@ struct Snapshot {
 struct TargetReader {
     config: Arc<Config>,
     store: Targets,
+    /// Whether a status shows the reading. Only a status needs the list of the worst targets.
+    is_in_status: bool,
 }
 
 impl TargetMonitor {
@@ -92,7 +94,7 @@ impl TargetMonitor {
 
     /// Returns a fresh reading, or why there is none. `None` if nobody uses webhooks.
     pub(crate) async fn read(&self) -> Result<Option<Webhooks>, String> {
-        Ok(self.cache.read().await?.webhooks)
+        self.cache.read().await?.webhooks
     }
 
     /// Lists the targets that match a text. It finds none after a fault, which [`read`](Self::read) reports.
@@ -108,6 +110,7 @@ fn start(config: &Arc<Config>, schedule: Schedule) -> Cache<Snapshot> {
     Cache::start(schedule, move || TargetReader {
         config: Arc::clone(&config),
         store: Targets::new(&config.relay.source.connect),
+        is_in_status: matches!(schedule, Schedule::Every(_)),
     })
 }
 
@@ -125,25 +128,30 @@ impl Reader for TargetReader {
     type Value = Snapshot;
 
     async fn read(&mut self) -> Result<Snapshot, Fault> {
-        let status = match WebhooksStatus::read(&self.store).await {
+        let status = match self.status().await {
             // A database without the tables has no webhooks. That is a fault only for a status, which expects them.
             Err(fault) if fault.code == TABLES => WebhooksStatus::unread(&fault),
             status => status?,
         };
-        let webhooks = match status.overview.clone() {
-            Some(Overview { owner, target_count, .. }) if owner.is_some() || target_count > 0 => Some(Webhooks {
-                owner,
-                target_count,
-                targets: self.list("").await?,
-                totals: self.store.totals().await?,
-            }),
-            _ => None,
-        };
+        let webhooks = self.webhooks(status.overview.clone()).await.map_err(|fault| fault.summary());
         Ok(Snapshot { status, webhooks, reader: self.clone() })
     }
 }
 
 impl TargetReader {
+    async fn status(&self) -> Result<WebhooksStatus, Fault> {
+        if self.is_in_status {
+            return WebhooksStatus::read(&self.store).await;
+        }
+        Ok(WebhooksStatus { overview: Some(self.store.overview().await?), targets: Vec::new(), fault: None })
+    }
+
+    async fn webhooks(&self, overview: Option<Overview>) -> Result<Option<Webhooks>, Fault> {
+        let in_use = overview.filter(|overview| overview.owner.is_some() || overview.target_count > 0);
+        let Some(Overview { owner, target_count, .. }) = in_use else { return Ok(None) };
+        Ok(Some(Webhooks { owner, target_count, targets: self.list("").await?, totals: self.store.totals().await? }))
+    }
+
     async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {
         let (found, options) = (self.store.search(search, IN_OVERVIEW).await?, &self.config.deliver.options);
         Ok(found.into_iter().map(|(row, status)| Target::new(row.with(options), status)).collect())

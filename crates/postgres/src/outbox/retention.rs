@@ -219,10 +219,6 @@ impl Cleaner {
     }
 
     /// Counts the rows, and those that may be deleted.
-    ///
-    /// # Errors
-    ///
-    /// The role may not read the table, or any fault of the connection.
     pub fn estimate<'a>(&'a self, clean_up: &'a CleanUp<'a>) -> BoxFuture<'a, Result<CleanUpEstimate, Fault>> {
         Box::pin(async move {
             self.control.check_policies().await?;

@@ -50,10 +50,6 @@ pub struct EventRow {
 }
 
 /// Reads the event ids of the published rows that are not certainly stored.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub fn ids_not_stored<'a>(
     options: &'a RowOptions,
     event_ids: &'a EventIds,
@@ -69,10 +65,6 @@ pub fn ids_not_stored<'a>(
 }
 
 /// Reads id and time of the rows that are not certainly stored.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub async fn rows_not_stored(options: &RowOptions, mut each: impl FnMut(&str, Option<Timestamp>)) -> Result<(), Fault> {
     let (id, rows) = (quote_ident(&options.id), options.rows_not_stored(None));
     let sql = format!("SELECT {id}::text AS id, {} AS created FROM {rows}", options.created_micros());
@@ -80,10 +72,6 @@ pub async fn rows_not_stored(options: &RowOptions, mut each: impl FnMut(&str, Op
 }
 
 /// Returns whether [`reusable_ids`] would find a row.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub fn has_reusable_ids(options: &RowOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let rows = options.rows_not_stored(Some(&options.is_no_uuid()));
@@ -93,10 +81,6 @@ pub fn has_reusable_ids(options: &RowOptions) -> BoxFuture<'_, Result<bool, Faul
 
 /// Reads id and time of the rows that are not certainly stored and whose ids are no uuids, oldest first. If a database
 /// lost transactions and its ids are numbers, new rows get the ids of lost rows.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub async fn reusable_ids(options: &RowOptions, mut each: impl FnMut(&str, Option<Timestamp>)) -> Result<(), Fault> {
     let (id, rows) = (quote_ident(&options.id), options.rows_not_stored(Some(&options.is_no_uuid())));
     let sql = format!("SELECT {id}::text AS id, {} AS created FROM {rows} ORDER BY 2", options.created_micros());
@@ -104,10 +88,6 @@ pub async fn reusable_ids(options: &RowOptions, mut each: impl FnMut(&str, Optio
 }
 
 /// Finds an id that several published rows have, of which one is not certainly stored.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub fn repeated_id<'a>(
     options: &'a RowOptions,
     filter: Option<&'a str>,
@@ -129,10 +109,6 @@ pub fn repeated_id<'a>(
 /// Returns whether a transaction id that the snapshot shows as ended may have been used after `at`, or can still be
 /// used. This happens if the database went back to a time before the snapshot. Without a column for the time of the
 /// insert, it cannot be ruled out.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let (Some((xid, stored)), Some(_)) = (&options.stored, &options.created_at) else { return Ok(true) };
@@ -197,10 +173,6 @@ pub fn wait_for_writers<'a>(
 ///
 /// If such a row was updated, its event is stored. If it was copied from another cluster, its event may be missing,
 /// because the number in the column has no meaning here. Only a comparison with the ids in the stream shows this.
-///
-/// # Errors
-///
-/// The role may not read the table, or any fault of the connection.
 pub fn has_copied_rows(options: &RowOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Some((xid, stored)) = &options.stored else { return Ok(false) };
@@ -222,10 +194,6 @@ fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
 
 impl RowOptions {
     /// Reads the id of each row, with the transaction in its column `xid`.
-    ///
-    /// # Errors
-    ///
-    /// The role may not read the table, or any fault of the connection.
     pub async fn writers(&self, xid: &str, mut each: impl FnMut(&str, u64)) -> Result<(), Fault> {
         let (id, xid) = (quote_ident(&self.id), quote_ident(xid));
         let sql = format!("SELECT {id}::text AS id, {xid}::text AS xid FROM {}", self.table.quoted());
