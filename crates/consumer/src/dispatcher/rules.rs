@@ -94,7 +94,7 @@ pub(crate) struct Dispatch<M> {
     /// By the key of the lane whose first event has failed.
     failure_histories: HashMap<Arc<str>, FailureHistory>,
     /// The sequences after the stored position for which the ticket of an ended task may still be claimed.
-    claimable: BTreeSet<u64>,
+    may_be_claimed_late: BTreeSet<u64>,
     /// How many rows [`Dispatch::rows_to_keep`] has returned so far.
     kept_rows: usize,
     beat: Beat,
@@ -120,7 +120,7 @@ impl<M> Dispatch<M> {
             checked_at: 0,
             are_all_busy: false,
             failure_histories: HashMap::new(),
-            claimable: BTreeSet::new(),
+            may_be_claimed_late: BTreeSet::new(),
             kept_rows: 0,
             beat: 0,
             last_departure: 0,
@@ -272,8 +272,8 @@ impl<M> Dispatch<M> {
     /// still claim its old ticket, and only the row refuses that second effect. The next owner deletes these rows,
     /// since its epoch refuses all older tickets.
     pub(crate) fn rows_to_keep(&mut self, to: u64) -> Vec<u64> {
-        let later = self.claimable.split_off(&(to + 1));
-        let passed = std::mem::replace(&mut self.claimable, later);
+        let later = self.may_be_claimed_late.split_off(&(to + 1));
+        let passed = std::mem::replace(&mut self.may_be_claimed_late, later);
         self.kept_rows += passed.len();
         passed.into_iter().collect()
     }

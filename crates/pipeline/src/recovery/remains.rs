@@ -21,8 +21,8 @@
 //! publish 103 twice. A line at the last one, 107, would miss 106. The middle still misses a lost event whose
 //! transaction was open for longer than half of the time that the stream covers.
 //!
-//! [`Transactions::line`] has all cases. Where one lowers the line, more rows are compared: that cannot lose an event,
-//! but may publish a removed one again.
+//! [`Transactions::line`] has all cases in which events remain. Where one lowers the line, more rows are compared: that
+//! cannot lose an event, but may publish a removed one again.
 
 use std::collections::HashSet;
 
@@ -39,10 +39,10 @@ const FIRST_TRANSACTION: u64 = 3;
 /// What a stream has after the last message that it removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remains {
-    /// The ids of the events, in the order of the stream. Former dead letters are left out: their rows may be far
-    /// older.
+    /// The ids of the events, in the order of the stream. Dead letters that an operator has retried are left out:
+    /// their rows may be far older.
     pub events: Vec<IdDigest>,
-    /// The ids of the dead letters that were published after the removed message, and that the stream lacks.
+    /// The ids of the dead letters that were published after the last removed message, and that the stream lacks.
     pub lost_dead_letters: HashSet<IdDigest>,
 }
 
@@ -54,19 +54,19 @@ pub struct Remains {
 /// `checkpoint` is the snapshot of the stored checkpoint. `dead_letter_store_went_back` says that the store of dead
 /// letters has lost records, too.
 pub(super) async fn rows_that_count_as_published(
-    site: &impl Rows,
+    servers: &impl Rows,
     checkpoint: Option<&Visible>,
     dead_letter_store_went_back: bool,
 ) -> Result<Option<Visible>, Fault> {
-    let has_removed_nothing = site.broker().is_whole().await?;
+    let has_removed_nothing = servers.broker().is_whole().await?;
     if has_removed_nothing {
         return Ok(None);
     }
-    let remains = site.remains().await?;
+    let remains = servers.remains().await?;
     if remains.events.is_empty() {
         return Ok(None);
     }
-    let transactions = Transactions::look_up(site, &remains).await?;
+    let transactions = Transactions::look_up(servers, &remains).await?;
     match transactions.line(dead_letter_store_went_back, checkpoint.and_then(oldest_open_transaction)) {
         Line::Unknown => Ok(None),
         Line::BeforeAllRows => Ok(Some(snapshot_before(FIRST_TRANSACTION))),
@@ -103,27 +103,28 @@ struct Transactions {
 
 impl Transactions {
     /// Reads all rows once.
-    async fn look_up(site: &impl Rows, remains: &Remains) -> Result<Self, Fault> {
+    async fn look_up(servers: &impl Rows, remains: &Remains) -> Result<Self, Fault> {
         let (older_half, newer_half) = remains.events.split_at(remains.events.len() / 2);
         let older_half: HashSet<IdDigest> = older_half.iter().copied().collect();
         let newer_half: HashSet<IdDigest> = newer_half.iter().copied().collect();
         let mut found = Self::default();
-        site.transactions_of_rows(|event, transaction| {
-            let lower = |lowest: &mut Option<u64>| *lowest = Some(lowest.unwrap_or(transaction).min(transaction));
-            if remains.events.first() == Some(&event) {
-                found.of_first_event = Some(transaction);
-            }
-            if older_half.contains(&event) {
-                lower(&mut found.lowest_of_older_half);
-            }
-            if newer_half.contains(&event) {
-                lower(&mut found.lowest_of_newer_half);
-            }
-            if remains.lost_dead_letters.contains(&event) {
-                lower(&mut found.lowest_of_lost_dead_letters);
-            }
-        })
-        .await?;
+        servers
+            .transactions_of_rows(|event, transaction| {
+                let lower = |lowest: &mut Option<u64>| *lowest = Some(lowest.unwrap_or(transaction).min(transaction));
+                if remains.events.first() == Some(&event) {
+                    found.of_first_event = Some(transaction);
+                }
+                if older_half.contains(&event) {
+                    lower(&mut found.lowest_of_older_half);
+                }
+                if newer_half.contains(&event) {
+                    lower(&mut found.lowest_of_newer_half);
+                }
+                if remains.lost_dead_letters.contains(&event) {
+                    lower(&mut found.lowest_of_lost_dead_letters);
+                }
+            })
+            .await?;
         Ok(found)
     }
 
@@ -131,7 +132,7 @@ impl Transactions {
     fn line(self, dead_letter_store_went_back: bool, open_at_checkpoint: Option<u64>) -> Line {
         // 1. Clean-up deletes the oldest rows first. If it has deleted those of the whole older half, then it has
         //    deleted those of the removed messages, too. If the store of dead letters went back, step 4 would put the
-        //    line at the first event anyway, so it is enough that the row of that event is gone.
+        //    line just after the first event, so it is enough that the row of that event is gone.
         if self.of_first_event.is_none() && (self.lowest_of_older_half.is_none() || dead_letter_store_went_back) {
             return Line::BeforeAllRows;
         }
@@ -140,8 +141,8 @@ impl Transactions {
         let Some(mut line) = self.lowest_of_newer_half else { return Line::Unknown };
 
         // 3. A dead letter is published late, when an operator retries it. So the stream can have lost one whose row is
-        //    old, and the line has to include that row. This is impossible unless the row is newer than the oldest
-        //    remaining event: removed messages may be of that event's transaction, and would be published again.
+        //    old, and the line has to include that row. There is no line if its transaction is not above the lowest
+        //    remaining one: the row may be days old, and all removed events since then would be published again.
         if let Some(lost_dead_letter) = self.lowest_of_lost_dead_letters {
             let lowest_of_remaining_events = self.lowest_of_older_half.unwrap_or(line).min(line);
             if lost_dead_letter <= lowest_of_remaining_events {
@@ -151,13 +152,15 @@ impl Transactions {
         }
 
         // 4. The store has forgotten dead letters that were never published, and their rows can be anywhere. So as many
-        //    rows as possible are compared: all after the first event's transaction, which may also have removed ones.
+        //    rows as possible are compared: all after the first event's transaction. That transaction is left out,
+        //    because the stream may have removed some of its events.
         if dead_letter_store_went_back && let Some(first) = self.of_first_event {
             line = line.min(first + 1);
         }
 
         // 5. A transaction that was open at the checkpoint has committed late, however low its id is. So its events may
-        //    be among the lost ones.
+        //    be among the lost ones. Unlike in step 3, the line may go below the remaining events: removed events are
+        //    published again only if the transaction was open for longer than the time that the stream covers.
         if let Some(open) = open_at_checkpoint {
             line = line.min(open);
         }
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_dead_letter_lowers_the_line_but_not_into_the_removed_messages() {
+    fn a_lost_dead_letter_lowers_the_line_but_not_to_the_lowest_remaining_transaction() {
         let line = |lost| Transactions { lowest_of_lost_dead_letters: Some(lost), ..EXAMPLE }.line(false, None);
         assert_eq!([line(108), line(104), line(102)], [Line::At(105), Line::At(104), Line::Unknown]);
     }

@@ -5,16 +5,18 @@
 //! whether an event is done, and the answer only explains why it is not. [`Dispatch::begin_check`] says which events
 //! the database has to be asked about, and [`Dispatch::finish_check`] takes the result.
 //!
-//! The events of one aggregate wait in a *lane* of the [`Flow`]. For each lane in the task, the first row that
-//! fits applies:
+//! The events of one aggregate wait in a *lane* of the [`Flow`], and a [`Run`] is a task's events of one lane. A
+//! [`Place`] says where an event is: in the stream, or in a row of the database. For each lane in the task, the first
+//! row of this table that fits applies:
 //!
 //! | what is known | what happens |
 //! | --- | --- |
 //! | the database has the first events as done | they leave the lane, whatever the answer; any others start again |
 //! | the task was returned | its events start again at once |
-//! | the task was a batch, and its worker could begin it | its events start again singly, to find the one at fault |
+//! | a batch has failed, and not by [`Failure::Worker`] | its events start again singly, to find the one at fault |
 //! | anything else | the first event has failed: see [`Dispatch::fail`] |
 //!
+//! [`Failure::Worker`] means that the worker is at fault and not the event, for example because it has no database.
 //! Only the last row can count as an *attempt*. An event that has used up its attempts is a dead letter.
 
 use std::collections::HashSet;
@@ -49,7 +51,8 @@ impl Answer {
 
 /// How the first event of a lane has failed so far, so that its next task goes to a suitable worker.
 ///
-/// It stays in memory while the event waits in the database, until the event is done or a dead letter.
+/// It stays in memory while the event waits in the database. It ends when an event of the lane is done, or when a
+/// rejection or the last attempt of the handler makes a dead letter.
 #[derive(Debug, Default)]
 pub(super) struct FailureHistory {
     /// The workers at which the event has failed, the latest one first.
@@ -62,8 +65,9 @@ pub(super) struct FailureHistory {
 }
 
 impl<M> Dispatch<M> {
-    /// Returns the events of ended tasks that the database has to be asked about, if it is time to ask.
+    /// Returns the events of ended tasks that the database has to be asked about.
     ///
+    /// While all workers are busy and succeed, it returns `None` until the next beat, so one query serves more tasks.
     /// Answer with [`Dispatch::finish_check`]. Tasks that end before that wait for the next check.
     pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<Place>> {
         if self.ended.is_empty() || !self.checking.is_empty() || self.can_check_later(flow) {
@@ -84,10 +88,10 @@ impl<M> Dispatch<M> {
     /// Returns one event that stands for its whole task, so that the usual batch needs only one row of the query.
     ///
     /// A task commits all its events or none. So one event tells about all, unless an earlier task for some of them can
-    /// have committed late. That is ruled out only for events of the stream that are not in `claimable`.
+    /// have committed late. That is ruled out only for events of the stream that were never given out twice.
     fn representative(&self, task: &Task, answer: &Answer) -> Option<Place> {
         let had_no_earlier_task =
-            |place| matches!(place, Place::Stream(position) if !self.claimable.contains(&position.sequence));
+            |place| matches!(place, Place::Stream(position) if !self.may_be_claimed_late.contains(&position.sequence));
         task.places().next().filter(|_| *answer == Answer::Done && task.places().all(had_no_earlier_task))
     }
 
@@ -98,7 +102,7 @@ impl<M> Dispatch<M> {
             let is_done = |place: &Place| stands_for_all || committed.contains(place);
             let are_all_done = task.places().all(|place| is_done(&place));
             if answer != Answer::Done || !are_all_done {
-                self.give_up(&task);
+                self.remember_possibly_running(&task);
             }
             self.count_result(&task.address, &answer, are_all_done);
 
@@ -125,12 +129,12 @@ impl<M> Dispatch<M> {
     /// Remembers that the worker may still be at this task: it may claim its ticket late, or have a transaction open.
     ///
     /// [`Dispatch::rows_to_keep`] then refuses a second effect, and [`Dispatch::open_tasks`] has the transaction ended.
-    fn give_up(&mut self, task: &Task) {
+    fn remember_possibly_running(&mut self, task: &Task) {
         self.has_given_up = true;
         for place in task.places() {
-            // A stored event needs no protection: its row is gone when it is done, and a claim needs that row.
+            // An event in a row needs no protection: the row is gone when it is done, and a claim needs that row.
             if let Place::Stream(position) = place {
-                self.claimable.insert(position.sequence);
+                self.may_be_claimed_late.insert(position.sequence);
             }
         }
     }
@@ -150,7 +154,7 @@ impl<M> Dispatch<M> {
     /// [`Failure::Rejected`]. It counts [`Failure::Server`] only if that keeps happening while other events succeed,
     /// and [`Failure::Worker`] never. The worker gets the blame instead of the event in two cases:
     ///
-    /// - It is the first worker that becomes silent with this event. Most workers end for other reasons.
+    /// - It is the first worker that becomes silent with this event alone. Most workers end for other reasons.
     /// - The failure would be the last attempt, but no earlier failure is remembered, and another worker has a handler
     ///   for the event. With a limit of one attempt, for example, a broken worker would otherwise make a dead letter of
     ///   each event that it gets.
