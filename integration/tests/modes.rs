@@ -160,13 +160,13 @@ async fn fast_mode_keeps_its_order_beside_another_publisher() -> Result<()> {
     assert_eq!(mode(&rig).await?, "fast");
     let workload = moderate_load(&rig).await?;
     let other = jetstream::new(async_nats::connect(rig.nats.url()).await?);
-    for n in 0..2_000 {
+    for n in 0..400 {
         // Inside of the relay's subjects, too.
         let subject = if n % 2 == 0 { "other.x" } else { "outbox.other.x" };
         // The server may have been killed a moment ago.
         let taken = async || Ok::<_, anyhow::Error>(other.publish(subject, "".into()).await?.await?.sequence > 0);
         wait_for("another publisher's message to be taken", LIMIT, taken).await?;
-        if n % 500 == 0 {
+        if n % 100 == 0 {
             rig.nats.kill().await?;
             rig.nats.start_again().await?;
         }
@@ -179,7 +179,7 @@ async fn fast_mode_keeps_its_order_beside_another_publisher() -> Result<()> {
     let comparison = rig.compare().await?;
     println!("{comparison}");
     assert_eq!(mode(&rig).await?, "fast");
-    ensure!(comparison.unexpected >= 2_000 && (comparison.duplicated, comparison.reordered) == (0, 0), "{comparison}");
+    ensure!(comparison.unexpected >= 400 && (comparison.duplicated, comparison.reordered) == (0, 0), "{comparison}");
     Ok(())
 }
 

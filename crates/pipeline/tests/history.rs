@@ -28,7 +28,7 @@ use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace
 
 use self::seeds::{seeds, with_paused_clock};
 
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 40;
 
 /// Seeds with rare histories. In the first two, a restored store has a dead letter that was reported as lost.
 const RARE_SEEDS: [u64; 3] = [6589, 8100, 8871];

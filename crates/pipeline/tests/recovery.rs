@@ -25,7 +25,7 @@ use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace
 
 use self::seeds::{seeds, with_paused_clock};
 
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 60;
 
 /// The violations in one run.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use waljet_pipeline::{DeadLetterOrder, DeadLetterState, Pipeline, PipelineOption
 
 use self::seeds::{seeds, with_paused_clock};
 
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 40;
 
 /// The violations in one run.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::counter::Counter;
 use crate::folder::Folder;
 use crate::program::without_ours;
+use crate::stream::{Counter, STREAM};
 use crate::workload::connect;
 use crate::{
     Comparison, HttpResponse, Nats, NatsOptions, Pair, PortLease, Postgres, PostgresOptions, Program, ProgramOptions,
@@ -22,9 +22,6 @@ use crate::{
 
 /// The configured slot.
 pub const SLOT: &str = "waljet";
-
-/// The configured stream.
-pub const STREAM: &str = "OUTBOX";
 
 /// How long the relay may take to become ready on a busy machine.
 const READY: Duration = Duration::from_secs(120);

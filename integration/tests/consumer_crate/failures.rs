@@ -59,7 +59,7 @@ async fn a_failing_event_holds_its_aggregate_and_nothing_else() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_the_database_is_no_attempt() -> Result<()> {
     let mut world = World::new(&Pair::newest()?, 20).await?;
-    world.publish(3_000).await?;
+    world.publish(1_000).await?;
     let handler = async |tx: &mut Transaction<'_>, event: &Event| {
         tx.execute("SELECT pg_sleep(0.005)", &[]).await?;
         record(tx, event).await

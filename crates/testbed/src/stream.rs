@@ -1,4 +1,4 @@
-//! Counts the messages of the stream, which is what most tests wait for.
+//! The stream of the tests, and the number of its messages, which is what most tests wait for.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -7,8 +7,11 @@ use anyhow::Result;
 use async_nats::connection::State;
 use async_nats::{Client, jetstream};
 
+use crate::addresses;
 use crate::process::lock;
-use crate::{STREAM, addresses};
+
+/// The configured stream.
+pub const STREAM: &str = "OUTBOX";
 
 /// How long an open connection may take to answer. After that, its server may be frozen, and another one may answer.
 const PATIENCE: Duration = Duration::from_secs(1);
