@@ -418,7 +418,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 5 THEN RETURN; END IF;
-IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet stays at version %, which works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
+IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 
 -- Part consumers: where each consumer is in the stream, which of its events have failed, and what its workers have
@@ -697,7 +697,7 @@ $$;
 --   4                owner_epoch     the epoch of that row; each new owner raises it by one
 --   8231907          owner_lock      a random number, on which the owner's connection holds an exclusive advisory lock
 --   19               task            the number of the task
---   31000            time_limit_ms   for each later statement and each pause of the transaction
+--   31000            time_limit_ms   for each later statement, and for the idle time between statements
 --   1                stream_count    how many of the events come straight from the stream
 --   77               sequences       for each of those, its sequence in the stream
 --   851040000000000  stored_at       for each of those, when the stream stored it, which tells two events apart if a
@@ -718,14 +718,14 @@ $$;
 --
 --   true    All events of the ticket belong to this transaction. The result is never false.
 --   WJ001   Another transaction has committed at least one of the events, or an operator has removed its row.
---   WJ002   The ticket is from a former owner, or for another database. The present owner hands the events out again,
---           unless they are done.
---   22023   The text is no ticket.
+--   WJ002   The ticket's owner is replaced or disconnected, or the ticket is for another database. The next owner hands
+--           the events out again, unless they are done.
+--   22023   The text is no ticket. A malformed or very large number in it gives 22P02 or 22003 instead.
 --
 -- Above READ COMMITTED, PostgreSQL may report a serialization failure (40001) instead of WJ001 or WJ002.
 --
 -- With guard => true, COMMIT fails with WJ003 unless the worker has run CLOSE waljet_guard. So a handler that commits
--- by itself, in the middle of its work, commits nothing.
+-- by itself, in the middle of its work, gets an error, and its work so far is rolled back.
 --
 -- The function runs for every task. Its settings make a session plan each statement once, and use the indexes even if
 -- the tables were almost empty at that time.
@@ -776,11 +776,12 @@ BEGIN
     -- to get that lock has to FAIL. The epoch alone would not prove this: epochs repeat after a restore and in a copy.
     IF NOT pg_try_advisory_xact_lock_shared(owner_lock)
         -- This lock is only a label in pg_locks. By it, the owner finds the transaction of a task that it has to end.
+        -- Nobody takes it exclusively, so this attempt succeeds.
         AND pg_try_advisory_xact_lock_shared((owner_lock >> 32)::integer, task::integer)
     THEN
-        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Above READ
-        -- COMMITTED, the snapshot may be older than the lock of fence 1, and show an old epoch. Then locking the row
-        -- fails.
+        -- Fence 3: each statement below marks events only if the consumer still has the ticket's epoch. Fence 2 is
+        -- not enough, because the connection of a replaced owner may still be open. Above READ COMMITTED, the snapshot
+        -- may be older than the lock of fence 1, and show an old epoch. Then locking the row fails.
         IF current_setting('transaction_isolation') <> 'read committed' THEN
             PERFORM FROM waljet.consumer c WHERE c.id = consumer_id FOR SHARE;
         END IF;
