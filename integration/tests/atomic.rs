@@ -168,6 +168,8 @@ const RATE: f64 = 60.0;
 
 /// Stops the load and checks: everything once and in order, every transaction whole.
 async fn judge(rig: &Rig, url: &str, workload: Workload, watcher: Watcher) -> Result<()> {
+    // While servers are being killed, most of its reads time out. It can only find new messages under load.
+    wait_for("the watcher to look often enough", LIMIT, async || watcher.looks.load(Ordering::Relaxed) > 5).await?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
     let comparison = rig.compare().await?;

@@ -51,7 +51,7 @@ pub(crate) enum Outcome {
     TakenOver,
 }
 
-/// An event that [`Events::next`] has returned.
+/// An event that [`Events::next`](crate::Events::next) has returned.
 ///
 /// No later event of the same aggregate is returned before this one is [`done`](Self::done). If it is dropped, or
 /// [`failed`](Self::failed), it is returned again after a while.
