@@ -8,6 +8,7 @@ import "./tasks.js";
 import "./session.js";
 import "./tracing.js";
 import "./migrations.js";
+import "./modules.js";
 import "./pages.js";
 import { stopAll } from "./servers.js";
 
