@@ -1,9 +1,16 @@
+import type { Guard } from "./guard.js";
 import type { Row } from "./sql.js";
 
-/** The adapter for a database library. `Tx` is what handlers get. */
+/** The adapter for a database library. `Tx` is what handlers get. Only `transaction` is required. */
 export interface Database<Tx> {
   /** Opens a transaction, runs `plan.first` and then `work`, and commits. If anything throws, it rolls back. */
-  transaction<T>(plan: TransactionPlan, work: (tx: Tx, rows: Row[]) => Promise<T>): Promise<T>;
+  transaction<T>(plan: TransactionPlan, work: Work<Tx, T>): Promise<T>;
+  /** Returns why the worker must not start with this client, if there is a reason. It throws in an outage. */
+  check?(): Promise<string | undefined>;
+  /** Tells how full the pool is, so that the worker can explain a timeout. */
+  poolUsage?(): PoolUsage | undefined;
+  /** Returns a view of a test's own transaction, whose statements pass the guard. `waljet/testing` calls it. */
+  guarded?(tx: Tx, guard: Guard): Tx;
   /** Closes idle connections when a worker has stopped, since they would keep the process from ending. */
   closeIdle?(): Promise<void>;
 }
@@ -13,4 +20,20 @@ export interface TransactionPlan {
   first: string;
   /** After how many milliseconds the library may give up, because the server does not answer. */
   timeout: number;
+  /** Aborts when the worker gives the transaction up. The adapter should then destroy the connection. */
+  signal?: AbortSignal | undefined;
+}
+
+/**
+ * What a worker does in a transaction.
+ *
+ * @param beforeCommit Runs the worker's last statement, or keeps it to send it together with COMMIT. Without this
+ * function, the worker sends that statement through `tx`.
+ */
+export type Work<Tx, T> = (tx: Tx, rows: Row[], beforeCommit?: (sql: string) => unknown) => Promise<T>;
+
+export interface PoolUsage {
+  /** How many connections the pool may open. */
+  size: number;
+  inUse: number;
 }

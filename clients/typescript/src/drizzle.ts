@@ -1,9 +1,10 @@
 import { type ExtractTablesWithRelations, is, type RelationalSchemaConfig } from "drizzle-orm";
 import { type NodePgDatabase, NodePgSession, NodePgTransaction } from "drizzle-orm/node-postgres";
 import type { PgDialect } from "drizzle-orm/pg-core";
-import type { Pool } from "pg";
+import type { Pool, PoolClient } from "pg";
 import type { Database } from "./database.js";
-import { database as pgDatabase } from "./pg.js";
+import { fromDriver } from "./driver.js";
+import { guardedClient, pgDriver } from "./pg-driver.js";
 
 export { type OutboxOptions, outbox, outboxTable } from "./drizzle-outbox.js";
 export { publish } from "./publish.js";
@@ -16,6 +17,7 @@ export type Transaction<Schema extends Record<string, unknown>> = NodePgTransact
 
 /** The members from which Drizzle itself makes the session of a transaction. */
 interface SessionSettings<Schema extends Record<string, unknown>> {
+  client: PoolClient;
   dialect: PgDialect;
   schema: RelationalSchemaConfig<ExtractTablesWithRelations<Schema>> | undefined;
   options: ConstructorParameters<typeof NodePgSession>[3];
@@ -28,15 +30,13 @@ export function database<Schema extends Record<string, unknown>>(
   if (!is(db?._?.session, NodePgSession)) {
     throw new TypeError('expected a database of "drizzle-orm/node-postgres": workers use no other driver of Drizzle');
   }
+  const settingsOf = ({ _ }: NodePgDatabase<Schema>) => _.session as unknown as SessionSettings<Schema>;
+  const { dialect, schema, options } = settingsOf(db);
+  const transactionOn = (client: PoolClient): Transaction<Schema> =>
+    new NodePgTransaction(dialect, new NodePgSession(client, dialect, schema, options), schema);
   // Not db.transaction: there, a connection that breaks ends the process, and a COMMIT that rolls back is a success.
-  const pg = pgDatabase(db.$client);
-  const { dialect, schema, options } = db._.session as unknown as SessionSettings<Schema>;
-  return {
-    ...pg,
-    transaction: (plan, work) =>
-      pg.transaction(plan, (client, rows) => {
-        const session = new NodePgSession(client, dialect, schema, options);
-        return work(new NodePgTransaction(dialect, session, schema), rows);
-      }),
-  };
+  return fromDriver({
+    ...pgDriver<Transaction<Schema>>(db.$client, (client, work) => work(transactionOn(client))),
+    guarded: (tx, guard) => transactionOn(guardedClient(settingsOf(tx).client, guard)),
+  });
 }

@@ -1,19 +1,42 @@
+/** Our errors, and what the worker reads from those of others. No function here throws, whatever it is given. */
+
 import { inspect } from "node:util";
+
+/** Marks our errors. `instanceof` would fail if a program has the package twice, as an ES module and as CommonJS. */
+const KIND: unique symbol = Symbol.for("waljet.error");
+
+type Kind = "Rejected" | "TimedOut" | "NotClaimed" | "ConnectionLost";
+
+function mark(type: { prototype: Error }, kind: Kind): void {
+  Object.defineProperty(type.prototype, KIND, { value: kind });
+}
 
 /** Thrown by a handler for an event that can never be processed. The event becomes a dead letter at once. */
 export class Rejected extends Error {
   override readonly name = "Rejected";
+
+  static {
+    mark(Rejected, "Rejected");
+  }
 }
 
 /** The time limit of a task has passed. */
 export class TimedOut extends Error {
   override readonly name = "TimedOut";
+
+  static {
+    mark(TimedOut, "TimedOut");
+  }
 }
 
-/** No transaction with the claim could be opened. That is not the fault of the event. */
+/** No transaction could be opened, or its claim has failed. That is not the fault of the event. */
 export class NotClaimed extends Error {
   constructor(cause: unknown) {
     super("could not claim the event", { cause });
+  }
+
+  static {
+    mark(NotClaimed, "NotClaimed");
   }
 }
 
@@ -24,73 +47,141 @@ export class ConnectionLost extends Error {
     const cause = !sqlstate(ofStatement) && sqlstate(ofConnection) ? ofConnection : ofStatement;
     super("lost the connection to the database", { cause });
   }
+
+  static {
+    mark(ConnectionLost, "ConnectionLost");
+  }
 }
+
+/** The codes of PostgreSQL and of schema `waljet` that decide what a worker does. */
+export const SQLSTATE = {
+  claimedByAnother: "WJ001",
+  foreignTicket: "WJ002",
+  transactionAborted: "25P02",
+  idleForTooLong: "25P03",
+} as const;
 
 /** Where the libraries keep the details of an error. */
 interface Details {
+  [KIND]?: unknown;
+  message?: unknown;
+  stack?: unknown;
   cause?: unknown;
   code?: unknown;
   /** pg has it in errors of the server. Other errors can have a code of five letters, too. */
   severity?: unknown;
-  errors?: unknown[];
+  errors?: unknown;
   // Prisma has these.
-  meta?: { driverAdapterError?: unknown };
+  meta?: { driverAdapterError?: unknown; code?: unknown };
   originalCode?: unknown;
   kind?: unknown;
 }
 
-/** Returns an error and its causes, the outermost first. */
-function chain(error: unknown): Details[] {
-  const links: Details[] = [];
-  // Causes can form a circle.
-  for (let link = error; typeof link === "object" && link !== null && links.length < 8; ) {
-    const details: Details = link;
-    links.push(details);
-    link = details.cause ?? details.meta?.driverAdapterError ?? details.errors?.[0];
+/** What was read of one error. Reading the error itself can throw, since it can have getters or be a proxy. */
+interface Link {
+  ourKind: unknown;
+  prismaKind: unknown;
+  message: string;
+  stack: string;
+  code: unknown;
+  /** Its cause, and the members of a group. */
+  inner: unknown[];
+}
+
+function read(error: unknown): Link | undefined {
+  if (typeof error !== "object" || error === null) return undefined;
+  try {
+    const { [KIND]: ourKind, kind, message, stack, cause, code, severity, errors, meta, originalCode }: Details = error;
+    return {
+      ourKind,
+      prismaKind: kind,
+      // A plain object is not an error, and is shown with all of its members.
+      message: typeof message === "string" && typeof stack === "string" ? message : "",
+      stack: typeof stack === "string" ? stack : "",
+      code: originalCode ?? (severity ? code : meta?.code),
+      inner: [cause ?? meta?.driverAdapterError, ...(Array.isArray(errors) ? errors : [])].filter(Boolean),
+    };
+  } catch {
+    return undefined;
   }
+}
+
+/** Returns an error and its causes, the outermost first. Of a group, it follows the first member. */
+function chain(error: unknown): Link[] {
+  const links: Link[] = [];
+  // Causes can form a circle.
+  for (let link = read(error); link && links.length < 8; link = read(link.inner[0])) links.push(link);
   return links;
 }
 
-/** Returns the error of this class that is `error` or one of its causes. */
-export function findCause<T>(error: unknown, type: abstract new (...args: never[]) => T): T | undefined {
-  return chain(error).find((link) => link instanceof type) as T | undefined;
+/** Getters can make up new causes without end. */
+const SEARCH_LIMIT = 10_000;
+
+/** Returns our error of this kind if it is `error`, one of its causes, or a member of a group among them. */
+export function findCause(error: unknown, kind: Kind): unknown {
+  const candidates = new Set([error]);
+  for (const candidate of candidates) {
+    const link = read(candidate);
+    if (link?.ourKind === kind) return candidate;
+    if (candidates.size < SEARCH_LIMIT) for (const inner of link?.inner ?? []) candidates.add(inner);
+  }
+  return undefined;
 }
 
 /** Returns the code with which PostgreSQL has caused this error. */
 export function sqlstate(error: unknown): string | undefined {
-  const codes = chain(error).map((link) => link.originalCode ?? (link.severity && link.code));
+  const codes = chain(error).map((link) => link.code);
   return codes.find((code): code is string => typeof code === "string" && /^[0-9A-Z]{5}$/.test(code));
 }
 
-/** Prisma passes on these messages of pg without a code. */
-const PG_CONNECTION_LOST = /^(?:Connection terminated|Client has encountered a connection error)/;
+/** pg has no code for these errors. */
+const PG_CONNECTION_LOST = /^(?:Connection terminated unexpectedly|Client has encountered a connection error)/;
 const PRISMA_CONNECTION_LOST = new Set<unknown>(["ConnectionClosed", "SocketTimeout", "DatabaseNotReachable"]);
 
 export function isConnectionLost(error: unknown): boolean {
   return chain(error).some(
-    (link) =>
-      link instanceof ConnectionLost ||
-      PRISMA_CONNECTION_LOST.has(link.kind) ||
-      (link instanceof Error && PG_CONNECTION_LOST.test(link.message)),
+    ({ ourKind, prismaKind, message }) =>
+      ourKind === "ConnectionLost" || PRISMA_CONNECTION_LOST.has(prismaKind) || PG_CONNECTION_LOST.test(message),
   );
+}
+
+/** The words with which pg, Prisma and Knex give up waiting for a free connection. */
+const POOL_TIMEOUT =
+  /timeout exceeded when trying to connect|Unable to start a transaction in|Timeout acquiring a conn/;
+
+export function isPoolTimeout(error: unknown): boolean {
+  return chain(error).some(({ message }) => POOL_TIMEOUT.test(message));
 }
 
 const REASON_LENGTH = 1000;
 
 /** Describes an error and its causes in one line. */
 export function reason(error: unknown): string {
-  const messages = chain(error).flatMap((link) => (link instanceof Error && link.message ? [link.message] : []));
+  const messages = chain(error).flatMap(({ message }) => message || []);
   // Each gets its share, because Drizzle puts the whole statement before the server's message.
   const share = Math.floor(REASON_LENGTH / Math.max(messages.length, 1)) - 2;
-  const parts = [...new Set(messages.length > 0 ? messages : [inspect(error)])];
-  const text = parts
-    .map((part) =>
-      part
-        .replace(/[\s\0]+/g, " ")
-        .trim()
-        .slice(0, share),
-    )
-    .join(": ");
+  const parts = [...new Set(messages.length > 0 ? messages : [describe(error)])];
+  const text = parts.map((part) => shorten(part.replace(/[\s\0]+/g, " ").trim(), share)).join(": ");
   // The cut can leave half of a character, which is not valid in JSON.
   return Buffer.from(text).toString();
+}
+
+/** Keeps both ends of a text, because Prisma quotes the caller's code before it says what is wrong. */
+function shorten(text: string, length: number): string {
+  const half = Math.floor((length - 3) / 2);
+  return text.length <= length ? text : `${text.slice(0, half)} … ${text.slice(-half)}`;
+}
+
+function describe(value: unknown): string {
+  try {
+    return inspect(value);
+  } catch {
+    return "a value that cannot be printed";
+  }
+}
+
+/** Returns the lines of an error's stack that name places in the code, each after a line feed. */
+export function stackLines(error: unknown): string {
+  const lines = read(error)?.stack.match(/\n +at .*/g);
+  return lines?.join("") ?? "";
 }

@@ -1,6 +1,8 @@
-export type { Database, TransactionPlan } from "./database.js";
+export type { Database, PoolUsage, TransactionPlan, Work } from "./database.js";
+export { type Connection, type Driver, fromDriver } from "./driver.js";
 export { Rejected } from "./errors.js";
 export type { Event, EventWithoutTransaction } from "./event.js";
+export type { Guard } from "./guard.js";
 export type { HandlerOptions } from "./handlers.js";
 export type { Logger } from "./log.js";
 export { type PublishOptions, publish } from "./publish.js";

@@ -1,6 +1,6 @@
 import { randomUUID } from "node:crypto";
 import { channel } from "node:diagnostics_channel";
-import { type Queryable, query } from "./sql.js";
+import { type Queryable, query, senderOf } from "./sql.js";
 import { traceHeaders } from "./tracing.js";
 
 export interface PublishOptions {
@@ -40,7 +40,7 @@ export async function publish(
     throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected two parts such as "order.created"`);
   }
   const id = randomUUID();
-  await query(tx, INSERT, [
+  await query(senderOf(tx), INSERT, [
     id,
     aggregateType,
     eventType,

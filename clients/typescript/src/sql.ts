@@ -1,12 +1,15 @@
-/** Runs a statement with whichever of the three libraries the caller uses. */
+/** Runs a statement with whichever library the caller uses. It imports none of them. */
 
 export type Row = Record<string, unknown>;
 
-/** A client of pg, a transaction of Drizzle or of Prisma, or anything else with a method `query` like that of pg. */
-export type Queryable = PgQueryable | DrizzleQueryable | PrismaQueryable;
+/** Text is what all drivers pass on unchanged. */
+type Values = (string | null)[];
+
+/** A transaction of one of the libraries, or anything else with a method `query` like that of pg. */
+export type Queryable = PgQueryable | DrizzleQueryable | PrismaQueryable | PostgresJsQueryable;
 
 interface PgQueryable {
-  query(sql: string, values: (string | null)[]): Promise<{ rows: Row[] }>;
+  query(sql: string, values: Values): Promise<{ rows: Row[] }>;
 }
 
 interface DrizzleQueryable {
@@ -14,30 +17,91 @@ interface DrizzleQueryable {
 }
 
 interface PrismaQueryable {
-  $queryRawUnsafe(sql: string, ...values: (string | null)[]): PromiseLike<unknown>;
+  $queryRawUnsafe(sql: string, ...values: Values): PromiseLike<unknown>;
 }
 
-/** Runs `sql` with text values for `$1`, `$2` and so on. Text is what all drivers pass on unchanged. */
-export async function query(tx: Queryable, sql: string, values: (string | null)[]): Promise<Row[]> {
-  if (has<PrismaQueryable>(tx, "$queryRawUnsafe")) return (await tx.$queryRawUnsafe(sql, ...values)) as Row[];
-  if (has<PgQueryable>(tx, "query")) return (await tx.query(sql, values)).rows;
-  if (has<DrizzleQueryable>(tx, "execute")) return queryDrizzle(tx, sql, values);
-  throw new TypeError("expected a transaction of pg, Drizzle or Prisma as the first argument");
+interface PostgresJsQueryable {
+  unsafe(sql: string, values: Values): PromiseLike<unknown>;
 }
 
-function has<T>(value: unknown, method: keyof T): value is T {
-  return typeof (value as T | undefined)?.[method] === "function";
+/** The way to send statements through one object of a library. */
+export interface Sender {
+  /** Starts `sql`, with values for `$1`, `$2` and so on. The result is the rows, or an object with `rows`. */
+  send(sql: string, values: Values): PromiseLike<unknown>;
+  /** Whether a statement would commit by itself. It is false if the library does not tell. */
+  isOutsideTransaction: boolean;
 }
 
-let drizzle: typeof import("drizzle-orm") | undefined;
+/** Each function recognises the objects of one library. The first that does decides. */
+const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, drizzle, postgresJs, pg];
 
-async function queryDrizzle(tx: DrizzleQueryable, text: string, values: (string | null)[]): Promise<Row[]> {
-  drizzle ??= await import("drizzle-orm");
-  const { sql } = drizzle;
-  const parts = text.split(/\$(\d+)/).map((part, n) => (n % 2 ? sql.param(values[Number(part) - 1]) : sql.raw(part)));
-  const result = (await tx.execute(sql.join(parts) as never)) as Row[] | { rows: Row[] };
-  // That depends on the driver beneath Drizzle.
-  return Array.isArray(result) ? result : result.rows;
+export function findSender(tx: unknown): Sender | undefined {
+  for (const recognise of LIBRARIES) {
+    const sender = recognise(tx);
+    if (sender) return sender;
+  }
+  return undefined;
+}
+
+export function senderOf(tx: unknown): Sender {
+  const sender = findSender(tx);
+  if (sender) return sender;
+  throw new TypeError("expected a transaction of your database library as the first argument");
+}
+
+/** Runs a statement. The library has it before this function returns, so that a later COMMIT cannot overtake it. */
+export function query(sender: Sender, sql: string, values: Values = []): Promise<Row[]> {
+  // Some libraries start a statement only when `then` is called, and `await` would call it later.
+  const rows = sender.send(sql, values).then((result) => (result as { rows?: Row[] } | undefined)?.rows ?? result);
+  return Promise.resolve(rows as PromiseLike<Row[]>);
+}
+
+function prisma(tx: unknown): Sender | undefined {
+  if (!has<PrismaQueryable>(tx, "$queryRawUnsafe")) return undefined;
+  return { send: (sql, values) => tx.$queryRawUnsafe(sql, ...values), isOutsideTransaction: has(tx, "$connect") };
+}
+
+/** `execute` takes only objects of Drizzle's own classes, and loading those would need an `await`. */
+interface DrizzleSession {
+  client?: unknown;
+  prepareQuery(query: { sql: string; params: Values }): { execute(): PromiseLike<unknown> };
+}
+
+function drizzle(tx: unknown): Sender | undefined {
+  const session = (tx as { _?: { session?: unknown } } | undefined)?._?.session;
+  if (!has<DrizzleSession>(session, "prepareQuery")) return undefined;
+  return {
+    send: (sql, params) => session.prepareQuery({ sql, params }).execute(),
+    isOutsideTransaction: !has(tx, "rollback") && (findSender(session.client)?.isOutsideTransaction ?? false),
+  };
+}
+
+function postgresJs(tx: unknown): Sender | undefined {
+  if (!has<PostgresJsQueryable>(tx, "unsafe")) return undefined;
+  // A pool with one connection may be in a transaction that a plain BEGIN has opened.
+  const isPool = has(tx, "begin") && (tx as { options?: { max?: number } }).options?.max !== 1;
+  return { send: (sql, values) => tx.unsafe(sql, values), isOutsideTransaction: isPool };
+}
+
+interface PgState {
+  totalCount?: number;
+  /** While a statement runs, the status is out of date: that statement can be BEGIN. */
+  readyForQuery?: boolean;
+  /** Older versions of pg do not have it. */
+  getTransactionStatus?(): string | null;
+}
+
+function pg(tx: unknown): Sender | undefined {
+  if (!has<PgQueryable & PgState>(tx, "query")) return undefined;
+  const isIdleClient = tx.readyForQuery === true && tx.getTransactionStatus?.() === "I";
+  return {
+    send: (sql, values) => tx.query(sql, values),
+    isOutsideTransaction: typeof tx.totalCount === "number" || isIdleClient,
+  };
+}
+
+function has<T = unknown>(value: unknown, method: string): value is T {
+  return typeof (value as Record<string, unknown> | undefined)?.[method] === "function";
 }
 
 /** Returns a string constant of SQL. It means the same with each setting of `standard_conforming_strings`. */

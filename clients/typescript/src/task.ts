@@ -1,7 +1,7 @@
 /** Runs one task, and finds the answer. */
 
 import type { Database } from "./database.js";
-import { findCause, isConnectionLost, NotClaimed, Rejected, reason, sqlstate, TimedOut } from "./errors.js";
+import { findCause, isConnectionLost, NotClaimed, reason, sqlstate, TimedOut } from "./errors.js";
 import type { Event } from "./event.js";
 import { callHandler, type Handler } from "./handlers.js";
 import type { Log } from "./log.js";
@@ -23,6 +23,7 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
     first: claimStatement(task, consumer.inbox ? consumer.name : undefined),
     // For the claim and the handler. Our own limit has to come first, because it knows which of them is late.
     timeout: 2 * handler.timeout + 1000,
+    signal: limit.signal,
   };
 
   const transact = async (work: (tx: Tx, events: Event[]) => unknown) => {
@@ -59,8 +60,8 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
 const IDLE_TIMEOUT = "25P03";
 
 function outcome(error: unknown): Answer["outcome"] {
-  if (findCause(error, NotClaimed)) return "returned";
-  if (findCause(error, Rejected)) return "rejected";
+  if (findCause(error, "NotClaimed")) return "returned";
+  if (findCause(error, "Rejected")) return "rejected";
   if (error instanceof TimedOut || sqlstate(error) === IDLE_TIMEOUT) return "timed_out";
   return isConnectionLost(error) ? "interrupted" : "failed";
 }

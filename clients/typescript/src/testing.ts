@@ -4,7 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { type Event, parsePayload } from "./event.js";
 import { callHandler, type Handler, type Transact } from "./handlers.js";
 import { publishedIds } from "./publish.js";
-import { type Queryable, query } from "./sql.js";
+import { type Queryable, query, senderOf } from "./sql.js";
 import type { Worker } from "./worker.js";
 
 /** The ids of each call of `published` that surrounds the running code. */
@@ -31,7 +31,7 @@ const SELECT = `
 export async function published<Data = unknown>(db: Queryable, action: () => unknown): Promise<Event<Data>[]> {
   const ids: string[] = [];
   await recordings.run([...(recordings.getStore() ?? []), ids], async () => action());
-  const rows = await query(db, SELECT, [ids.join()]);
+  const rows = await query(senderOf(db), SELECT, [ids.join()]);
   return rows.map((row) => {
     const { eventType, createdAt, payload: text, ...columns } = JSON.parse(row.event as string);
     const payload = Buffer.from(text ?? "");

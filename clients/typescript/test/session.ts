@@ -85,7 +85,7 @@ test("answers that exceed max_payload are divided, and have only whole character
     await dispatcher.start();
     for (const { outcome, reason } of await Promise.all(ids.map((id) => dispatcher.run(id, "mail.sent")))) {
       assert.equal(outcome, "failed");
-      assert.match(reason ?? "", /^a😀{490,}\ufffd$/u);
+      assert.match(reason ?? "", /^a😀{240,} … \ufffd😀{240,}$/u);
     }
   });
 });

@@ -1,0 +1,113 @@
+/** The connections of node-postgres. The adapters for pg, Drizzle and Prisma all send their statements through them. */
+
+import type { ClientBase, Pool, PoolClient, QueryResult } from "pg";
+import type { Connection, Driver } from "./driver.js";
+import type { Guard } from "./guard.js";
+import type { Row } from "./sql.js";
+
+/** Calls `work` with the object that a handler gets. `client` sends its statements through the guard. */
+export type UseClient<Tx> = <T>(client: PoolClient, work: (tx: Tx) => Promise<T>) => Promise<T>;
+
+/** Returns the driver for a pool of pg. */
+export function pgDriver<Tx>(pool: Pool, use: UseClient<Tx>): Required<Omit<Driver<Tx>, "check" | "guarded">> {
+  if (typeof pool?.totalCount !== "number") {
+    throw new TypeError("expected a Pool of pg, since each running handler needs a connection of its own");
+  }
+  // Without a listener, an idle connection that the server closes would end the process. The pool replaces it.
+  if (pool.listenerCount("error") === 0) pool.on("error", () => {});
+  return {
+    async connect(signal) {
+      const client = await takeClient(pool, signal);
+      return pgConnection(client, (isBroken) => client.release(isBroken), use);
+    },
+    poolUsage: () => ({ size: pool.options.max, inUse: pool.totalCount - pool.idleCount }),
+    async closeIdle() {
+      // Not pool.end(): the rest of the service may still use the pool.
+      while (pool.idleCount > pool.waitingCount && !pool.ending) (await pool.connect()).release(true);
+    },
+  };
+}
+
+/** pg has no public way to end a connection without the server's help, or to find one that is being opened. */
+interface ClientInternals {
+  _connecting?: boolean;
+  connection?: { stream: { destroy(): void } };
+}
+
+const clientsOf = (pool: Pool) => (pool as { _clients?: ClientInternals[] })._clients ?? [];
+
+/** Without `connectionTimeoutMillis`, a connection that hangs while it is being opened keeps its place for ever. */
+async function takeClient(pool: Pool, signal: AbortSignal): Promise<PoolClient> {
+  const countBefore = pool.totalCount;
+  const taken = pool.connect();
+  // If the request has to wait for a place, we cannot know which client the pool opens for it.
+  const own = pool.totalCount > countBefore ? clientsOf(pool).slice(-1) : undefined;
+  const destroyOpening = () => {
+    for (const client of own ?? clientsOf(pool)) if (client._connecting) client.connection?.stream.destroy();
+  };
+  signal.addEventListener("abort", destroyOpening);
+  try {
+    return await taken;
+  } finally {
+    signal.removeEventListener("abort", destroyOpening);
+  }
+}
+
+/** Returns the connection for a client of any pool. `giveBack` returns the client, or removes it from that pool. */
+export function pgConnection<Tx>(
+  client: PoolClient,
+  giveBack: (isBroken: boolean) => void,
+  use: UseClient<Tx>,
+): Connection<Tx> {
+  // While we have the client, the pool does not listen for its errors.
+  let loss: unknown;
+  const onError = (error: unknown) => {
+    loss ??= error;
+  };
+  client.on("error", onError);
+  return {
+    async query(sql) {
+      const results: QueryResult<Row> | QueryResult<Row>[] = await client.query(sql);
+      return [results].flat().at(-1)?.rows ?? [];
+    },
+    use: (guard, work) => use(guardedClient(client, guard), work),
+    release() {
+      giveBack(false);
+      client.off("error", onError);
+    },
+    destroy() {
+      giveBack(true);
+      (client as ClientInternals).connection?.stream.destroy();
+    },
+    loss: () => loss,
+  };
+}
+
+type Callback = (error: unknown, result?: unknown) => void;
+type QueryConfig = { text?: string; submit?: unknown; callback?: Callback };
+
+/** Returns the client as a handler sees it. */
+export function guardedClient<Client extends ClientBase>(client: Client, guard: Guard): Client {
+  const send = (...args: unknown[]): Promise<unknown> => Reflect.apply(client.query, client, args);
+  const query = (statement: string | QueryConfig, ...others: unknown[]): unknown => {
+    const config = typeof statement === "string" ? { text: statement } : statement;
+    const sql = config.text ?? "";
+    if (config.submit) {
+      // A cursor or a stream has no promise.
+      const refusal = guard.refusal(sql);
+      if (refusal) throw refusal;
+      return send(statement, ...others);
+    }
+    const callback = typeof others.at(-1) === "function" ? (others.pop() as Callback) : config.callback;
+    if (!callback) return guard.send(sql, () => send(statement, ...others));
+    const result = guard.send(sql, () => send({ ...config, text: sql, callback: undefined }, ...others));
+    return void result.then((answer) => callback(null, answer), callback);
+  };
+  const refuse = () => {
+    throw guard.refuse();
+  };
+  return new Proxy(client, {
+    get: (target, name) =>
+      name === "query" ? query : name === "release" || name === "end" ? refuse : Reflect.get(target, name),
+  });
+}
