@@ -1,5 +1,6 @@
 import { drizzle } from "drizzle-orm/node-postgres";
 import { integer, pgTable, text } from "drizzle-orm/pg-core";
+import type pg from "pg";
 import { database } from "waljet/drizzle";
 import { poolOptions, work } from "./program.js";
 
@@ -16,4 +17,5 @@ await work({
   database: database(drizzle({ connection: poolOptions })),
   insert: (tx, row) => tx.insert(effect).values(row),
   execute: (tx, statement) => tx.execute(statement),
+  close: (tx) => (tx._.session as unknown as { client: pg.Client }).client.end(),
 });

@@ -1,8 +1,20 @@
 /** The worker that the suite in clients/conformance drives. Each event says what its handler is to do. */
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { existsSync, writeSync } from "node:fs";
+import { createServer } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Database, type Event, Rejected, Worker, type WorkerOptions } from "waljet";
+import { inspect } from "node:util";
+import {
+  type ActiveEvent,
+  type Database,
+  type Event,
+  type EventWithoutTransaction,
+  Rejected,
+  type Schema,
+  Worker,
+  type WorkerOptions,
+} from "waljet";
 
 export interface Effect {
   consumer: string;
@@ -18,6 +30,8 @@ export interface Library<Tx> {
   database: Database<Tx>;
   insert(tx: Tx, effect: Effect): PromiseLike<unknown>;
   execute(tx: Tx, statement: string): PromiseLike<unknown>;
+  /** Closes the connection of `tx`. Default: its method `end`, which is an error if it has none. */
+  close?(tx: Tx): unknown;
 }
 
 interface Orders {
@@ -25,57 +39,119 @@ interface Orders {
   times?: number;
   sleep?: number;
   hold?: string;
+  hang?: string;
   answer?: boolean;
-  do?: "fail" | "reject" | "swallow" | "commit" | "rollback" | "exit";
+  read?: boolean;
+  afterwards?: boolean;
+  context?: boolean;
+  do?: "fail" | "reject" | "unprintable" | "swallow" | "commit" | "rollback" | "unawaited" | "close" | "exit";
 }
 
-type Ordered = Event<Orders | null | undefined>;
+type Ordered = ActiveEvent<Orders | null | undefined>;
+
+interface HandlerSettings {
+  on: string;
+  transaction?: boolean;
+  batch?: number;
+  timeout?: number;
+  typed?: boolean;
+}
 
 const { WORKER_CONSUMER = "", WORKER_NAME = "", WORKER_OPTIONS = "{}", WORKER_HANDLERS = "[]" } = process.env;
-const options: WorkerOptions = JSON.parse(WORKER_OPTIONS);
-const handlers: { on: string; transaction?: boolean; batch?: number; timeout?: number }[] = JSON.parse(WORKER_HANDLERS);
+const options: WorkerOptions & { max_silence?: number } = JSON.parse(WORKER_OPTIONS);
+const handlers: HandlerSettings[] = JSON.parse(WORKER_HANDLERS);
 
 export const poolOptions = { connectionString: process.env.DATABASE_URL, max: options.concurrency ?? 8 };
 
-export async function work<Tx>({ database, insert, execute }: Library<Tx>): Promise<void> {
-  async function handle(event: Ordered, tx: Tx, batch: number): Promise<void> {
-    announce(event);
-    await insert(tx, effect(event, batch));
-    const order = await obey(event);
-    if (order === "swallow") await Promise.allSettled([execute(tx, "SELECT 1/0")]);
-    if (order === "commit" || order === "rollback") {
-      await Promise.allSettled([execute(tx, order)]);
-      await Promise.allSettled([insert(tx, effect(event, batch))]);
-    }
-  }
+const tenant = new AsyncLocalStorage<string>();
 
-  const logger = { info: console.error, warn: console.error };
-  const worker = new Worker(WORKER_CONSUMER, database, { ...options, timeout: milliseconds(options.timeout), logger });
-  for (const { on, transaction, batch, timeout: seconds } of handlers) {
-    const timeout = milliseconds(seconds);
+const WITH_TOTAL: Schema<Orders> = {
+  "~standard": {
+    validate: (value) =>
+      Number.isInteger((value as { total?: unknown } | null)?.total)
+        ? { value: value as Orders }
+        : { issues: [{ path: ["total"], message: "expected an integer" }] },
+  },
+};
+
+export async function work<Tx>(library: Library<Tx>): Promise<void> {
+  const worker = new Worker(WORKER_CONSUMER, library.database, {
+    ...options,
+    timeout: milliseconds(options.timeout),
+    maxSilence: milliseconds(options.max_silence),
+    logger: { info: console.error, warn: console.error, error: console.error },
+  });
+  worker.around(wrap);
+  for (const { on, transaction, batch, timeout, typed } of handlers) {
+    const common = { timeout: milliseconds(timeout), schema: typed ? WITH_TOTAL : undefined };
     if (transaction === false) {
-      worker.on<Orders>(
-        on,
-        async (event) => {
-          announce(event);
-          await obey(event);
-          if (event.data?.answer) await event.transaction((tx) => insert(tx, effect(event, 1)));
-        },
-        { transaction, timeout },
-      );
+      worker.on<Orders>(on, (event) => handleWithoutTransaction(library, event), { ...common, transaction });
     } else if (batch) {
-      worker.on<Orders>(
-        on,
-        async (events, tx) => {
-          for (const event of events) await handle(event, tx, events.length);
-        },
-        { batch, timeout },
-      );
+      const handleAll = async (events: Ordered[], tx: Tx) => {
+        for (const event of events) await handle(library, event, tx, events.length);
+      };
+      worker.on<Orders>(on, handleAll, { ...common, batch });
     } else {
-      worker.on<Orders>(on, (event, tx) => handle(event, tx, 1), { timeout });
+      worker.on<Orders>(on, (event, tx) => handle(library, event, tx, 1), common);
     }
   }
-  await worker.run();
+  if (process.env.WORKER_SERVER !== undefined) createServer().listen(0, "127.0.0.1");
+  const running = worker.run();
+  const watch = watchLiveness(worker);
+  await running.finally(() => clearInterval(watch));
+}
+
+async function handle<Tx>(library: Library<Tx>, event: Ordered, tx: Tx, batch: number): Promise<void> {
+  const { insert, execute, close = end } = library;
+  announce(event);
+  await insert(tx, effect(event, batch));
+  const order = await obey(event);
+  if (order === "swallow") await Promise.allSettled([execute(tx, "SELECT 1/0")]);
+  if (order === "commit" || order === "rollback") {
+    await Promise.allSettled([execute(tx, order)]);
+    await Promise.allSettled([insert(tx, effect(event, batch))]);
+  }
+  if (order === "unawaited") {
+    const later = async () => {
+      await execute(tx, "SELECT pg_sleep(0.2)");
+      await insert(tx, effect(event, batch));
+    };
+    later().catch(() => {});
+  }
+  if (order === "close") await close(tx);
+}
+
+function end(tx: unknown): unknown {
+  return (tx as { end(): unknown }).end();
+}
+
+async function handleWithoutTransaction<Tx>(
+  { insert, execute }: Library<Tx>,
+  event: EventWithoutTransaction<Tx, Ordered["data"]>,
+): Promise<void> {
+  announce(event);
+  if (event.data?.read) await event.read((tx) => execute(tx, "SELECT 1"));
+  await obey(event);
+  if (event.data?.answer) await event.transaction((tx) => insert(tx, effect(event, 1)));
+  if (event.data?.afterwards) throw new Error("told to fail afterwards");
+}
+
+async function wrap(event: Event | Event[], call: () => Promise<unknown>): Promise<void> {
+  if (Array.isArray(event)) return void (await call());
+  if (event.tenantId) tenant.enterWith(event.tenantId);
+  try {
+    await call();
+  } catch {
+    writeSync(1, `around ${event.id}\n`);
+  }
+}
+
+function watchLiveness(worker: { alive(): boolean }): NodeJS.Timeout {
+  let wasAlive = false;
+  return setInterval(() => {
+    if (wasAlive && !worker.alive()) writeSync(1, "not alive\n");
+    wasAlive = worker.alive();
+  }, 100);
 }
 
 function milliseconds(seconds: number | undefined): number | undefined {
@@ -87,20 +163,32 @@ function announce(event: Event): void {
 }
 
 /** Carries out the orders that need no transaction, and returns another one. */
-async function obey({ data, attempt }: Ordered): Promise<Orders["do"]> {
+async function obey({ data, attempt, signal }: Ordered): Promise<Orders["do"]> {
   if (process.env.WORKER_BROKEN !== undefined) throw new Error("told to fail");
   if (!data || attempt > (data.times ?? attempt)) return undefined;
   // A handler that has timed out must not keep the process from ending.
-  if (data.sleep) await sleep(data.sleep * 1000, undefined, { ref: false });
-  while (data.hold && !existsSync(data.hold)) await sleep(20, undefined, { ref: false });
+  if (data.sleep) await sleep(data.sleep * 1000, undefined, { ref: false, signal });
+  while (data.hold && !existsSync(data.hold)) await sleep(20, undefined, { ref: false, signal });
+  while (data.hang && !existsSync(data.hang)) await sleep(20, undefined, { ref: false });
   if (data.do === "fail") throw new Error("told to fail");
   if (data.do === "reject") throw new Rejected("told to reject");
+  if (data.do === "unprintable") throw unprintable();
   if (data.do === "exit") process.exit(9);
   return data.do;
 }
 
+function unprintable(): Error {
+  const refuse = () => {
+    throw new Error("told not to be printed");
+  };
+  const members = Object.fromEntries(
+    ["stack", "message", "toString", inspect.custom].map((name) => [name, { get: refuse }]),
+  );
+  return Object.create(Error.prototype, members);
+}
+
 function effect(event: Ordered, batch: number): Effect {
-  const seen = event.data?.show ? show(event) : null;
+  const seen = event.data?.show ? show(event) : (event.data?.context && tenant.getStore()) || null;
   return { consumer: WORKER_CONSUMER, eventId: event.id, worker: WORKER_NAME, attempt: event.attempt, batch, seen };
 }
 

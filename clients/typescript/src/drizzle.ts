@@ -7,7 +7,7 @@ import { fromDriver } from "./driver.js";
 import { guardedClient, pgDriver } from "./pg-driver.js";
 
 export { type OutboxOptions, outbox, outboxTable } from "./drizzle-outbox.js";
-export { publish } from "./publish.js";
+export { publish, publishMany } from "./publish.js";
 
 /** What handlers get: the same as the callback of `db.transaction`. */
 export type Transaction<Schema extends Record<string, unknown>> = NodePgTransaction<

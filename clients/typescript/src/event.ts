@@ -1,4 +1,4 @@
-/** An event, as a handler gets it. */
+/** An event, as it was published. */
 export interface Event<Data = unknown> {
   /** The same in each repeat, so it can be the idempotency key of a call to another service. */
   readonly id: string;
@@ -21,12 +21,26 @@ export interface Event<Data = unknown> {
   readonly attempt: number;
 }
 
-/** What a handler with `transaction: false` gets. */
-export interface EventWithoutTransaction<Tx, Data = unknown> extends Event<Data> {
-  /** Aborts at the handler's `timeout`. Pass it to `fetch`. */
+/** What a handler gets. */
+export interface ActiveEvent<Data = unknown> extends Event<Data> {
+  /** Aborts when the worker gives the attempt up, as at the handler's `timeout`. Pass it to `fetch`. */
   readonly signal: AbortSignal;
-  /** Runs `work` in the transaction that claims the event. When that has committed, the event is done. */
+}
+
+/** What a handler with `transaction: false` gets. */
+export interface EventWithoutTransaction<Tx, Data = unknown> extends ActiveEvent<Data> {
+  /** Runs `work` in a transaction that can only read, and returns its result. It does not change the event's state. */
+  read<T>(work: (tx: Tx) => T | PromiseLike<T>): Promise<T>;
+  /**
+   * The event is done when this transaction has committed, even if the handler throws afterwards. So call it once, as
+   * the last step, to store the result. To look something up before that, use `read`.
+   */
   transaction(work: (tx: Tx) => unknown): Promise<void>;
+}
+
+/** Adds the signal. It is not enumerable, so that the event can still be cloned, or sent to a thread. */
+export function activate(event: Event, signal: AbortSignal): ActiveEvent {
+  return Object.defineProperty({ ...event }, "signal", { value: signal }) as ActiveEvent;
 }
 
 export function parsePayload(payload: Buffer): unknown {

@@ -1,10 +1,14 @@
+export { PublishedAloneWarning } from "./alone.js";
+export type { Wrapper } from "./around.js";
 export type { Database, PoolUsage, TransactionPlan, Work } from "./database.js";
 export { type Connection, type Driver, fromDriver } from "./driver.js";
 export { Rejected } from "./errors.js";
-export type { Event, EventWithoutTransaction } from "./event.js";
+export type { ActiveEvent, Event, EventWithoutTransaction } from "./event.js";
 export type { Guard } from "./guard.js";
 export type { HandlerOptions } from "./handlers.js";
 export type { Logger } from "./log.js";
-export { type PublishOptions, publish } from "./publish.js";
+export type { EventDetails, NewEvent } from "./new-event.js";
+export { type PublishManyOptions, type PublishOptions, publish, publishMany } from "./publish.js";
+export type { Schema } from "./schema.js";
 export type { Queryable, Row } from "./sql.js";
 export { Worker, type WorkerOptions } from "./worker.js";

@@ -2,12 +2,14 @@
 export interface Logger {
   info(message: string): void;
   warn(message: string): void;
+  /** Without it, errors go to `warn`. */
+  error?(message: string): void;
 }
 
 /** For how long a warning about an outage is not repeated, in milliseconds. */
 const REPEAT_AFTER = 30_000;
 
-/** Puts the consumer's name before each line. */
+/** Puts the consumer's name before each line. It never throws, whatever the logger does. */
 export class Log {
   readonly #logger: Logger;
   readonly #prefix: string;
@@ -19,11 +21,15 @@ export class Log {
   }
 
   info(message: string): void {
-    this.#logger.info(this.#prefix + message);
+    this.#write("info", message);
   }
 
   warn(message: string): void {
-    this.#logger.warn(this.#prefix + message);
+    this.#write("warn", message);
+  }
+
+  error(message: string): void {
+    this.#write("error", message);
   }
 
   /** Warns of a state that is noticed again and again while it lasts. */
@@ -32,5 +38,12 @@ export class Log {
     if (now - (this.#lastWarned.get(problem) ?? -REPEAT_AFTER) < REPEAT_AFTER) return;
     this.#lastWarned.set(problem, now);
     this.warn(`${problem}: ${detail}`);
+  }
+
+  #write(level: keyof Logger, message: string): void {
+    const line = this.#prefix + message;
+    const write = async () => (this.#logger[level] ?? this.#logger.warn).call(this.#logger, line);
+    // The logger may throw, or return a promise that fails.
+    write().catch(() => process.emitWarning(`the logger has failed to write: ${line}`));
   }
 }

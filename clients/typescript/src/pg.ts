@@ -3,7 +3,7 @@ import type { Database } from "./database.js";
 import { fromDriver } from "./driver.js";
 import { guardedClient, pgDriver } from "./pg-driver.js";
 
-export { publish } from "./publish.js";
+export { publish, publishMany } from "./publish.js";
 
 /** Returns the adapter for node-postgres. Handlers get a client of the pool, which needs `concurrency` connections. */
 export function database(pool: Pool): Database<PoolClient> {

@@ -7,6 +7,7 @@ export interface Request {
   worker: string;
   concurrency: number;
   handlers: { types: string[]; timeout_ms: number; batch: number }[];
+  max_silence_ms?: number | undefined;
   working: string[];
   answers: Answer[];
 }
@@ -20,6 +21,8 @@ export interface Answer {
 
 export interface Reply<E = Event> {
   tasks: Task<E>[];
+  /** The revision of the protocol that the dispatcher speaks. Without it, that is 1. */
+  revision?: number;
   declare?: boolean;
   error?: string;
 }
@@ -86,10 +89,21 @@ export function declareStatement({ name, types, start, attempts }: Declaration):
   return `SELECT waljet.add_consumer(${values}) AS subject`;
 }
 
-/** Returns the statement that claims a task. With an inbox, its column `is_new` has a boolean for each event. */
-export function claimStatement({ ticket, events }: Task, inbox: string | undefined): string {
-  const claim = `SELECT waljet.claim(${literal(ticket)})`;
-  if (inbox === undefined) return claim;
+/** The statements that mark the events of a task as done. */
+export interface Claim {
+  /** Begins the transaction. With an inbox, its column `is_new` has a boolean for each event. */
+  first: string;
+  /** Begins a transaction that only shows whether the claim would succeed. */
+  trial: string;
+  /** Allows the commit. Until then, the database refuses a COMMIT of the handler or of its library. */
+  last: string | undefined;
+}
+
+export function claimOf({ ticket, events }: Task, options: { inbox: string | undefined; usesGuard: boolean }): Claim {
+  const { inbox, usesGuard } = options;
+  const trial = `SELECT waljet.claim(${literal(ticket)}, guard => ${usesGuard})`;
+  const last = usesGuard ? "CLOSE waljet_guard" : undefined;
+  if (inbox === undefined) return { first: trial, trial, last };
   const calls = events.map(({ id }) => `waljet.first_time_exact(${literal(inbox)}, ${literal(id)}::text)`);
-  return `${claim}, ARRAY[${calls}] AS is_new`;
+  return { first: `${trial}, ARRAY[${calls}] AS is_new`, trial, last };
 }

@@ -1,29 +1,39 @@
-import { randomUUID } from "node:crypto";
 import { channel } from "node:diagnostics_channel";
+import { warnOfPublishingAlone } from "./alone.js";
+import { COLUMNS, type EventDetails, type Id, type NewEvent, toRow } from "./new-event.js";
 import { type Queryable, query, senderOf } from "./sql.js";
 import { traceHeaders } from "./tracing.js";
 
-export interface PublishOptions {
-  /** Whose event it is. Webhooks go only to the targets of this tenant. */
-  tenantId?: string | number | bigint | null | undefined;
-  /** The version of the schema of `data`. Default: 1. */
-  schemaVersion?: number | undefined;
-  /** Further headers of the message. */
-  headers?: Record<string, string> | undefined;
+export interface PublishManyOptions {
+  /** Says that the events are the only write, so that they need no transaction. */
+  alone?: boolean | undefined;
+  /** The outbox, as `schema.name` or `name`, without quotes. Default: `public.outbox`. */
+  table?: string | undefined;
 }
 
-/** Gets the id of each published event. `waljet/testing` listens to it. */
-export const publishedIds = channel("waljet:publish");
+export interface PublishOptions extends EventDetails, PublishManyOptions {}
+
+export interface Publication {
+  /** As it is written in SQL. */
+  table: string;
+  ids: string[];
+}
+
+/** Gets a `Publication` for each insert. `waljet/testing` listens to it. */
+export const publications = channel("waljet:publication");
 
 // Without RETURNING, the service's role needs only the privilege INSERT.
-const INSERT = `
-  INSERT INTO public.outbox (id, aggregate_type, event_type, aggregate_id, payload, headers, tenant_id, schema_version)
-  VALUES ($1::text::uuid, $2, $3, $4, $5::text::jsonb, $6::text::jsonb, $7, $8::text::integer)`;
+const ONE_ROW = "VALUES ($1::text::uuid, $2, $3, $4, $5::text::jsonb, $6::text::jsonb, $7, $8::text::integer)";
+
+/** One parameter has all rows, since a statement can have only 65,535 of them. */
+const MANY_ROWS = `
+  SELECT (r->>0)::uuid, r->>1, r->>2, r->>3, (r->>4)::jsonb, (r->>5)::jsonb, r->>6, (r->>7)::integer
+  FROM jsonb_array_elements($1::text::jsonb) WITH ORDINALITY AS events (r, n) ORDER BY n`;
 
 /**
  * Inserts an event into the outbox, and returns its id. The event is sent if, and only if, `tx` commits.
  *
- * @param tx The transaction that changes the data: a client of pg, or a transaction of Drizzle or Prisma.
+ * @param tx The transaction that changes the data: a client of pg, or a transaction of another library.
  * @param type The kind of aggregate and what has happened to it, such as `order.created`.
  * @param aggregateId Which one it is. The events of one aggregate keep their order.
  * @param data The content, as `JSON.stringify` takes it.
@@ -31,31 +41,38 @@ const INSERT = `
 export async function publish(
   tx: Queryable,
   type: string,
-  aggregateId: string | number | bigint,
+  aggregateId: Id,
   data?: unknown,
   options: PublishOptions = {},
 ): Promise<string> {
-  const [, aggregateType, eventType] = /^([^.]+)\.(.+)$/s.exec(type) ?? [];
-  if (!aggregateType || !eventType) {
-    throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected two parts such as "order.created"`);
-  }
-  const id = randomUUID();
-  await query(senderOf(tx), INSERT, [
-    id,
-    aggregateType,
-    eventType,
-    idText("aggregateId", aggregateId),
-    JSON.stringify(data) ?? null,
-    JSON.stringify({ ...(await traceHeaders()), ...options.headers }),
-    options.tenantId === undefined || options.tenantId === null ? null : idText("tenantId", options.tenantId),
-    String(options.schemaVersion ?? 1),
-  ]);
-  publishedIds.publish(id);
-  return id;
+  // Nothing is awaited before the insert. If the caller forgets `await`, its COMMIT would otherwise come first.
+  const [sender, table] = [senderOf(tx), quoteTable(options.table)];
+  const row = toRow({ ...options, type, aggregateId, data }, traceHeaders());
+  if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publish);
+  await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${ONE_ROW}`, row);
+  publications.publish({ table, ids: [row[0]] } satisfies Publication);
+  return row[0];
 }
 
-/** Refuses what would put all events under one id, such as "undefined" or "[object Object]". */
-function idText(name: string, id: unknown): string {
-  if ((typeof id === "string" && id !== "") || typeof id === "bigint" || Number.isFinite(id)) return String(id);
-  throw new TypeError(`${name} is ${id === "" ? "empty" : String(id)}, expected a string or a number`);
+/** Inserts events with one statement and in their order, and returns their ids. If one is refused, none is inserted. */
+export async function publishMany(
+  tx: Queryable,
+  events: Iterable<NewEvent>,
+  options: PublishManyOptions = {},
+): Promise<string[]> {
+  const [sender, table, trace] = [senderOf(tx), quoteTable(options.table), traceHeaders()];
+  const rows = [...events].map((event) => toRow(event, trace));
+  if (rows.length === 0) return [];
+  if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publishMany);
+  await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${MANY_ROWS}`, [JSON.stringify(rows)]);
+  const ids = rows.map(([id]) => id);
+  publications.publish({ table, ids } satisfies Publication);
+  return ids;
+}
+
+function quoteTable(table = "public.outbox"): string {
+  if (!/^[^.]+(?:\.[^.]+)?$/.test(table)) {
+    throw new TypeError(`option table is ${JSON.stringify(table)}, expected a name such as "shop.outbox"`);
+  }
+  return table.replace(/[^.]+/g, (name) => `"${name.replaceAll('"', '""')}"`);
 }

@@ -4,8 +4,10 @@ import { hostname } from "node:os";
 import { createInbox, type NatsConnection } from "@nats-io/transport-node";
 import { reason } from "./errors.js";
 import type { Handler } from "./handlers.js";
+import { DEFAULT_MAX_SILENCE } from "./limits.js";
 import type { Log } from "./log.js";
 import { type Answer, decodeReply, type Reply, type Request, type Task } from "./protocol.js";
+import type { Result } from "./task.js";
 
 // Times are in milliseconds.
 /** Half of what the protocol allows between two requests, since timers are late in a busy process. */
@@ -27,22 +29,27 @@ export interface SessionOptions {
   inboxPrefix: string | undefined;
   subject: string;
   concurrency: number;
+  maxSilence: number | undefined;
   handlers: Handler[];
   log: Log;
   /** Declares the consumer again, and returns its subject. */
   declare(): Promise<string>;
-  run(handler: Handler, task: Task): Promise<Answer>;
+  run(handler: Handler, task: Task): Promise<Result>;
 }
 
 export class Session {
   readonly #options: SessionOptions;
   readonly #inbox: string;
-  readonly #identity: Pick<Request, "worker" | "handlers">;
+  readonly #identity: Pick<Request, "worker" | "handlers" | "max_silence_ms">;
   readonly #queue: { task: Task; handler: Handler; receivedAt: number }[] = [];
   readonly #running = new Map<Task, Promise<void>>();
   readonly #answers: Answer[] = [];
   #subject: string;
-  #concurrency: number;
+  /** How many handlers have timed out and still run. */
+  #hangingCount = 0;
+  #isStopping = false;
+  #fail: (error: Error) => void = () => {};
+  #requestedAt = performance.now();
   #repliedAt = performance.now();
   #nextDeclaration = 0;
   #pendingRequest: NodeJS.Immediate | undefined;
@@ -53,15 +60,28 @@ export class Session {
   constructor(options: SessionOptions) {
     this.#options = options;
     this.#subject = options.subject;
-    this.#concurrency = options.concurrency;
     this.#inbox = createInbox(options.inboxPrefix);
     this.#identity = {
       worker: `${hostname()}:${process.pid}`,
       handlers: options.handlers.map(({ types, timeout, batch = 1 }) => ({ types, timeout_ms: timeout, batch })),
+      max_silence_ms: options.maxSilence,
     };
   }
 
-  /** Works until `stopped` resolves. It throws if NATS ends the connection or the subscription for good. */
+  /** Whether handlers that have timed out take all places. */
+  get isStuck(): boolean {
+    return this.#hangingCount >= this.#options.concurrency;
+  }
+
+  /** How many tasks can run at once. */
+  get #concurrency(): number {
+    return this.#isStopping ? 0 : this.#options.concurrency - this.#hangingCount;
+  }
+
+  /**
+   * Works until `stopped` resolves. It throws if NATS ends the connection or the subscription for good, or if the
+   * dispatcher is too old for an option.
+   */
   async run(stopped: Promise<unknown>): Promise<void> {
     const { nats } = this.#options;
     const subscription = nats.subscribe(this.#inbox, {
@@ -71,10 +91,16 @@ export class Session {
     });
     this.#scheduleTick();
     this.#request();
-    const failure = await Promise.race([stopped.then(() => undefined), subscription.closed, nats.closed()]);
+    const failure = await new Promise<Error | undefined>((resolve) => {
+      this.#fail = resolve;
+      void stopped.then(() => resolve(undefined));
+      void Promise.race([subscription.closed, nats.closed()]).then((cause) =>
+        resolve(cause ? new Error(`could not receive events from NATS: ${reason(cause)}`, { cause }) : undefined),
+      );
+    });
     await this.#finish();
     clearTimeout(this.#ticker);
-    if (failure) throw new Error(`could not receive events from NATS: ${reason(failure)}`, { cause: failure });
+    if (failure) throw failure;
   }
 
   #receive(body: Uint8Array): void {
@@ -84,6 +110,12 @@ export class Session {
     if (!reply) return;
 
     this.#repliedAt = performance.now();
+    if (this.#options.maxSilence !== undefined && (reply.revision ?? 1) < 2) {
+      this.#isStopping = true;
+      this.#fail(
+        new Error("option maxSilence needs a dispatcher of waljet 0.3.0 or later: upgrade it, or remove the option"),
+      );
+    }
     if (reply.error) this.#options.log.warnRarely("the dispatcher refuses this worker", reply.error);
     if (reply.declare) void this.#declareAgain();
     for (const task of reply.tasks) {
@@ -107,13 +139,22 @@ export class Session {
     while (this.#running.size < this.#concurrency) {
       const next = this.#queue.shift();
       if (!next) return;
-      const finished = this.#options.run(next.handler, next.task).then((answer) => {
+      const finished = this.#options.run(next.handler, next.task).then(({ answer, unfinished }) => {
         this.#running.delete(next.task);
+        if (unfinished) void this.#keepPlace(unfinished);
         this.#answer(answer);
         this.#startTasks();
       });
       this.#running.set(next.task, finished);
     }
+  }
+
+  /** JavaScript cannot stop a handler. Without this, each timeout would add one to the calls that run at once. */
+  async #keepPlace(handler: Promise<unknown>): Promise<void> {
+    this.#hangingCount++;
+    await Promise.allSettled([handler]);
+    this.#hangingCount--;
+    this.#startTasks();
   }
 
   #answer(answer: Answer): void {
@@ -137,6 +178,10 @@ export class Session {
     const now = performance.now();
     this.#returnTasks(now - QUEUE_LIMIT);
     this.#request();
+    if (this.isStuck) {
+      const detail = "all of its handlers have timed out and still run; pass event.signal to what they wait for";
+      this.#options.log.warnRarely("can run no event", detail);
+    }
     if (now - this.#repliedAt < SILENCE_LIMIT) return;
     if (this.#running.size === 0) {
       this.#options.log.warnRarely("no dispatcher answers", "is `waljet dispatch` running for this database and NATS?");
@@ -155,6 +200,7 @@ export class Session {
     clearTimeout(this.#collection);
     this.#pendingRequest = this.#collection = undefined;
     const { nats, log } = this.#options;
+    this.#noticeOwnSilence();
     do {
       let count = this.#answers.length;
       let body = this.#encode(count);
@@ -171,6 +217,21 @@ export class Session {
     } while (this.#answers.length > 0);
   }
 
+  #noticeOwnSilence(): void {
+    const { log, maxSilence = DEFAULT_MAX_SILENCE } = this.#options;
+    const now = performance.now();
+    const silence = now - this.#requestedAt;
+    this.#requestedAt = now;
+    if (silence <= maxSilence) return;
+    // The dispatcher could not answer requests that were not sent.
+    this.#repliedAt = now;
+    log.warn(
+      `could send no request for ${Math.round(silence)} ms, because the event loop was blocked or the process was ` +
+        `frozen. After ${maxSilence} ms, the dispatcher ends this worker's transactions: move long computations ` +
+        "to a worker thread, or raise the option maxSilence",
+    );
+  }
+
   /** Returns a request with the first answers. The tasks of the others count as still running. */
   #encode(answers: number): Buffer {
     const unfinished = [...this.#running.keys(), ...this.#queue.map(({ task }) => task)];
@@ -184,7 +245,7 @@ export class Session {
   }
 
   async #declareAgain(): Promise<void> {
-    if (performance.now() < this.#nextDeclaration || this.#concurrency === 0) return;
+    if (performance.now() < this.#nextDeclaration || this.#isStopping) return;
     this.#nextDeclaration = Number.POSITIVE_INFINITY;
     try {
       this.#subject = await this.#options.declare();
@@ -195,7 +256,7 @@ export class Session {
   }
 
   async #finish(): Promise<void> {
-    this.#concurrency = 0;
+    this.#isStopping = true;
     this.#returnTasks(Number.POSITIVE_INFINITY);
     this.#request();
     await Promise.all(this.#running.values());

@@ -1,56 +1,55 @@
-import { ConnectionLost, NotClaimed, TimedOut } from "./errors.js";
-
-/** What it means if a phase of a task takes too long. Only the handler's time counts against the event. */
-const LATE = {
-  claim: (limit: number) => new NotClaimed(new Error(`the pool or the server has not answered within ${limit} ms`)),
-  handler: (limit: number) => new TimedOut(`the handler has not returned within its timeout of ${limit} ms`),
-  commit: (limit: number) => new ConnectionLost(new Error(`COMMIT has got no answer within ${limit} ms`)),
-};
-
-type Phase = keyof typeof LATE;
-
-/** The clock of one task. It starts again with each phase. */
+/** The clock of one attempt, or of one declaration. When it runs out, all that waits for the database gives up. */
 export class TimeLimit {
-  readonly #timer: NodeJS.Timeout;
+  readonly #controller = new AbortController();
   readonly #expiry: Promise<never>;
-  #phase: Phase = "handler";
-  #error: Error | undefined;
+  #reject: (error: unknown) => void = () => {};
+  #timer: NodeJS.Timeout | undefined;
   #isCleared = false;
-  #controller: AbortController | undefined;
 
-  constructor(milliseconds: number) {
-    let expire: (error: Error) => void;
+  constructor() {
     this.#expiry = new Promise((_, reject) => {
-      expire = reject;
+      this.#reject = reject;
     });
     // Nobody may be waiting for it yet.
     this.#expiry.catch(() => {});
-    this.#timer = setTimeout(() => {
-      this.#error = LATE[this.#phase](milliseconds);
-      expire(this.#error);
-      this.#controller?.abort(this.#error);
-    }, milliseconds);
   }
 
   get signal(): AbortSignal {
-    this.#controller ??= new AbortController();
     return this.#controller.signal;
   }
 
-  /** Throws if the task has its answer already, so that it does not take effect afterwards. */
-  enter(phase: Phase): void {
-    if (this.#error || this.#isCleared) throw this.#error ?? new Error("the handler of this event has ended");
-    this.#phase = phase;
-    this.#timer.refresh();
+  /** Starts the clock again. `late` makes the error for the case that the time runs out. */
+  restart(milliseconds: number, late: () => Error): void {
+    this.throwIfEnded();
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.expire(late()), milliseconds);
+  }
+
+  /** Throws if the task has its answer already, so that nothing takes effect afterwards. */
+  throwIfEnded(): void {
+    this.signal.throwIfAborted();
+    if (this.#isCleared) throw new Error("the handler of this event has ended");
+  }
+
+  expire(error: unknown): void {
+    this.#reject(error);
+    this.#controller.abort(error);
   }
 
   /** Waits for `work`, but throws when the time is over. JavaScript cannot stop it. */
-  async race(work: unknown): Promise<void> {
-    await Promise.race([work, this.#expiry]);
+  race<T>(work: Promise<T>): Promise<T> {
+    return Promise.race([this.#expiry, work]);
   }
 
   clear(): void {
     this.#isCleared = true;
     clearTimeout(this.#timer);
   }
+}
+
+/** For how many milliseconds a worker waits for a connection and its first statement, whatever `timeout` is. */
+export const OPEN_LIMIT = 10_000;
+
+export function notOpened(): Error {
+  return new Error(`the pool or the server has not answered within ${OPEN_LIMIT / 1000} s`);
 }

@@ -1,15 +1,17 @@
+import { AsyncResource } from "node:async_hooks";
 import { once } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
 import type { ConnectionOptions } from "@nats-io/transport-node";
+import type { Wrapper } from "./around.js";
+import { ClaimLog } from "./claim-log.js";
 import type { Database } from "./database.js";
-import { reason, sqlstate } from "./errors.js";
-import type { Event, EventWithoutTransaction } from "./event.js";
+import type { ActiveEvent, EventWithoutTransaction } from "./event.js";
 import { type HandlerOptions, Handlers } from "./handlers.js";
 import { checkLimit } from "./limits.js";
 import { Log, type Logger } from "./log.js";
-import { connectionOptions, connectNats, isLoginRefused } from "./nats.js";
-import { declareStatement } from "./protocol.js";
+import { connectionOptions } from "./nats.js";
 import { Session } from "./session.js";
+import { listenForSignals } from "./signals.js";
+import { Start } from "./start.js";
 import { runTask } from "./task.js";
 
 export interface WorkerOptions {
@@ -21,6 +23,8 @@ export interface WorkerOptions {
   attempts?: number | undefined;
   /** After how many milliseconds an attempt has failed. Default: 30,000. */
   timeout?: number | undefined;
+  /** For how many milliseconds the event loop may be blocked before the worker loses its events. Default: 6,000. */
+  maxSilence?: number | undefined;
   /** Whether a new consumer begins with the stream's first event, or with new ones. Default: `"first"`. */
   start?: "first" | "new" | undefined;
   /** Also records each event's id, so that an event which the stream has twice takes effect once. Default: false. */
@@ -33,20 +37,19 @@ export interface WorkerOptions {
 
 type Types = string | readonly string[];
 
-/** The pause between two tries to reach a server at the start, in milliseconds. */
-const START_PAUSE = 1000;
-const DECLARE_TIMEOUT = 30_000;
-
 /** Runs the handlers of a consumer. Any number of processes can do so: `waljet dispatch` shares the events. */
 export class Worker<Tx> {
   /** @internal */
   readonly handlers = new Handlers();
   /** @internal */
   readonly database: Database<Tx>;
+  /** @internal */
+  wrapper: Wrapper<Tx> | undefined;
   readonly #name: string;
   readonly #options: WorkerOptions;
   readonly #log: Log;
   #run: { stop: AbortController; ended: Promise<void> } | undefined;
+  #session: Session | undefined;
 
   /** @param name The consumer's name. Workers with the same name and database share its events. */
   constructor(name: string, database: Database<Tx>, options: WorkerOptions = {}) {
@@ -54,7 +57,10 @@ export class Worker<Tx> {
     if (typeof database?.transaction !== "function" || "select" in database) {
       throw new TypeError('expected an adapter as the second argument, such as database(pool) of "waljet/pg"');
     }
-    for (const option of ["concurrency", "attempts", "timeout"] as const) checkLimit(option, options[option] ?? 1);
+    for (const option of ["concurrency", "attempts", "timeout", "maxSilence"] as const) {
+      const value = options[option];
+      if (value !== undefined && value !== null) checkLimit(option, value);
+    }
     this.#name = name;
     this.database = database;
     this.#options = options;
@@ -64,14 +70,14 @@ export class Worker<Tx> {
   /** Adds a handler for a list of events, which are committed together. Those of one aggregate are in order. */
   on<Data = unknown>(
     types: Types,
-    handler: (events: Event<Data>[], tx: Tx) => unknown,
-    options: HandlerOptions & { batch: number; transaction?: true },
+    handler: (events: ActiveEvent<Data>[], tx: Tx) => unknown,
+    options: HandlerOptions<Data> & { batch: number; transaction?: true },
   ): this;
   /** Adds a handler for calls to other services. It runs at least once for each event, without a transaction. */
   on<Data = unknown>(
     types: Types,
     handler: (event: EventWithoutTransaction<Tx, Data>) => unknown,
-    options: HandlerOptions & { batch?: undefined; transaction: false },
+    options: HandlerOptions<Data> & { batch?: undefined; transaction: false },
   ): this;
   /**
    * Adds a handler. What it writes through `tx` takes effect once. If it throws, the event is tried again later.
@@ -80,13 +86,25 @@ export class Worker<Tx> {
    */
   on<Data = unknown>(
     types: Types,
-    handler: (event: Event<Data>, tx: Tx) => unknown,
-    options?: HandlerOptions & { batch?: undefined; transaction?: true },
+    handler: (event: ActiveEvent<Data>, tx: Tx) => unknown,
+    options?: HandlerOptions<Data> & { batch?: undefined; transaction?: true },
   ): this;
   on(types: Types, handler: (input: never, tx: never) => unknown, options: HandlerOptions = {}): this {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
     const timeout = options.timeout ?? this.#options.timeout ?? 30_000;
     this.handlers.add([types].flat(), handler, { ...options, timeout });
+    return this;
+  }
+
+  /**
+   * Sets the function that wraps each call of a handler, for logs, error reports or a tenant's context. It runs inside
+   * the transaction, and has to await `call()` once. If the handler fails, the attempt has failed, whatever it does.
+   */
+  around(wrapper: Wrapper<Tx>): this {
+    if (typeof wrapper !== "function") throw new TypeError("expected a function such as (event, call) => call()");
+    if (this.#run) throw new Error(`the worker of ${this.#name} is running: call around() before run()`);
+    if (this.wrapper) throw new Error(`the worker of ${this.#name} has a wrapper already: call one from the other`);
+    this.wrapper = wrapper;
     return this;
   }
 
@@ -99,15 +117,12 @@ export class Worker<Tx> {
     if (this.handlers.list().length === 0) throw new Error(`the worker of ${this.#name} has no handler: call on()`);
     const stop = new AbortController();
     const { signals = ["SIGTERM", "SIGINT"] } = this.#options;
-    const onSignal = () => stop.abort();
-    for (const signal of signals) process.on(signal, onSignal);
-    stop.signal.addEventListener("abort", () => {
-      for (const signal of signals) process.off(signal, onSignal);
-    });
+    const afterStop = listenForSignals(signals, stop);
     const ended = this.#work(stop.signal).finally(async () => {
       stop.abort();
       await this.database.closeIdle?.().catch(() => {});
-      this.#run = undefined;
+      this.#run = this.#session = undefined;
+      afterStop();
     });
     this.#run = { stop, ended };
     return ended;
@@ -120,71 +135,51 @@ export class Worker<Tx> {
     await this.#run?.ended.catch(() => {});
   }
 
-  /** For a liveness probe: whether `run()` is at work. An outage does not count, since a restart would not end it. */
+  /**
+   * For a liveness probe: whether `run()` is at work. It is false while handlers that have timed out take all places.
+   * An outage does not count, since a restart would not end it.
+   */
   alive(): boolean {
-    return this.#run !== undefined;
+    return this.#run !== undefined && !this.#session?.isStuck;
   }
 
   async #work(stop: AbortSignal): Promise<void> {
-    const { concurrency = 8, inbox = false, nats: servers = process.env.NATS_URL || "127.0.0.1" } = this.#options;
+    const { concurrency = 8, start: position = "first", attempts, inbox, maxSilence } = this.#options;
+    const { nats: servers = process.env.NATS_URL || "127.0.0.1" } = this.#options;
+    const { database, wrapper, handlers } = this;
     const [name, log, stopped] = [this.#name, this.#log, once(stop, "abort")];
     const natsOptions = { name: `waljet worker ${name}`, ...connectionOptions(servers) };
+    const context = new AsyncResource("waljet.worker");
 
-    const declare = () => Promise.race([this.#declare(), stopped.then(() => "")]);
-    const subject = await this.#retry("declare the consumer", declare, setupHint, stop);
-    const loginHint = (error: unknown) => (isLoginRefused(error) ? "check the login of NATS_URL" : undefined);
-    const nats = await this.#retry("connect to NATS", () => connectNats(natsOptions, log), loginHint, stop);
-    if (!subject || !nats) return;
+    const start = new Start(database, { name, types: handlers.types(), start: position, attempts }, log, stop);
+    const declared = await start.reachDatabase(concurrency);
+    const nats = await start.reachNats(natsOptions);
+    if (!declared || !nats) return;
 
-    log.info(`started, with up to ${concurrency} at once of ${this.handlers.types().join(", ")}`);
-    const consumer = { name, database: this.database, inbox, log };
-    const session = new Session({
+    log.info(`started, with up to ${concurrency} at once of ${handlers.types().join(", ")}`);
+    const { subject, usesGuard } = declared;
+    const consumer = {
+      name,
+      database,
+      wrapper,
+      inbox: inbox ? name : undefined,
+      usesGuard,
+      log,
+      claims: new ClaimLog(log),
+    };
+    this.#session = new Session({
       nats,
       inboxPrefix: natsOptions.inboxPrefix,
       subject,
       concurrency,
-      handlers: this.handlers.list(),
+      maxSilence: maxSilence ?? undefined,
+      handlers: handlers.list(),
       log,
-      declare: () => this.#declare(),
-      run: (handler, task) => runTask(consumer, handler, task),
+      declare: () => start.declare(),
+      // The end of one task starts the next, which must not inherit the values of its AsyncLocalStorage.
+      run: (handler, task) => context.runInAsyncScope(() => runTask(consumer, handler, task)),
     });
-    await session.run(stopped).finally(() => nats.close());
+    await this.#session.run(stopped).finally(() => nats.close());
     log.info("stopped");
   }
-
-  #declare(): Promise<string> {
-    const { start = "first", attempts } = this.#options;
-    const first = declareStatement({ name: this.#name, types: this.handlers.types(), start, attempts });
-    return this.database.transaction({ first, timeout: DECLARE_TIMEOUT }, async (_, [row]) => String(row?.subject));
-  }
-
-  /** Tries until `action` succeeds or the worker stops. An error that has a hint needs a person, and is thrown. */
-  async #retry<T>(
-    what: string,
-    action: () => Promise<T>,
-    hintFor: (error: unknown) => string | undefined,
-    stop: AbortSignal,
-  ): Promise<T | undefined> {
-    while (!stop.aborted) {
-      try {
-        return await action();
-      } catch (error) {
-        const hint = hintFor(error);
-        if (hint) throw new Error(`${this.#name}: could not ${what}: ${reason(error)}; ${hint}`, { cause: error });
-        this.#log.warnRarely(`could not ${what}, and tries again`, reason(error));
-        await sleep(START_PAUSE, undefined, { signal: stop }).catch(() => {});
-      }
-    }
-    return undefined;
-  }
-}
-
-/** Returns what to do about an error of the declaration, unless waiting may help. */
-function setupHint(error: unknown): string | undefined {
-  const code = sqlstate(error);
-  if (code === "3F000" || code === "42883") return "run `waljet init --consumer` for this database";
-  if (code === "42501") return "run `waljet init --consumer --grant-to ROLE` with the worker's role";
-  if (code === "22023") return "correct the worker's name, types or options";
-  if (code === "3D000" || code?.startsWith("28")) return "check the URL of the database";
-  return undefined;
 }

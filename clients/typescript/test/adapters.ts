@@ -4,8 +4,8 @@ import pg from "pg";
 import * as withDrizzle from "waljet/drizzle";
 import * as withPg from "waljet/pg";
 import * as withPrisma from "waljet/prisma";
-import { testEach } from "./libraries.js";
-import { invoices, sql } from "./servers.js";
+import { pgLibrary, testEach } from "./libraries.js";
+import { INVOICE, invoices, newDatabase, sql } from "./servers.js";
 
 const PLAN = { first: "SELECT 'first' AS word", timeout: 120_000 };
 
@@ -39,6 +39,21 @@ testEach("only a handler that returns is committed", async ({ url, database, bil
   assert.deepEqual(await invoices(url), ["committed"]);
 });
 
+testEach("a handler that leaves statements behind commits nothing", async ({ url, database, bill }) => {
+  for (const billsBefore of [0, 1]) {
+    const left = database.transaction(PLAN, async (tx) => {
+      if (billsBefore) await bill(tx, "before", "1");
+      // Nobody catches the errors of this function, so a refusal would end the process.
+      void (async () => {
+        await bill(tx, "debit", "1");
+        await bill(tx, "credit", "1");
+      })();
+    });
+    await assert.rejects(left, /returned while its statements were still running/);
+  }
+  assert.deepEqual(await invoices(url), []);
+});
+
 testEach("the process survives the loss of idle and busy connections", async ({ url, database, bill }) => {
   const others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
   const lost = database.transaction(PLAN, async (tx) => {
@@ -49,6 +64,20 @@ testEach("the process survives the loss of idle and busy connections", async ({ 
   await assert.rejects(lost);
   await database.transaction(PLAN, (tx) => bill(tx, "afterwards", "1"));
   assert.deepEqual(await invoices(url), ["afterwards"]);
+});
+
+test("pg: a handler can use callbacks, but cannot give its client away", async (t) => {
+  const { url, database, close } = pgLibrary(await newDatabase(INVOICE));
+  t.after(close);
+  const INSERT = "INSERT INTO invoice (event_id, order_id) VALUES ($1, '1')";
+  await database.transaction(PLAN, (tx) => new Promise((resolve) => tx.query(INSERT, ["awaited"], resolve)));
+  const left = database.transaction(PLAN, async (tx) => tx.query(INSERT, ["left"], () => {}));
+  await assert.rejects(left, /still running/);
+  await assert.rejects(
+    database.transaction(PLAN, async (tx) => tx.release()),
+    /nor close or release it/,
+  );
+  assert.deepEqual(await invoices(url), ["awaited"]);
 });
 
 test("an adapter refuses the object of another library", () => {

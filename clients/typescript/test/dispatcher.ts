@@ -13,8 +13,12 @@ const FUNCTIONS = `
   CREATE TABLE inbox (id text PRIMARY KEY);
   CREATE FUNCTION waljet.add_consumer(text, text[], text, integer DEFAULT 15) RETURNS text LANGUAGE sql AS $$
     INSERT INTO declared (name, types, start, attempts) VALUES ($1, $2, $3, $4); SELECT subject FROM subject $$;
-  CREATE FUNCTION waljet.claim(text) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
-    IF $1 = 'old' THEN RAISE SQLSTATE 'WJ002'; END IF;
+  CREATE FUNCTION waljet.refuse_commit() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE 'WJ003'; END $$;
+  CREATE TABLE refused (backend integer);
+  CREATE FUNCTION waljet.claim(text, guard boolean) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
+    IF $1 = 'old' OR pg_backend_pid() IN (TABLE refused) THEN RAISE SQLSTATE 'WJ002'; END IF;
+    IF $1 = 'taken' THEN RAISE SQLSTATE 'WJ001'; END IF;
+    IF guard THEN EXECUTE 'DECLARE waljet_guard CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()'; END IF;
     INSERT INTO claimed VALUES ($1); RETURN true; END $$;
   CREATE FUNCTION waljet.first_time_exact(text, text) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
     INSERT INTO inbox VALUES ($2) ON CONFLICT DO NOTHING; RETURN FOUND; END $$`;
@@ -33,6 +37,7 @@ interface Request {
   inbox: string;
   concurrency: number;
   handlers: { types: string[]; timeout_ms: number; batch: number }[];
+  max_silence_ms?: number;
   working: string[];
   answers: Answer[];
 }
@@ -82,7 +87,7 @@ export class Dispatcher<Tx> {
     nats.subscribe("*", {
       callback: (_, message) => {
         this.requests.push({ ...message.json<Request>(), subject: message.subject, inbox: message.reply ?? "" });
-        message.respond('{"tasks":[]}\n');
+        message.respond('{"tasks": [], "revision": 2}\n');
       },
     });
   }

@@ -74,8 +74,16 @@ function drizzleLibrary(url: string): Library<withDrizzle.Transaction<{ invoice:
   };
 }
 
-function prismaLibrary(url: string): Library<withPrisma.Transaction<PrismaClient>> {
-  const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
+/** A driver that our adapter does not know, so that it has to use Prisma's own transactions. */
+export function otherDriver(url: string): PrismaPg {
+  return Object.assign(new PrismaPg({ connectionString: url }), { adapterName: "other" });
+}
+
+export function prismaLibrary(
+  url: string,
+  adapter = new PrismaPg({ connectionString: url }),
+): Library<withPrisma.Transaction<PrismaClient>> & { db: PrismaClient } {
+  const prisma = new PrismaClient({ adapter });
   return {
     url,
     db: prisma,
@@ -99,4 +107,5 @@ export function testEach(name: string, body: <Tx extends Queryable>(library: Lib
   declare("pg", pgLibrary);
   declare("Drizzle", drizzleLibrary);
   declare("Prisma", prismaLibrary);
+  declare("Prisma with another driver", (url) => prismaLibrary(url, otherDriver(url)));
 }

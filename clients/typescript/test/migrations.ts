@@ -55,7 +55,7 @@ test("with our model, Prisma's migrations change nothing of ours, and its client
 
   const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
   t.after(() => prisma.$disconnect());
-  const id = await publish(prisma, "order.created", 42, { total: 9 });
+  const id = await publish(prisma, "order.created", 42, { total: 9 }, { alone: true });
   const { aggregateId, payload, seq } = await prisma.outbox.findUniqueOrThrow({ where: { id } });
   assert.deepEqual([aggregateId, payload, seq], ["42", { total: 9 }, 1n]);
 });

@@ -47,8 +47,14 @@ test("docs/drizzle.md leads from an empty database to an invoice", async () => {
   assert.match(await node(program, url), /pass 1\n/);
 });
 
-test("docs/prisma.md leads to an invoice", async () => {
-  const url = await newDatabase(OUTBOX, INVOICE, "CREATE TABLE orders (id serial PRIMARY KEY, total integer NOT NULL)");
+const ROW_SECURITY = `
+  CREATE TABLE orders (id serial PRIMARY KEY, total integer NOT NULL);
+  ALTER TABLE invoice ADD tenant text NOT NULL DEFAULT current_setting('app.tenant', true), ENABLE ROW LEVEL SECURITY;
+  CREATE POLICY own ON invoice USING (tenant = current_setting('app.tenant'));
+  CREATE ROLE shop LOGIN IN ROLE pg_read_all_data, pg_write_all_data`;
+
+test("docs/prisma.md leads to an invoice, in a table with row security", async () => {
+  const url = (await newDatabase(OUTBOX, INVOICE, ROW_SECURITY)).replace("postgres@", "shop@");
   const client = `
     import { PrismaPg } from "@prisma/adapter-pg";
     import { PrismaClient } from "../../test/generated/client/client.js";

@@ -1,8 +1,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { publish } from "waljet";
+import { drizzle } from "drizzle-orm/node-postgres";
+import { drizzle as drizzleOnPostgresJs } from "drizzle-orm/postgres-js";
+import pg from "pg";
+import { publish, publishMany } from "waljet";
+import { forbidPublishingAlone, published } from "waljet/testing";
 import { testEach } from "./libraries.js";
-import { sql } from "./servers.js";
+import { newDatabase, OUTBOX, sql } from "./servers.js";
 
 const ROWS = `SELECT id, aggregate_type, event_type, aggregate_id, payload::text, headers, tenant_id, schema_version
   FROM outbox ORDER BY seq`;
@@ -37,6 +41,71 @@ testEach("publish writes its row with the caller's transaction", async ({ url, t
   ]);
 });
 
+testEach("publishMany writes the same rows as publish, also into another table", async ({ url, db, transaction }) => {
+  await sql(url, `CREATE SCHEMA "Shop"; CREATE TABLE "Shop"."out""box" (LIKE outbox INCLUDING ALL)`);
+  const events = [
+    { type: "order.created", aggregateId: 1, data: ["it's $1", "\\"], tenantId: 7, headers: { From: "Zoë" } },
+    { type: "order.paid", aggregateId: "a", schemaVersion: 2 },
+    { type: "order.sent", aggregateId: "a", data: null },
+  ];
+  let ids: string[] = [];
+  const seen = await published(db, () =>
+    transaction(async (tx) => {
+      ids = await publishMany(tx, events, { table: 'Shop.out"box' });
+      for (const { type, aggregateId, data, ...details } of events) await publish(tx, type, aggregateId, data, details);
+      assert.deepEqual(await publishMany(tx, []), []);
+    }),
+  );
+  const singles = await sql(url, ROWS);
+  const expected = singles.map((row, n) => ({ ...row, id: ids[n] }));
+  assert.deepEqual(await sql(url, ROWS.replace("outbox", '"Shop"."out""box"')), expected);
+  assert.deepEqual(
+    seen.map(({ id }) => id),
+    [...ids, ...singles.map(({ id }) => id)],
+  );
+});
+
+testEach("a test can forbid publish outside of a transaction", async ({ url, db, transaction }) => {
+  forbidPublishingAlone();
+  try {
+    await assert.rejects(publish(db, "order.lost", 1), { name: "PublishedAloneWarning", message: /publish\.js:\d+/ });
+    await assert.rejects(publishMany(db, [{ type: "order.lost", aggregateId: 1 }]), /publishMany\(\) was called/);
+    await publish(db, "order.viewed", 1, null, { alone: true });
+    await transaction((tx) => publish(tx, "order.created", 1));
+  } finally {
+    forbidPublishingAlone(false);
+  }
+  assert.deepEqual(
+    (await sql(url, ROWS)).map((row) => row.event_type),
+    ["viewed", "created"],
+  );
+});
+
+test("publish knows the state of a client, and is not overtaken by its COMMIT or ROLLBACK", async (t) => {
+  const url = await newDatabase(OUTBOX);
+  const [client, other] = [new pg.Client(url), drizzleOnPostgresJs(url)];
+  await client.connect();
+  t.after(() => Promise.all([client.end(), other.$client.end()]));
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  const warningCount = () =>
+    warnings.calls.filter((call) => String(call.arguments[1]) === "PublishedAloneWarning").length;
+
+  for (const tx of [client, drizzle(client)]) {
+    await Promise.all([client.query("BEGIN"), publish(tx, "order.lost", 1), client.query("ROLLBACK")]);
+  }
+  await other.transaction((tx) => publish(tx, "order.created", 1, { total: 99 }));
+  assert.equal(warningCount(), 0);
+  for (const n of [1, 2]) await publish(client, "order.viewed", n);
+  assert.equal(warningCount(), 1);
+  await publish(drizzle(client), "order.viewed", 3);
+  await publish(other, "order.viewed", 4);
+  assert.equal(warningCount(), 3);
+  assert.deepEqual(
+    (await sql(url, ROWS)).map((row) => row.payload),
+    ['{"total": 99}', null, null, null, null],
+  );
+});
+
 test("publish refuses wrong arguments before it sends a statement", async () => {
   const tx = { query: () => assert.fail("a statement was sent") };
   for (const type of ["order", "order.", ".created", ""]) {
@@ -45,5 +114,23 @@ test("publish refuses wrong arguments before it sends a statement", async () => 
   for (const id of [undefined, null, "", Number.NaN, {}]) {
     await assert.rejects(publish(tx, "order.created", id as never), /aggregateId is .*, expected a string/);
   }
+  const refusedHeaders: [unknown, RegExp][] = [
+    [{ "": "1" }, /invalid name/],
+    [{ Zoë: "1" }, /invalid name/],
+    [{ "a:b": "1" }, /invalid name/],
+    [{ "nats-msg-id": "1" }, /reserved/],
+    [{ STATUS: "paid" }, /reserved/],
+    [{ Note: "two\nlines" }, /control character/],
+    [{ Tags: ["a"] }, /an object or an array/],
+    [{ Note: "é".repeat(11_000) }, /more than 65535 bytes/],
+    [new Map([["a", "b"]]), /not a plain object/],
+  ];
+  for (const [headers, problem] of refusedHeaders) {
+    await assert.rejects(publish(tx, "order.created", 1, null, { headers: headers as never }), problem);
+    await assert.rejects(publishMany(tx, [{ type: "a.b", aggregateId: 1, headers: headers as never }]), problem);
+  }
+  await assert.rejects(publish(tx, "a.b", 1, null, { table: "a.b.c" }), /option table is "a.b.c"/);
+  const headers = { "Status-Code": 200, Skipped: null, At: new Date() } as never;
+  await assert.rejects(publish(tx, "a.b", 1, null, { headers }), /a statement was sent/);
   await assert.rejects(publish("order.created" as never, "a.b", 1), /expected a transaction/);
 });

@@ -37,6 +37,15 @@ export async function until<T>(what: string, condition: () => T | Promise<T>): P
   throw new Error(`waited in vain until ${what}`, { cause });
 }
 
+/** Returns a promise, and the function that resolves it. */
+export function gate(): [Promise<void>, () => void] {
+  let open = () => {};
+  const opened = new Promise<void>((resolve) => {
+    open = resolve;
+  });
+  return [opened, open];
+}
+
 export interface Program {
   process: ChildProcess;
   output: () => string;

@@ -5,21 +5,12 @@ import { Worker, type WorkerOptions } from "waljet";
 import { database } from "waljet/pg";
 import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary, testEach } from "./libraries.js";
-import { connectNats, freePort, newDatabase, sql, startNats, until } from "./servers.js";
+import { connectNats, freePort, gate, newDatabase, sql, startNats, until } from "./servers.js";
 
 async function library(t: TestContext) {
   const opened = pgLibrary(await newDatabase());
   t.after(() => opened.close());
   return opened;
-}
-
-/** Returns a promise, and the function that resolves it. */
-function gate(): [Promise<void>, () => void] {
-  let open = () => {};
-  const opened = new Promise<void>((resolve) => {
-    open = resolve;
-  });
-  return [opened, open];
 }
 
 const nothing = () => {};
@@ -94,9 +85,38 @@ testEach(
   "a database without the functions ends the worker with the command that creates them",
   async ({ database }) => {
     const worker = new Worker("billing", database).on("order.created", nothing);
-    await assert.rejects(worker.run(), /billing: could not declare the consumer: .*run `waljet init --consumer`/);
+    await assert.rejects(
+      worker.run(),
+      /billing: could not call waljet.add_consumer: .*\nhint: run `waljet init --consumer`/,
+    );
   },
 );
+
+test("with maxSilence, a worker runs nothing for a dispatcher that would ignore it", async (t) => {
+  await Dispatcher.with(await library(t), { maxSilence: 20_000 }, async (dispatcher) => {
+    const calls: string[] = [];
+    const ended = dispatcher.worker.on("order.created", (event) => calls.push(event.id)).run();
+    const refused = assert.rejects(ended, /maxSilence needs a dispatcher of waljet 0\.3\.0/);
+    await until("it has had a reply", () => dispatcher.requests.length > 1);
+    assert.deepEqual([dispatcher.requests[0]?.max_silence_ms, dispatcher.worker.alive()], [20_000, true]);
+    // The replies with tasks have no revision.
+    assert.equal((await dispatcher.run("order.created")).outcome, "returned");
+    await refused;
+    assert.deepEqual(calls, []);
+  });
+});
+
+test("a worker says that its event loop was blocked, and that its pool is too small", async (t) => {
+  await Dispatcher.with(await library(t), { concurrency: 11 }, async (dispatcher) => {
+    dispatcher.worker.on("order.created", nothing);
+    await dispatcher.start();
+    assert.match(dispatcher.log[0] ?? "", /the pool has 10 connections, but concurrency is 11/);
+    const now = performance.now.bind(performance);
+    t.mock.method(performance, "now", () => now() + 7000);
+    await until("it warns", () => dispatcher.log.some((line) => /event loop was blocked.*maxSilence/.test(line)));
+    assert.doesNotMatch(dispatcher.log.join(), /no dispatcher answers/);
+  });
+});
 
 test("a worker waits for servers that are down, and can be stopped meanwhile", async () => {
   const lines: string[] = [];
@@ -128,7 +148,7 @@ test("the login of NATS comes from the URL, and one that cannot work ends the wo
     const logger = { info: nothing, warn: nothing };
     const run = (login: string) =>
       new Worker("billing", database, { nats: `${login}@127.0.0.1:${port}`, logger }).on("a.b", nothing).run();
-    await assert.rejects(run("deaf:wrong"), /could not connect to NATS: .*check the login/);
+    await assert.rejects(run("deaf:wrong"), /could not connect to NATS: .*\nhint: check the login/);
     await assert.rejects(run("deaf:x"), /could not receive events from NATS: .*Permissions Violation/);
   });
 });
@@ -138,6 +158,12 @@ test("wrong options are refused where they are written", async () => {
   const worker = (options: WorkerOptions = {}) => new Worker("billing", database(pool), options);
   assert.throws(() => new Worker("billing", pool as never), /expected an adapter/);
   assert.throws(() => worker({ concurrency: 1001 }), /concurrency is 1001, expected a whole number from 1 to 1000/);
+  assert.throws(() => worker({ maxSilence: 30 }), /maxSilence is 30, expected milliseconds from 6000 to 3600000/);
+  assert.throws(() => worker().on("error", nothing), /not an event emitter: .*around/);
+  assert.throws(() => worker().on(["a.b", "completed"], nothing), /not an event emitter/);
+  assert.throws(() => worker().on("a.b", nothing, { schema: {} as never }), /not a Standard Schema/);
+  assert.throws(() => worker().around(nothing).around(nothing), /has a wrapper already/);
+  worker().on("heartbeat", nothing);
   assert.throws(() => worker({ timeout: 2.5 }), /timeout is 2.5, expected milliseconds/);
   assert.throws(() => worker().on([], nothing), /expected one such as/);
   assert.throws(() => worker().on("a.b", nothing, { batch: 0 }), /batch is 0/);

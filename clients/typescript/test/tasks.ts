@@ -1,12 +1,12 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import pg from "pg";
 import { type Event, Rejected } from "waljet";
-import { database } from "waljet/pg";
 import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary, testEach } from "./libraries.js";
-import { INVOICE, invoices, newDatabase, sql, until } from "./servers.js";
+import { gate, INVOICE, invoices, newDatabase, sql, until } from "./servers.js";
+
+const OPEN_TRANSACTIONS = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
 
 const claims = async (url: string) => (await sql(url, "TABLE claimed")).map((row) => row.ticket);
 
@@ -21,6 +21,8 @@ testEach("the answer tells the event's fault from an outage", (library) =>
       "own network": () => Promise.reject(Object.assign(new Error("broken pipe"), { code: "EPIPE" })),
       sql: (tx) => execute(tx, `SELECT 1/0 -- ${"long ".repeat(500)}`),
       rejected: () => Promise.reject(new Rejected("no total")),
+      "rejected in a group": () => Promise.any([Promise.reject(new Error("first")), Promise.reject(new Rejected())]),
+      hostile: () => Promise.reject(new Proxy({}, { get: () => assert.fail("it was read") })),
       "lost in a pause": (tx) =>
         sql(url, `SELECT pg_terminate_backend(pid, 60000) ${busy}`).then(() => bill(tx, "", "")),
       "lost at the commit": () => sql(url, `SELECT pg_terminate_backend(pid, 60000) ${busy}`),
@@ -36,6 +38,8 @@ testEach("the answer tells the event's fault from an outage", (library) =>
     assert.deepEqual(await dispatcher.run("no error"), failed("no error", "null"));
     assert.deepEqual(await dispatcher.run("own network"), failed("own network", "broken pipe"));
     assert.deepEqual(await dispatcher.run("rejected"), { task: "rejected", outcome: "rejected", reason: "no total" });
+    assert.equal((await dispatcher.run("rejected in a group")).outcome, "rejected");
+    assert.equal((await dispatcher.run("hostile")).outcome, "failed");
     const { outcome, sqlstate, reason = "" } = await dispatcher.run("sql");
     assert.deepEqual([outcome, sqlstate], ["failed", "22012"]);
     assert.ok(reason.includes("division by zero") && reason.length <= 1000, reason);
@@ -68,46 +72,36 @@ testEach("with an inbox, a batch has only the events that are new", (library) =>
   }),
 );
 
-testEach("a handler that has timed out commits nothing, whatever it does later", (library) =>
+testEach("a handler that has timed out loses its connection, and keeps its place until it ends", (library) =>
   Dispatcher.with(library, { concurrency: 1 }, async (dispatcher) => {
-    const late: (() => Promise<unknown>)[] = [];
-    dispatcher.worker.on(
+    const { url, bill } = library;
+    const { worker, requests } = dispatcher;
+    const [opened, open] = gate();
+    let late: Promise<unknown> | undefined;
+    let signal: AbortSignal | undefined;
+    worker.on("next", (event, tx) => bill(tx, event.id, "1"));
+    worker.on(
       "stuck",
-      async (event, tx) => {
-        late.push(() => library.bill(tx, "late", "1"));
-        await library.bill(tx, event.id, "1");
-        await new Promise(() => {});
+      (event, tx) => {
+        signal = event.signal;
+        late = opened.then(() => bill(tx, "late", "1"));
+        return late;
       },
-      { timeout: 300 },
+      { timeout: 50 },
     );
-    dispatcher.worker.on("next", (event, tx) => library.bill(tx, event.id, "1"));
     await dispatcher.start();
-    // On a busy machine, the claim can be the part that is late.
-    let tries = 0;
-    await until("it times out", async () => (await dispatcher.run(`${++tries}`, "stuck")).outcome === "timed_out");
+    assert.equal((await dispatcher.run("stuck")).outcome, "timed_out");
+    assert.deepEqual([signal?.aborted, worker.alive(), requests.at(-1)?.concurrency], [true, false, 0]);
+    assert.equal((await dispatcher.run("too early", "next")).outcome, "returned");
+    await until("its transaction has ended", async () => (await sql(url, OPEN_TRANSACTIONS)).length === 0);
+
+    open();
+    await assert.rejects(late ?? Promise.resolve());
+    await until("the worker is alive", () => worker.alive());
     assert.equal((await dispatcher.run("next")).outcome, "done");
-    for (const write of late) await assert.rejects(write);
-    assert.deepEqual(await invoices(library.url), ["next"]);
+    assert.deepEqual(await invoices(url), ["next"]);
   }),
 );
-
-test("waiting for a connection is no attempt, and the handler does not run afterwards", async (t) => {
-  const url = await newDatabase();
-  const pool = new pg.Pool({ connectionString: url, max: 1 });
-  t.after(() => pool.end());
-  await Dispatcher.with({ url, database: database(pool) }, {}, async (dispatcher) => {
-    const calls: string[] = [];
-    dispatcher.worker.on("impatient", (event) => calls.push(event.id), { timeout: 50 });
-    dispatcher.worker.on("patient", (event) => calls.push(event.id));
-    await dispatcher.start();
-    const taken = await pool.connect();
-    const answer = await dispatcher.run("impatient").finally(() => taken.release());
-    assert.equal(answer.outcome, "returned");
-    assert.match(answer.reason ?? "", /the pool or the server has not answered within 50 ms/);
-    await dispatcher.run("patient");
-    assert.deepEqual([calls, await claims(url)], [["patient"], ["patient"]]);
-  });
-});
 
 test("a handler without a transaction claims its event once, or the library does", async (t) => {
   const library = pgLibrary(await newDatabase(INVOICE));
@@ -115,10 +109,9 @@ test("a handler without a transaction claims its event once, or the library does
   await Dispatcher.with(library, {}, async (dispatcher) => {
     const { url, bill } = library;
     const options = { transaction: false } as const;
-    const open = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'";
     let afterTimeout: Promise<void> | undefined;
     dispatcher.worker
-      .on("plain", async () => assert.deepEqual(await sql(url, open), []), options)
+      .on("plain", async () => assert.deepEqual(await sql(url, OPEN_TRANSACTIONS), []), options)
       .on("answer", (event) => event.transaction((tx) => bill(tx, event.id, "1")), options)
       .on("caught", (event) => event.transaction((tx) => tx.query("SELECT 1/0")).catch(() => {}), options)
       .on(
@@ -139,6 +132,38 @@ test("a handler without a transaction claims its event once, or the library does
     assert.deepEqual([await claims(url), await invoices(url)], [["plain", "answer"], ["answer"]]);
   });
 });
+
+testEach("a handler without a transaction reads without claiming, and is done after its transaction", (library) =>
+  Dispatcher.with(library, {}, async (dispatcher) => {
+    const { url, bill, execute } = library;
+    const options = { transaction: false } as const;
+    const calls: string[] = [];
+    dispatcher.worker
+      .on("writes", (event) => event.read((tx) => bill(tx, event.id, "1")), options)
+      .on(
+        "reads",
+        async (event) => {
+          calls.push(event.id);
+          for (const n of [1, 2]) assert.equal(await event.read((tx) => execute(tx, "SELECT 1").then(() => n)), n);
+          throw new Error("the provider is down");
+        },
+        options,
+      )
+      .on(
+        "late",
+        (event) => event.transaction((tx) => bill(tx, event.id, "1")).then(() => assert.fail("late")),
+        options,
+      );
+    await dispatcher.start();
+
+    assert.equal((await dispatcher.run("writes")).sqlstate, "25006");
+    assert.equal((await dispatcher.run("reads")).reason, "the provider is down");
+    assert.equal((await dispatcher.run("old", "reads")).outcome, "returned");
+    assert.deepEqual(await dispatcher.run("late"), { task: "late", outcome: "done" });
+    assert.match(dispatcher.log.at(-1) ?? "", /^(?!.*attempt).*event late .* is done.*: late; .*event\.read\(\)/);
+    assert.deepEqual([calls, await claims(url), await invoices(url)], [["reads"], ["late"], ["late"]]);
+  }),
+);
 
 test("each event of a batch has its own payload and members", async (t) => {
   const library = pgLibrary(await newDatabase());

@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { publish, Worker } from "waljet";
+import { publish, publishMany, Worker } from "waljet";
 import { handle, published } from "waljet/testing";
 import { testEach } from "./libraries.js";
 import { invoices } from "./servers.js";
@@ -49,4 +49,35 @@ testEach("a test runs the handlers with only the database", async ({ url, db, da
   });
   await assert.rejects(rolledBack, /the end of the test/);
   assert.deepEqual(await invoices(url), ["created", "mail"]);
+});
+
+testEach("a handler that fails in a worker fails in a test, also in the test's transaction", async (library) => {
+  const { url, db, database, transaction, bill, execute } = library;
+  const noTransaction = { transaction: false } as const;
+  const worker = new Worker("billing", database)
+    .on("it.commits", (_, tx) => bill(tx, "half", "1").then(() => execute(tx, "COMMIT").catch(() => {})))
+    .on("it.swallows", (_, tx) => execute(tx, "SELECT 1/0").catch(() => {}))
+    .on("it.forgets", (_, tx) => void bill(tx, "forgotten", "1").then(() => {}))
+    .on("it.hangs", () => new Promise(() => {}), { timeout: 20 })
+    .on("it.writes", (event) => event.read((tx) => bill(tx, "read", "1")), noTransaction)
+    .on(
+      "it.works",
+      (event) => event.read(() => {}).then(() => event.transaction((tx) => bill(tx, "works", "1"))),
+      noTransaction,
+    );
+  const problems = [/must not commit/, /caught the error/, /still running/, /timeout of 20 ms/, /read-only/];
+  const types = ["commits", "swallows", "forgets", "hangs", "writes", "works"].map((name) => `it.${name}`);
+  const newEvents = types.map((type) => ({ type, aggregateId: 1 }));
+  const events = await published(db, () => transaction((tx) => publishMany(tx, newEvents)));
+
+  const handleAll = async (tx?: Parameters<typeof bill>[0]) => {
+    for (const [n, problem] of problems.entries()) {
+      const isProblem = (error: Error) => problem.test(`${error.message} ${error.cause}`);
+      await assert.rejects(handle(worker, events.slice(n, n + 1), tx), isProblem);
+    }
+    await handle(worker, events.slice(-1), tx);
+  };
+  await handleAll();
+  await transaction((tx) => handleAll(tx as never));
+  assert.deepEqual(await invoices(url), ["works", "works"]);
 });

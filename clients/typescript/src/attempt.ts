@@ -1,0 +1,201 @@
+/** One call of a handler, with its transactions and time limits. Workers and `waljet/testing` share this code. */
+
+import { AsyncResource } from "node:async_hooks";
+import { callWrapped, type Wrapper } from "./around.js";
+import type { Database, PoolUsage, Work } from "./database.js";
+import { explainAborted } from "./driver.js";
+import { ConnectionLost, findCause, isPoolTimeout, NotClaimed, SQLSTATE, sqlstate, TimedOut } from "./errors.js";
+import { type ActiveEvent, activate, type Event, type EventWithoutTransaction } from "./event.js";
+import type { Handler } from "./handlers.js";
+import type { Claim } from "./protocol.js";
+import { checkPayloads } from "./schema.js";
+import { query, type Row, senderOf } from "./sql.js";
+import { notOpened, OPEN_LIMIT, TimeLimit } from "./time-limit.js";
+
+/** What all attempts of a worker share. */
+export interface Surroundings<Tx> {
+  database: Database<Tx>;
+  wrapper: Wrapper<Tx> | undefined;
+  /** Is told that a claim has succeeded. */
+  onClaimed?(): void;
+}
+
+/** Unlike SET TRANSACTION, it has a row, which some libraries expect. */
+const READ_ONLY = "SELECT set_config('transaction_read_only', 'on', true)";
+
+/** Makes an adapter roll a trial back. */
+const END_OF_TRIAL = new Error("waljet has only tried the claim");
+
+export class Attempt<Tx> {
+  readonly #surroundings: Surroundings<Tx>;
+  readonly #handler: Handler;
+  readonly #events: readonly Event[];
+  readonly #claim: Claim;
+  readonly #limit = new TimeLimit();
+  #isCommitted = false;
+  #unfinished: Promise<unknown> | undefined;
+
+  constructor(surroundings: Surroundings<Tx>, handler: Handler, events: readonly Event[], claim: Claim) {
+    this.#surroundings = surroundings;
+    this.#handler = handler;
+    this.#events = events;
+    this.#claim = claim;
+  }
+
+  /** Whether the events are done. A handler without a transaction can still throw after that. */
+  get isCommitted(): boolean {
+    return this.#isCommitted;
+  }
+
+  /** The handler, if it is still running. */
+  get unfinished(): Promise<unknown> | undefined {
+    return this.#unfinished;
+  }
+
+  /** Returns when the events are committed. It throws at the time limit, even if the handler or the database hangs. */
+  async run(): Promise<void> {
+    try {
+      if (!this.#handler.transaction) return await this.#runWithoutTransaction();
+      await this.#commit((tx, events) => {
+        const active = events.map((event) => activate(event, this.#limit.signal));
+        return this.#call(this.#handler.batch ? active : (active[0] as ActiveEvent), tx);
+      });
+    } finally {
+      this.#limit.clear();
+    }
+  }
+
+  async #runWithoutTransaction(): Promise<void> {
+    await this.#tryClaim();
+    let own: Promise<void> | undefined;
+    const event: EventWithoutTransaction<Tx> = {
+      ...(this.#events[0] as Event),
+      signal: this.#limit.signal,
+      read: (work) => this.#transact(READ_ONLY, async (tx) => work(tx)),
+      transaction: (work) => {
+        if (own) return Promise.reject(new Error(SECOND_TRANSACTION));
+        own = this.#commit(async (tx) => work(tx)).finally(() => this.#startHandlerClock());
+        // If the handler forgets to await it, a failure must not end the process.
+        own.catch(() => {});
+        return own;
+      },
+    };
+    try {
+      this.#startHandlerClock();
+      await this.#limit.race(this.#call(event, undefined));
+    } catch (error) {
+      // A transaction that the handler has left behind must not commit after this failure.
+      this.#limit.expire(error);
+      throw error;
+    }
+    // If the handler has caught the failure of its transaction, its answer is not stored. So that is a failed attempt.
+    await (own ?? this.#commit(async () => {}));
+  }
+
+  /** Keeps a handler from calling other services again and again while its event cannot be marked as done. */
+  async #tryClaim(): Promise<void> {
+    this.#startClaimClock();
+    await this.#transact(this.#claim.trial, () => Promise.reject(END_OF_TRIAL)).catch((error) => {
+      if (findCause(error, "NotClaimed")) throw error;
+    });
+    this.#surroundings.onClaimed?.();
+  }
+
+  /** Claims the events, and gives `work` those that have not taken effect yet, if there are any. */
+  async #commit(work: (tx: Tx, events: readonly Event[]) => Promise<unknown>): Promise<void> {
+    this.#startClaimClock();
+    await this.#transact(this.#claim.first, async (tx, [row], beforeCommit) => {
+      this.#surroundings.onClaimed?.();
+      this.#startHandlerClock();
+      const events = this.#newEvents(row);
+      if (events.length > 0) await work(tx, events);
+      this.#startCommitClock();
+      const { last } = this.#claim;
+      if (last)
+        await Promise.resolve(beforeCommit ? beforeCommit(last) : query(senderOf(tx), last)).catch(explainAborted);
+    });
+    this.#isCommitted = true;
+  }
+
+  #newEvents(claimed: Row | undefined): readonly Event[] {
+    const isNew = claimed?.is_new as boolean[] | undefined;
+    return isNew ? this.#events.filter((_, n) => isNew[n]) : this.#events;
+  }
+
+  /** Runs a transaction. If it cannot be opened, the adapter has discarded that connection, and another may work. */
+  async #transact<T>(first: string, work: Work<Tx, T>): Promise<T> {
+    const limit = this.#limit;
+    // Our own limits have to come first, because they know which part is late.
+    const plan = { first, timeout: 2 * (OPEN_LIMIT + this.#handler.timeout) + 1000, signal: limit.signal };
+    let isOpen = false;
+    const limitedWork: Work<Tx, T> = async (...parameters) => {
+      isOpen = true;
+      limit.throwIfEnded();
+      return limit.race(work(...parameters));
+    };
+    for (let isLastTry = false; ; isLastTry = true) {
+      limit.throwIfEnded();
+      try {
+        return await limit.race(this.#surroundings.database.transaction(plan, limitedWork));
+      } catch (error) {
+        limit.signal.throwIfAborted();
+        if (isOpen) throw error;
+        if (isLastTry || sqlstate(error) === SQLSTATE.claimedByAnother) throw new NotClaimed(error);
+      }
+    }
+  }
+
+  /** Runs the user's code: the wrapper, the schema and the handler. */
+  async #call(input: ActiveEvent | ActiveEvent[], tx: Tx | undefined): Promise<void> {
+    const { run, schema } = this.#handler;
+    const { wrapper } = this.#surroundings;
+    const handle = async () => run(schema ? await checkPayloads(schema, input) : input, tx);
+    // `enterWith` of an AsyncLocalStorage changes the current resource, which other events may share.
+    const call = new AsyncResource("waljet.handler").runInAsyncScope(() =>
+      wrapper ? callWrapped(wrapper, input, handle, tx) : handle(),
+    );
+    this.#unfinished = call;
+    try {
+      await call;
+    } catch (error) {
+      const hint = isPoolTimeout(error) && this.#fullPoolHint();
+      throw hint ? new Error(`the handler has got no connection, since ${hint}`, { cause: error }) : error;
+    } finally {
+      this.#unfinished = undefined;
+    }
+  }
+
+  #startClaimClock(): void {
+    this.#limit.restart(OPEN_LIMIT, () => new NotClaimed(notOpened()));
+  }
+
+  /** Only the handler's time counts against the event. */
+  #startHandlerClock(): void {
+    const { timeout } = this.#handler;
+    this.#limit.restart(timeout, () => {
+      const hint = this.#fullPoolHint();
+      return new TimedOut(`the handler has not returned within its timeout of ${timeout} ms${hint && `; ${hint}`}`);
+    });
+  }
+
+  /** The commit can run deferred triggers, or wait for a statement of the handler, which the server ends first. */
+  #startCommitClock(): void {
+    const limit = this.#handler.timeout + OPEN_LIMIT;
+    this.#limit.restart(limit, () => new ConnectionLost(new Error(`COMMIT has got no answer within ${limit} ms`)));
+  }
+
+  #fullPoolHint(): string {
+    const usage = this.#surroundings.database.poolUsage?.();
+    return usage && usage.inUse >= usage.size ? fullPool(usage) : "";
+  }
+}
+
+const SECOND_TRANSACTION =
+  "event.transaction() was called twice, but the event is done after the first: to read, use event.read()";
+
+function fullPool({ size }: PoolUsage): string {
+  return (
+    `the pool has ${size} connections, and all are in use. A handler that also uses the pool needs a second one: ` +
+    "use tx, or a pool that is larger than concurrency"
+  );
+}

@@ -1,0 +1,95 @@
+/** Turns an event into a row of the outbox. It refuses what the relay would make a dead letter of. */
+
+import { randomUUID } from "node:crypto";
+
+export type Id = string | number | bigint;
+
+export interface EventDetails {
+  /** Whose event it is. Webhooks go only to the targets of this tenant. */
+  tenantId?: Id | null | undefined;
+  /** The version of the schema of `data`. Default: 1. */
+  schemaVersion?: number | undefined;
+  /** Further headers of the message. */
+  headers?: Record<string, string> | undefined;
+}
+
+/** An event for `publishMany`. */
+export interface NewEvent extends EventDetails {
+  /** The kind of aggregate and what has happened to it, such as `order.created`. */
+  type: string;
+  /** Which one it is. The events of one aggregate keep their order. */
+  aggregateId: Id;
+  /** The content, as `JSON.stringify` takes it. */
+  data?: unknown;
+}
+
+export const COLUMNS = "id, aggregate_type, event_type, aggregate_id, payload, headers, tenant_id, schema_version";
+
+/** The values of `COLUMNS`, as text. */
+export type OutboxRow = [id: string, ...others: (string | null)[]];
+
+export function toRow(event: NewEvent, traceHeaders: Record<string, string>): OutboxRow {
+  const { type, data, tenantId = null, schemaVersion, headers } = event;
+  const [, aggregateType, eventType] = /^([^.]+)\.(.+)$/s.exec(type) ?? [];
+  if (!aggregateType || !eventType) {
+    throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected two parts such as "order.created"`);
+  }
+  const aggregateId = idText("aggregateId", event.aggregateId);
+  const tenant = tenantId === null ? null : idText("tenantId", tenantId);
+  const allHeaders = { ...traceHeaders, ...checkHeaders(headers ?? {}) };
+  checkSize([type, aggregateId, tenant, ...Object.entries(allHeaders).flat()]);
+  const [payload, version] = [JSON.stringify(data) ?? null, String(schemaVersion ?? 1)];
+  return [randomUUID(), aggregateType, eventType, aggregateId, payload, JSON.stringify(allHeaders), tenant, version];
+}
+
+/** Refuses what would put all events under one id, such as "undefined" or "[object Object]". */
+function idText(name: string, id: unknown): string {
+  if ((typeof id === "string" && id !== "") || typeof id === "bigint" || Number.isFinite(id)) return String(id);
+  if (typeof id === "object" && id !== null) {
+    throw new TypeError(`${name} is an object, expected a string or a number: publish(tx, type, aggregateId, data)`);
+  }
+  throw new TypeError(`${name} is ${id === "" ? "empty" : String(id)}, expected a string or a number`);
+}
+
+/** Visible ASCII without a colon. */
+const HEADER_NAME = /^[!-9;-~]+$/;
+const RESERVED_NAME = /^(?:nats-|waljet-|(?:status|description|kv-operation)$)/i;
+
+function checkHeaders(headers: Record<string, unknown>): Record<string, unknown> {
+  // The members of a Map or of the class Headers would be lost without a word.
+  if (typeof headers !== "object" || Symbol.iterator in headers) {
+    throw new TypeError('headers is not a plain object, expected one such as { "Correlation-Id": "7" }');
+  }
+  for (const [name, value] of Object.entries(headers)) {
+    const problem = headerProblem(name, value);
+    if (problem) throw new TypeError(`header ${JSON.stringify(name)} ${problem}`);
+  }
+  return headers;
+}
+
+function headerProblem(name: string, value: unknown): string | undefined {
+  if (!HEADER_NAME.test(name)) return "has an invalid name, expected visible ASCII characters without a colon";
+  if (RESERVED_NAME.test(name)) {
+    return "is reserved, expected a name other than Nats-…, Waljet-…, Status, Description and KV-Operation";
+  }
+  // A Date is an object, but a string in JSON.
+  const sent: unknown = JSON.parse(JSON.stringify(value) ?? "null");
+  if (typeof sent === "object" && sent !== null) return "is an object or an array, expected a string";
+  if (typeof sent === "string" && /\p{Cc}/u.test(sent)) {
+    return "has a control character such as a line break: put that text into the data";
+  }
+  return undefined;
+}
+
+const HEADERS_LIMIT = 65_535;
+
+/** The relay adds headers of its own, so it can still refuse an event that is just below the limit. */
+function checkSize(texts: unknown[]): void {
+  const text = texts.join("");
+  // A byte that is not ASCII is sent as three, such as =C3.
+  const size = Buffer.byteLength(text) + 2 * Buffer.byteLength(text.replace(/[ -~]+/g, ""));
+  if (size <= HEADERS_LIMIT) return;
+  throw new RangeError(
+    `the event's headers, type and ids have more than ${HEADERS_LIMIT} bytes: put long texts into the data`,
+  );
+}
