@@ -1,14 +1,17 @@
 """The worker program of each Python adapter. clients/conformance/README.md says what it has to do."""
 
 import asyncio
+import contextvars
 import dataclasses
 import json
 import logging
 import os
+import socket
 import sys
+import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -19,12 +22,31 @@ import waljet
 from waljet import Event
 
 ADAPTER, URL, CONSUMER = sys.argv[1], os.environ["DATABASE_URL"], os.environ["WORKER_CONSUMER"]
+IS_ASYNC = ADAPTER.endswith("async")
 OPTIONS = json.loads(os.environ["WORKER_OPTIONS"])
 
 INSERT = """INSERT INTO effect (consumer, event_id, worker, attempt, batch, seen)
 VALUES (%(consumer)s, %(event_id)s, %(worker)s, %(attempt)s, %(batch)s, %(seen)s)"""
 
+TENANT: contextvars.ContextVar[str | None] = contextvars.ContextVar("tenant", default=None)
+
 Execute = Callable[[Any, str, dict[str, Any]], Any]
+
+
+@dataclasses.dataclass
+class Order:
+    total: int
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise SystemExit("this error cannot be printed")
+
+    __repr__ = __str__
+
+    @property
+    def sqlstate(self) -> str:
+        raise SystemExit("this error cannot be inspected")
 
 
 def library() -> tuple[waljet.Adapter, Execute]:
@@ -38,10 +60,11 @@ def library() -> tuple[waljet.Adapter, Execute]:
 
         from waljet import sqlalchemy
 
-        create: Any = create_async_engine if ADAPTER.endswith("async") else create_engine
+        create: Any = create_async_engine if IS_ASYNC else create_engine
         engine = create(URL.replace("://", "+psycopg://"), pool_size=OPTIONS["concurrency"])
         database = sqlalchemy.Database(engine)
         return database, lambda tx, sql, values: tx.execute(text(sql % {name: f":{name}" for name in values}), values)
+    from asgiref.sync import sync_to_async
     from django import setup
     from django.conf import settings
 
@@ -51,31 +74,53 @@ def library() -> tuple[waljet.Adapter, Execute]:
     default = {"NAME": url.path[1:], "USER": url.username, "HOST": url.hostname, "PORT": url.port}
     settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **default}})
     setup()
-    return django.Database(), lambda tx, sql, values: tx.cursor().execute(sql, values)
+
+    def execute(tx: Any, sql: str, values: dict[str, Any]) -> None:
+        tx.cursor().execute(sql, values)
+
+    return django.Database(), sync_to_async(execute) if IS_ASYNC else execute
 
 
 database, execute = library()
 
 
+def say(line: str) -> None:
+    os.write(1, f"{line}\n".encode())
+
+
+def data_of(event: Event) -> dict[str, Any]:
+    return dataclasses.asdict(event.data) if isinstance(event.data, Order) else dict(event.data)
+
+
 def begin(event: Event) -> dict[str, Any]:
     """Reports the call, and returns what the event asks for in this attempt."""
-    os.write(1, f"call {event.id} {event.attempt}\n".encode())
+    say(f"call {event.id} {event.attempt}")
     if "WORKER_BROKEN" in os.environ:
         return {"do": "fail"}
-    return {} if event.attempt > event.data.get("times", event.attempt) else dict(event.data)
+    return {} if event.attempt > data_of(event).get("times", event.attempt) else data_of(event)
 
 
 def row(event: Event, batch: int) -> dict[str, Any]:
-    seen = None
-    if event.data.get("show"):
+    seen = TENANT.get() if data_of(event).get("context") else None
+    if data_of(event).get("show"):
         fields = {field.name: getattr(event, field.name) for field in dataclasses.fields(event) if field.init}
         seen = json.dumps(fields | {"data": event.data, "payload": event.payload.decode()}, default=str)
     origin = {"consumer": CONSUMER, "worker": os.environ["WORKER_NAME"]}
     return origin | {"event_id": event.id, "attempt": event.attempt, "batch": batch, "seen": seen}
 
 
-def is_held(orders: dict[str, Any]) -> bool:
-    return "hold" in orders and not os.path.exists(orders["hold"])
+def waits_for(key: str, orders: dict[str, Any]) -> bool:
+    return key in orders and not os.path.exists(orders[key])
+
+
+def close(tx: Any) -> Any:
+    if ADAPTER == "sqlalchemy":
+        return tx.connection().connection.driver_connection.close()
+    if ADAPTER == "sqlalchemy-async":
+        return tx.run_sync(lambda session: session.connection().connection.dbapi_connection.close())
+    if ADAPTER == "django-async":
+        return database.in_thread_of_handler(tx.close)
+    return tx.close()
 
 
 def misdeeds(orders: dict[str, Any], tx: Any, values: dict[str, Any]) -> list[Callable[[], Any]]:
@@ -85,15 +130,42 @@ def misdeeds(orders: dict[str, Any], tx: Any, values: dict[str, Any]) -> list[Ca
             raise RuntimeError("told to fail")
         case "reject":
             raise waljet.Rejected("told to reject")
+        case "unprintable":
+            raise Unprintable
         case "exit":
             os._exit(9)
+        case "close":
+            return [lambda: close(tx)]
         case "swallow":
             return [lambda: execute(tx, "SELECT 1/0", {})]
+        case "unawaited":
+            return [lambda: execute(tx, "SELECT pg_sleep(0.2)", {}), lambda: execute(tx, INSERT, values)]
         case "commit" | "rollback" as deed:
             # Django refuses its own methods in an atomic block, and the transaction goes on.
-            end = (lambda: execute(tx, deed, {})) if ADAPTER == "django" else getattr(tx, deed)
+            end = (lambda: execute(tx, deed, {})) if ADAPTER.startswith("django") else getattr(tx, deed)
             return [end, lambda: execute(tx, INSERT, values), lambda: execute(tx, "COMMIT", {})]
     return []
+
+
+def take(steps: list[Callable[[], Any]]) -> None:
+    for step in steps:
+        with suppress(Exception):
+            step()
+
+
+async def take_async(steps: list[Callable[[], Any]]) -> None:
+    for step in steps:
+        with suppress(Exception):
+            await step()
+
+
+def take_in_another_thread(steps: list[Callable[[], Any]], tx: Any) -> None:
+    """Returns when the first step's statement is running."""
+    driver = tx.connection().connection.driver_connection if ADAPTER == "sqlalchemy" else tx
+    thread = threading.Thread(target=take, args=[steps], daemon=True)
+    thread.start()
+    while driver.info.transaction_status.name != "ACTIVE" and thread.is_alive():
+        time.sleep(0.001)
 
 
 def handle(argument: Event | list[Event], tx: Any = None) -> None:
@@ -102,16 +174,25 @@ def handle(argument: Event | list[Event], tx: Any = None) -> None:
         orders, values = begin(event), row(event, len(events))
         if tx:
             execute(tx, INSERT, values)
+        elif data_of(event).get("read"):
+            with event.read() as reading:
+                execute(reading, "SELECT 1", {})
         if "sleep" in orders:
             time.sleep(orders["sleep"])
-        while is_held(orders):
+        while waits_for("hold", orders) or waits_for("hang", orders):
             time.sleep(0.02)
-        for step in misdeeds(orders, tx, values):
-            with suppress(Exception):
-                step()
-        if not tx and event.data.get("answer"):
+        if orders.get("do") == "unawaited":
+            take_in_another_thread(misdeeds(orders, tx, values), tx)
+        else:
+            take(misdeeds(orders, tx, values))
+        if not tx and data_of(event).get("answer"):
             with event.transaction() as own:
                 execute(own, INSERT, values)
+        if orders.get("afterwards"):
+            raise RuntimeError("told to fail afterwards")
+
+
+unawaited: list[asyncio.Task[None]] = []
 
 
 async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
@@ -120,20 +201,63 @@ async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
         orders, values = begin(event), row(event, len(events))
         if tx:
             await execute(tx, INSERT, values)
+        elif data_of(event).get("read"):
+            async with event.read() as reading:
+                await execute(reading, "SELECT 1", {})
         if "sleep" in orders:
             await asyncio.sleep(orders["sleep"])
-        while is_held(orders):
+        while waits_for("hold", orders):
             await asyncio.sleep(0.02)
-        for step in misdeeds(orders, tx, values):
-            with suppress(Exception):
-                await step()
-        if not tx and event.data.get("answer"):
+        while waits_for("hang", orders):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.02)
+        if orders.get("do") == "unawaited":
+            unawaited.append(asyncio.create_task(take_async(misdeeds(orders, tx, values))))
+        else:
+            await take_async(misdeeds(orders, tx, values))
+        if not tx and data_of(event).get("answer"):
             async with event.transaction() as own:
                 await execute(own, INSERT, values)
+        if orders.get("afterwards"):
+            raise RuntimeError("told to fail afterwards")
+
+
+@contextmanager
+def wrapping(argument: Event | list[Event]) -> Iterator[None]:
+    event = argument[0] if isinstance(argument, list) else argument
+    if event is argument and event.tenant_id:
+        TENANT.set(event.tenant_id)
+    try:
+        yield
+    except Exception:
+        say(f"around {event.id}")
+
+
+def wrap(argument: Event | list[Event], call: Callable[[], None]) -> None:
+    with wrapping(argument):
+        call()
+
+
+async def wrap_async(argument: Event | list[Event], call: Callable[[], Awaitable[None]]) -> None:
+    with wrapping(argument):
+        await call()
+
+
+def report_the_end_of_life() -> None:
+    while not worker.alive():
+        time.sleep(0.2)
+    while worker.alive():
+        time.sleep(0.2)
+    say("not alive")
 
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
 worker = waljet.Worker(CONSUMER, database, **OPTIONS)
+worker.around(wrap_async if IS_ASYNC else wrap)
 for options in json.loads(os.environ["WORKER_HANDLERS"]):
-    worker.on(options.pop("on"), **options)(handle_async if ADAPTER.endswith("async") else handle)
+    data = Order if options.pop("typed", False) else None
+    worker.on(options.pop("on"), data=data, **options)(handle_async if IS_ASYNC else handle)
+threading.Thread(target=report_the_end_of_life, daemon=True).start()
+if "WORKER_SERVER" in os.environ:
+    threading.Thread(target=socket.create_server(("127.0.0.1", 0)).accept).start()
 worker.run()

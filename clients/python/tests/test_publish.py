@@ -3,7 +3,9 @@ import dataclasses
 import datetime
 import decimal
 import uuid
+import warnings
 
+import asyncpg
 import psycopg
 import pytest
 import sqlalchemy as sa
@@ -71,6 +73,71 @@ def test_it_is_awaited_with_an_asynchronous_transaction(url: str, driver: str) -
     assert rows(url) == expected(event_id)
 
 
+def test_many_events_keep_their_order_in_one_statement_with_each_library(url: str) -> None:
+    def events(library: str) -> list[waljet.NewEvent]:
+        first = waljet.NewEvent(type="order.line.added", aggregate_id=library, data={"name": "Zoë"}, **DETAILS)
+        return [first, *({"type": "order.paid", "aggregate_id": n} for n in range(3))]
+
+    async def with_asyncpg() -> list[str]:
+        connection = await asyncpg.connect(url)
+        async with connection.transaction():
+            ids = await waljet.publish_many(connection, events("asyncpg"))
+            ids.append(await waljet.publish(connection, "order.paid", 1))
+        await connection.close()
+        return ids
+
+    with psycopg.connect(url) as tx:
+        assert waljet.publish_many(tx, []) == []
+        ids = waljet.publish_many(tx, iter(events("psycopg")))
+        assert tx.execute("SELECT count(DISTINCT cmin::text) FROM outbox").fetchone() == (1,)
+    with sa.create_engine(url.replace("://", "+psycopg://"), poolclass=sa.NullPool).begin() as tx:
+        ids += waljet.publish_many(tx, events("sqlalchemy"))
+    ids += asyncio.run(with_asyncpg())
+    stored = rows(url)
+    assert [row[0] for row in stored] == ids and len(ids) == 13
+    assert [row[2] for row in stored[:12:4]] == ["psycopg", "sqlalchemy", "asyncpg"]
+    assert {str(row[3:]) for row in stored[:12:4]} == {str(expected("")[0][3:])}
+    assert stored[1][1:] == ("order", "0", "paid", None, {}, None, 1)
+
+
+def test_another_table_can_be_named(url: str) -> None:
+    with psycopg.connect(url) as tx:
+        tx.execute('CREATE SCHEMA billing; CREATE TABLE billing."Events" (LIKE outbox INCLUDING ALL)')
+        outbox = Outbox(tx, table="billing.Events")
+        event_id = waljet.publish(tx, "order.created", 1, table="billing.Events")
+        assert [event.id for event in outbox.events()] == [event_id]
+    assert rows(url) == []
+
+
+def test_outside_of_a_transaction_it_warns_once_for_each_place_and_before_it_writes(url: str) -> None:
+    async def publish_asynchronously() -> None:
+        async with asyncpg.create_pool(url, min_size=1) as pool, pool.acquire() as connection:
+            for tx in pool, connection:
+                with pytest.raises(waljet.PublishedAloneWarning):
+                    await waljet.publish(tx, "order.lost", 1)
+        async with await psycopg.AsyncConnection.connect(url, autocommit=True) as tx:
+            with pytest.raises(waljet.PublishedAloneWarning):
+                await waljet.publish(tx, "order.lost", 1)
+
+    # The tests turn all warnings into errors.
+    asyncio.run(publish_asynchronously())
+    engine = sa.create_engine(url.replace("://", "+psycopg://"), isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
+    with psycopg.connect(url, autocommit=True) as connection, Session(engine) as session:
+        for tx in connection, session:
+            with pytest.raises(waljet.PublishedAloneWarning):
+                waljet.publish_many(tx, [{"type": "order.lost", "aggregate_id": 1}])
+        assert rows(url) == []
+        waljet.publish(connection, "order.created", 1, alone=True)
+        with connection.transaction():
+            waljet.publish(connection, "order.created", 2)
+        with warnings.catch_warnings(record=True) as shown:
+            warnings.simplefilter("default")
+            for order in 3, 4:
+                waljet.publish(connection, "order.created", order)
+    assert [warning.filename for warning in shown] == [__file__]
+    assert [row[2] for row in rows(url)] == list("1234")
+
+
 def test_usual_values_become_json_and_mistakes_leave_the_transaction_usable(url: str) -> None:
     @dataclasses.dataclass
     class Line:
@@ -81,6 +148,9 @@ def test_usual_values_become_json_and_mistakes_leave_the_transaction_usable(url:
             (("created", 1), ValueError, "two parts"),
             (("order.", 1), ValueError, "two parts"),
             (("order.created", None), ValueError, "save or flush"),
+            (("order.created", {"id": 1}), TypeError, "aggregate id of order.created is a dict"),
+            (("order.created", Line(decimal.Decimal(1))), TypeError, "is a Line"),
+            (("order.created", "1\n"), ValueError, "line break"),
             (("order.created", 1, float("nan")), ValueError, "JSON"),
             (("order.created", 1, {"a": {1}}), TypeError, "contains a set"),
         ]:
@@ -88,6 +158,17 @@ def test_usual_values_become_json_and_mistakes_leave_the_transaction_usable(url:
                 waljet.publish(tx, *arguments)
         with pytest.raises(TypeError, match="no string"):
             waljet.publish(tx, "order.created", 1, headers={"n": 1})
+        for headers, message in [
+            ({"Status": "paid"}, "reserved"),
+            ({"nats-msg-id": "1"}, "reserved"),
+            ({"My Note": "1"}, "no valid name"),
+            ({"Note": "a\r\nb"}, "line break"),
+            ({"Note": "ü" * 40_000}, "at most 65535"),
+        ]:
+            with pytest.raises(ValueError, match=message):
+                waljet.publish(tx, "order.created", 1, headers=headers)
+        with pytest.raises(ValueError, match="a name without quotes"):
+            waljet.publish(tx, "order.created", 1, table="outbox; --")
         with pytest.raises(TypeError, match="tx is a str"):
             waljet.publish(url, "order.created", 1)
         data = [Line(decimal.Decimal("0.10")), uuid.UUID(int=1), datetime.date(2030, 1, 2)]

@@ -1,13 +1,18 @@
 import asyncio
 import contextlib
+import io
 
 import psycopg
 import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from rig.pages import block_of
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 import waljet
 from waljet.sqlalchemy import Database, create_schema, outbox_table
@@ -96,11 +101,114 @@ def test_so_they_are_with_asyncpg(url: str) -> None:
     assert invoices(url) == ["kept"]
 
 
+def deliver(worker: waljet.Worker, engine: sa.Engine) -> list[str]:
+    """Returns the invoices after one event."""
+    with engine.connect() as connection:
+        outbox = Outbox(connection)
+        waljet.publish(connection, "order.created", 1)
+        outbox.deliver(worker)
+        return list(connection.scalars(sa.select(Invoice.order_id).order_by(Invoice.order_id)))
+
+
+def test_a_scoped_session_and_one_with_binds_write_in_the_transaction_of_the_claim(url: str) -> None:
+    engine = engine_for(url)
+    scoped = scoped_session(sessionmaker(engine, binds={Base: engine}))
+    database = Database(scoped)
+    with pytest.raises(ZeroDivisionError), database.claim(CLAIM) as session:
+        scoped.add(Invoice(order_id="failed"))
+        scoped.flush()
+        assert session.scalar(sa.text("SELECT count(*) FROM invoice")) == 1
+        raise ZeroDivisionError
+    with database.claim(CLAIM):
+        scoped.add(Invoice(order_id="kept"))
+    assert invoices(url) == ["kept"] and not scoped.registry.has()
+
+
+def change(session) -> None:
+    session.get(Invoice, "old").order_id = "changed"
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda session: session.add(Invoice(order_id="new")),
+        lambda session: (session.add(Invoice(order_id="new")), session.flush(), session.remove()),
+        lambda session: session.execute(sa.text("insert into invoice values ('new')")),
+        lambda session: session.delete(session.get(Invoice, "old")),
+        lambda session: (kept := session.get(Invoice, "old"), change(session), session.remove(), kept),
+        change,
+    ],
+)
+def test_writes_that_another_session_does_not_commit_fail_the_attempt(url: str, write) -> None:
+    engine = engine_for(url)
+    with engine.begin() as connection:
+        connection.execute(sa.insert(Invoice).values(order_id="old"))
+    scoped, worker = scoped_session(sessionmaker(engine)), waljet.Worker("billing", Database(engine))
+    worker.on("order.*")(lambda event, tx: write(scoped))
+    with pytest.raises(RuntimeError, match="another session than its own"):
+        deliver(worker, engine)
+    assert not scoped().in_transaction()
+
+
+def test_another_session_may_read_or_commit_and_keeps_no_connection(url: str) -> None:
+    engine = engine_for(url)
+    scoped, worker = scoped_session(sessionmaker(engine)), waljet.Worker("billing", Database(engine))
+
+    @worker.on("order.*")
+    def bill(event, tx):
+        scoped.add(Invoice(order_id="on purpose"))
+        scoped.commit()
+        tx.add(Invoice(order_id=f"after {scoped.query(Invoice).count()}"))
+
+    assert deliver(worker, engine) == ["after 1", "on purpose"]
+    assert not scoped().in_transaction()
+
+
+@pytest.mark.parametrize("has_wrapper", [True, False])
+def test_the_session_of_flask_works_with_the_wrapper_of_the_page(url: str, has_wrapper: bool) -> None:
+    app = Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = url.replace("://", "+psycopg://")
+    db = SQLAlchemy(app, engine_options={"poolclass": sa.NullPool})
+    names = {"app": app, "db": db, "waljet": waljet, "Database": Database}
+    exec(block_of("../docs/sqlalchemy.md", "app_context"), names)
+    with app.app_context():
+        engine = db.engine
+    worker = names["worker"] if has_wrapper else waljet.Worker("billing", Database(engine))
+
+    @worker.on("order.*")
+    def bill(event, tx):
+        with contextlib.nullcontext() if has_wrapper else app.app_context():
+            db.session.add(Invoice(order_id="of flask"))
+
+    if has_wrapper:
+        assert deliver(worker, engine) == ["of flask"]
+    else:
+        with pytest.raises(RuntimeError, match="another session than its own"):
+            deliver(worker, engine)
+
+
+@pytest.mark.parametrize("options", [{}, {"paramstyle": "named"}])
+def test_alembic_can_print_the_schema_as_sql(empty_url: str, options: dict[str, str]) -> None:
+    output = io.StringIO()
+    context = MigrationContext.configure(
+        url="postgresql+psycopg://", dialect_opts=options, opts={"as_sql": True, "output_buffer": output}
+    )
+    create_schema(Operations(context).get_bind())
+    assert waljet.schema() in output.getvalue()
+    with psycopg.connect(empty_url) as connection:
+        connection.execute(output.getvalue())
+        assert connection.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
+
+
 def test_a_handler_has_to_fit_the_engine() -> None:
     async def handler(event, tx):
         pass
 
     with pytest.raises(TypeError, match="needs a Database with an AsyncEngine"):
         waljet.Worker("billing", Database(engine_for("postgresql://"))).on("order.*")(handler)
+    with pytest.raises(TypeError, match="is def, but the URL names the driver asyncpg"):
+        waljet.Worker("billing", Database("postgresql+asyncpg://")).on("order.*")(lambda event, tx: None)
+    with pytest.raises(TypeError, match="needs create_async_engine"):
+        Database(sa.create_engine("postgresql+asyncpg://"))
     with pytest.raises(TypeError, match="a sessionmaker with a bind"):
         Database(sessionmaker())

@@ -1,7 +1,9 @@
 """The worker's side of the protocol. The test plays the dispatcher, and the database only takes notes."""
 
 import asyncio
+import contextvars
 import json
+import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -9,13 +11,17 @@ from pathlib import Path
 
 import nats
 import pytest
+import sqlalchemy as sa
+from fastapi import FastAPI
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
+from rig.pages import block_of
 from rig.process import PATIENCE
 from rig.servers import Nats, program
 
 import waljet
 import waljet.psycopg
+import waljet.sqlalchemy
 from waljet import _runner, _task
 from waljet._adapter import literal
 from waljet.testing import Outbox
@@ -45,6 +51,26 @@ class Notes(waljet.Adapter):
             self.before_claim()
             tx.append(sql.split("'")[1])
         return self.subject
+
+
+class AsyncNotes(Notes):
+    @asynccontextmanager
+    async def transaction_async(self) -> AsyncIterator[list[str]]:
+        with self.transaction() as tx:
+            yield tx
+
+    async def execute_async(self, tx: list[str], sql: str) -> str:
+        return self.execute(tx, sql)
+
+
+class WithoutTickets(waljet.sqlalchemy.Database):
+    """A real ticket needs a real dispatcher."""
+
+    def claim(self, sql: str):
+        return super().claim("DECLARE waljet_guard CURSOR FOR SELECT 1")
+
+    def execute(self, tx, sql: str) -> str:
+        return "work.first"
 
 
 class Dispatcher:
@@ -153,7 +179,7 @@ def test_trouble_before_the_handler_is_no_attempt(nats_url: str, monkeypatch: py
             await dispatcher.give("2")
             assert await dispatcher.outcome("2") == "returned"
             gate.set()
-            await until(lambda: worker._session._runner._abandoned == 0)
+            await until(lambda: not worker._session._runner._abandoned)
 
     asyncio.run(play())
     assert (calls, database.committed) == ([], [])
@@ -170,6 +196,8 @@ def test_a_handler_whose_work_did_not_happen_is_not_done(nats_url: str) -> None:
                 return asyncio.sleep(0)
             case "exit":
                 raise SystemExit("\0\udc80" + "ü" * 5000)
+            case "group":
+                raise ExceptionGroup("of a TaskGroup", [KeyError(), ExceptionGroup("inner", [waljet.Rejected("no")])])
             case "swallowed":
                 with suppress(ZeroDivisionError), event.transaction():
                     raise ZeroDivisionError
@@ -177,14 +205,163 @@ def test_a_handler_whose_work_did_not_happen_is_not_done(nats_url: str) -> None:
 
     async def play() -> None:
         async with dispatching(worker, nats_url) as dispatcher:
-            await dispatcher.give("coroutine", "exit", "swallowed", "fine")
+            await dispatcher.give("coroutine", "exit", "swallowed", "group", "fine")
             await dispatcher.give("binary", payload=b"\xff\n")
             outcomes = [await dispatcher.outcome(id) for id in ("coroutine", "exit", "swallowed", "binary", "fine")]
             assert outcomes == ["failed", "failed", "failed", "rejected", "done"]
+            assert (await dispatcher.outcome("group"), dispatcher.answers["group"]["reason"]) == ("rejected", "no")
             assert dispatcher.answers["exit"]["reason"] == ("SystemExit: ?" + "ü" * 1000)[:1000]
 
     asyncio.run(play())
     assert database.committed == ["fine"]
+
+
+def test_an_error_is_answered_also_if_the_logger_fails(nats_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker = waljet.Worker("w", Notes(), nats=nats_url)
+    worker.on("a.*")(lambda event, tx: 1 / 0)
+    monkeypatch.setattr(logging.getLogger("waljet"), "filters", [lambda record: record.no_such_attribute])
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            await dispatcher.give("1")
+            assert await dispatcher.outcome("1") == "failed"
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_each_handler_begins_with_the_context_in_which_the_worker_was_started(nats_url: str, kind: str) -> None:
+    note, seen = contextvars.ContextVar("note"), []
+    worker = waljet.Worker("w", Notes() if kind == "def" else AsyncNotes(), concurrency=1, nats=nats_url)
+
+    def handle(event, tx):
+        seen.append(note.get())
+        note.set(event.id)
+
+    async def handle_async(event, tx):
+        handle(event, tx)
+
+    worker.on("a.*")(handle if kind == "def" else handle_async)
+
+    async def play() -> None:
+        note.set("release 7")
+        async with dispatching(worker, nats_url) as dispatcher:
+            await dispatcher.give("1", "2")
+            assert await dispatcher.outcome("2") == "done"
+
+    asyncio.run(play())
+    assert seen == ["release 7"] * 2
+
+
+def test_a_longer_silence_needs_a_dispatcher_that_knows_it(nats_url: str) -> None:
+    database = Notes()
+    worker = waljet.Worker("w", database, nats=nats_url, max_silence=20)
+    worker.on("a.*")(lambda event, tx: None)
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            assert dispatcher.requests[0]["max_silence_ms"] == 20_000
+            await dispatcher.give("1", revision=2)
+            assert await dispatcher.outcome("1") == "done"
+            await dispatcher.give("2")
+            assert await dispatcher.outcome("2") == "returned"
+
+    with pytest.raises(waljet.WorkerError, match=r"max_silence needs the dispatcher of waljet 0\.3\.0"):
+        asyncio.run(play())
+    assert database.committed == ["1"]
+
+
+def test_a_worker_that_was_blocked_names_the_cause_and_the_option(
+    nats_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    worker = waljet.Worker("w", Notes(), nats=nats_url)
+    worker.on("a.*")(lambda event, tx: None)
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url):
+            # As if its last tick were 9 s ago.
+            worker._session._ticked_at -= 9
+            await until(lambda: "GIL" in caplog.text and "max_silence=" in caplog.text)
+
+    asyncio.run(play())
+
+
+def test_a_hanging_handler_leaves_the_users_pool_and_a_full_pool_is_named(
+    nats_url: str, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    engine = sa.create_engine(url.replace("://", "+psycopg://"), pool_size=1, max_overflow=0, pool_timeout=PATIENCE)
+    worker, gate = waljet.Worker("w", WithoutTickets(engine), concurrency=2, nats=nats_url), threading.Event()
+    worker.on("a.*", timeout=1)(lambda event, tx: event.id == "hangs" and gate.wait())
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            await dispatcher.give("hangs")
+            assert await dispatcher.outcome("hangs") == "timed_out"
+            assert "the pool has 1 connections, and all are in use" in dispatcher.answers["hangs"]["reason"]
+            await dispatcher.give("other")
+            assert await dispatcher.outcome("other") == "done"
+            gate.set()
+            await until(lambda: not worker._session._runner._abandoned)
+
+    asyncio.run(play())
+    assert "the pool has 1 connections, but concurrency is 2" in caplog.text
+    assert engine.pool.checkedout() == 0
+    engine.dispose()
+
+
+def test_a_worker_whose_hanging_handlers_keep_it_from_claiming_is_not_alive(nats_url: str) -> None:
+    database, gate = Notes(), threading.Event()
+    worker = waljet.Worker("w", database, nats=nats_url, timeout=0.05)
+    worker.on("a.*")(lambda event, tx: gate.wait())
+
+    async def fail_to_claim_for_long(dispatcher: Dispatcher, id: str) -> None:
+        database.before_claim = lambda: 1 / 0
+        await dispatcher.give(id)
+        assert await dispatcher.outcome(id) == "returned"
+        worker._session._consumer.claims._failing_since -= 60
+        database.before_claim = lambda: None
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            await fail_to_claim_for_long(dispatcher, "outage")
+            assert worker.alive()
+            await dispatcher.give("hangs")
+            assert await dispatcher.outcome("hangs") == "timed_out"
+            await fail_to_claim_for_long(dispatcher, "starved")
+            assert not worker.alive()
+            gate.set()
+            await until(worker.alive)
+
+    asyncio.run(play())
+
+
+def test_an_engine_in_autocommit_mode_is_refused(nats_url: str, url: str) -> None:
+    engine = sa.create_engine(url.replace("://", "+psycopg://"), isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
+    worker = waljet.Worker("w", waljet.sqlalchemy.Database(engine), nats=nats_url)
+    worker.on("a.*")(lambda event, tx: None)
+    with pytest.raises(waljet.WorkerError, match="not in autocommit mode"):
+        worker.run()
+
+
+def test_it_runs_during_the_lifespan_of_fastapi_and_a_mistake_stops_the_start(nats_url: str, empty_url: str) -> None:
+    def application(database: waljet.Adapter) -> tuple[waljet.Worker, FastAPI]:
+        worker = waljet.Worker("w", database, nats=nats_url)
+        worker.on("a.*")(lambda event, tx: None)
+        names = {"worker": worker}
+        exec(block_of("python/README.md", "FastAPI"), names)
+        return worker, names["app"]
+
+    async def play() -> None:
+        worker, app = application(Notes())
+        async with app.router.lifespan_context(app):
+            assert worker.alive()
+        assert not worker.alive()
+        _, app = application(waljet.psycopg.Database(empty_url))
+        with pytest.raises(waljet.WorkerError, match="run the service's migrations"):
+            async with app.router.lifespan_context(app):
+                pytest.fail("the application has started")
+
+    asyncio.run(play())
 
 
 def test_it_declares_again_when_told_and_uses_the_new_subject(nats_url: str) -> None:
@@ -237,7 +414,11 @@ def test_mistakes_are_refused_before_any_event_is_tried() -> None:
         (lambda: waljet.Worker("w", "postgres://"), "database is a str"),
         (lambda: waljet.Worker("w", Notes(), concurrency=0), "from 1 to 1000"),
         (lambda: waljet.Worker("w", Notes(), start="last"), "'first' or 'new'"),
+        (lambda: waljet.Worker("w", Notes(), max_silence=1), "from 6 to 3600"),
         (lambda: worker.on(asynchronous), "needs a type"),
+        (lambda: worker.on("error"), "use @worker.around"),
+        (lambda: worker.on("a.c", data=dict), "expected a dataclass"),
+        (lambda: worker.around(lambda event: None), r"must take \(event, call\)"),
         (lambda: worker.on("a.c", timeout=float("nan")), "expected seconds"),
         (lambda: worker.on("a.c", batch=1001), "from 1 to 1000"),
         (lambda: worker.on("a.c")(lambda event: None), r"must take \(event, tx\)"),

@@ -12,10 +12,23 @@
 """
 
 from ._adapter import Adapter
-from ._errors import ConnectionLost, Rejected, WorkerError
+from ._errors import ConnectionLost, PublishedAloneWarning, Rejected, WorkerError
 from ._event import Event
-from ._publish import publish
+from ._publish import publish, publish_many
+from ._row import NewEvent
 from ._schema import schema
 from ._worker import Worker
 
-__all__ = ["Adapter", "ConnectionLost", "Event", "Rejected", "Worker", "WorkerError", "publish", "schema"]
+__all__ = [
+    "Adapter",
+    "ConnectionLost",
+    "Event",
+    "NewEvent",
+    "PublishedAloneWarning",
+    "Rejected",
+    "Worker",
+    "WorkerError",
+    "publish",
+    "publish_many",
+    "schema",
+]

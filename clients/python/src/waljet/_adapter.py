@@ -3,19 +3,37 @@
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
+from . import _statement
 from ._handler import is_asynchronous
+
+T = TypeVar("T")
 
 # waljet.claim makes each COMMIT fail that does not follow this statement.
 ALLOW_COMMIT = "CLOSE waljet_guard"
+
+# Another ticket for the event was committed. After any other error of a claim, the connection may be the cause: it may
+# be closed, or lead to a former primary. So the adapters discard it.
+ALREADY_CLAIMED = "WJ001"
+
+SAVEPOINT = "SAVEPOINT waljet_handler"
+
+
+@dataclass(frozen=True, slots=True)
+class Pool:
+    """A pool that belongs to the user, and has a limit."""
+
+    size: int
+    in_use: int
 
 
 class Adapter:
     """The base of each `Database`.
 
     For another library, implement `transaction` and `execute` for handlers with `def`, or `transaction_async` and
-    `execute_async` for those with `async def`.
+    `execute_async` for those with `async def`. All other methods are optional.
     """
 
     def transaction(self) -> AbstractContextManager[Any]:
@@ -33,11 +51,24 @@ class Adapter:
         raise NotImplementedError
 
     def claim(self, sql: str) -> AbstractContextManager[Any]:
-        """A transaction that begins with this claim. Override it to save round trips."""
+        """A transaction that begins with this claim. Override it to save round trips, or to discard connections."""
         return _claim(self, sql)
 
     def claim_async(self, sql: str) -> AbstractAsyncContextManager[Any]:
         return _claim_async(self, sql)
+
+    def flush(self, tx: Any) -> None:
+        """Sends the writes that an ORM has kept back, so that the wrapper of `Worker.around` sees their errors."""
+
+    async def flush_async(self, tx: Any) -> None:
+        pass
+
+    def savepoint(self, tx: Any) -> AbstractContextManager[Any]:
+        """For `waljet.testing`: like `transaction`, but inside the transaction `tx` of a test."""
+        return _savepoint(tx)
+
+    def savepoint_async(self, tx: Any) -> AbstractAsyncContextManager[Any]:
+        return _savepoint_async(tx)
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Returns the function to run for this handler. Raises TypeError if the library cannot serve its kind."""
@@ -45,6 +76,17 @@ class Adapter:
         if getattr(type(self), needed) is getattr(Adapter, needed):
             raise TypeError(f"{type(self).__name__} has no {needed}(), so its handlers need {other}")
         return handler
+
+    async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
+        """For an adapter that turns an `async def` into a `def`: runs the function where the connection lives."""
+        raise TypeError("this handler is a def, so it needs `with` and not `async with`")
+
+    def pool(self) -> Pool | None:
+        """Returns the state of the user's pool, for hints when it is too small."""
+        return None
+
+    def open(self) -> None:
+        """The worker calls it when it starts, which may be in a process that was forked after the adapter was made."""
 
     async def close(self) -> None:
         """Closes connections that the adapter has opened. The worker calls it when it has stopped."""
@@ -64,6 +106,28 @@ async def _claim_async(database: Adapter, sql: str) -> AsyncIterator[Any]:
         await database.execute_async(tx, sql)
         yield tx
         await database.execute_async(tx, ALLOW_COMMIT)
+
+
+@contextmanager
+def _savepoint(tx: Any) -> Iterator[Any]:
+    _statement.execute(tx, SAVEPOINT)
+    try:
+        yield tx
+    except BaseException:
+        _statement.execute(tx, f"ROLLBACK TO {SAVEPOINT}")
+        raise
+    _statement.execute(tx, f"RELEASE {SAVEPOINT}")
+
+
+@asynccontextmanager
+async def _savepoint_async(tx: Any) -> AsyncIterator[Any]:
+    await _statement.execute_async(tx, SAVEPOINT)
+    try:
+        yield tx
+    except BaseException:
+        await _statement.execute_async(tx, f"ROLLBACK TO {SAVEPOINT}")
+        raise
+    await _statement.execute_async(tx, f"RELEASE {SAVEPOINT}")
 
 
 def literal(text: str) -> str:

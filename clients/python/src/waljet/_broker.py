@@ -12,8 +12,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 
 from ._errors import WorkerError, describe
-
-log = logging.getLogger("waljet")
+from ._log import log
 
 DEFAULTS = {
     "max_reconnect_attempts": -1,
@@ -79,4 +78,4 @@ class Broker:
     async def _log(self, error: Exception) -> None:
         if (text := describe(error)) != self._last_error:
             self._last_error = text
-            log.warning("%s: NATS: %s; trying again", self._name, text)
+            log(logging.WARNING, self._name, f"NATS: {text}; trying again")

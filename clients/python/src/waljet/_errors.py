@@ -1,6 +1,23 @@
-"""The library's exceptions."""
+"""The library's exceptions, and what it reads from the exceptions of others.
+
+A handler can raise anything, also an object whose `__str__` or attributes raise. The functions here never raise.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
 
 ENDED = "the handler has ended its transaction; remove that, the worker commits when the handler returns"
+UNFINISHED = (
+    "the handler has returned before all its statements had ended; await each statement, and wait for each task or "
+    "thread that uses tx"
+)
+
+# The most characters of a reason, as the protocol says.
+LONGEST_REASON = 1000
+
+# The causes of an error can form a circle, and a group can be large.
+MOST_CAUSES = 32
 
 
 class Rejected(Exception):
@@ -12,27 +29,55 @@ class WorkerError(Exception):
 
 
 class ConnectionLost(Exception):
-    """An adapter raises it from any error after which its connection is gone. This costs the event no attempt."""
+    """An adapter raises it if the server or the network has ended the connection. This costs the event no attempt."""
 
 
-def sqlstate(error: BaseException | None) -> str | None:
-    """Returns PostgreSQL's code of the error, or of the one that it wraps."""
-    seen = []
-    while error is not None and error not in seen:
-        code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-        if isinstance(code, str):
-            return code
-        seen.append(error)
-        error = error.__cause__
+class PublishedAloneWarning(UserWarning):
+    """`publish` was called outside of a transaction, so the event is committed without the caller's other writes."""
+
+
+def sqlstate(error: BaseException) -> str | None:
+    """Returns PostgreSQL's code of the error, or of one that it wraps."""
+    with suppress(BaseException):
+        for cause in _causes(error):
+            code = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+            if isinstance(code, str) and re.fullmatch("[0-9A-Z]{5}", code):
+                return code
+    return None
+
+
+def rejection(error: BaseException) -> Rejected | None:
+    """Returns the error if it is `Rejected`, or the first `Rejected` in a group, such as a `TaskGroup` raises."""
+    with suppress(BaseException):
+        return next((member for member in _members(error) if isinstance(member, Rejected)), None)
     return None
 
 
 def describe(error: BaseException) -> str:
     """Returns one line for an operator, which JSON and PostgreSQL can hold."""
-    try:
-        text = " ".join(str(error)[:4000].replace("\0", " ").split())
-    except Exception:
-        text = ""
-    if not isinstance(error, Rejected | ConnectionLost) or not text:
+    text = ""
+    with suppress(BaseException):
+        # The text of a group says only how many errors it has.
+        error = next(_members(error))
+        text = " ".join(str(error)[: 4 * LONGEST_REASON].replace("\0", " ").split())
+    if not issubclass(type(error), Rejected | ConnectionLost) or not text:
         text = f"{type(error).__name__}: {text}".removesuffix(": ")
-    return text[:1000].encode(errors="replace").decode()
+    return text[:LONGEST_REASON].encode(errors="replace").decode()
+
+
+def _members(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from _members(member)
+    else:
+        yield error
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    cause: BaseException | None = error
+    for _ in range(MOST_CAUSES):
+        if cause is None:
+            return
+        cause = next(_members(cause))
+        yield cause
+        cause = cause.__cause__

@@ -1,28 +1,45 @@
 """What a handler gets."""
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Generic, Protocol
 
 from ._errors import Rejected
+
+# Python 3.11 has no defaults for type variables, but its type checkers have.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    Data = TypeVar("Data", default=Any)
+else:
+    from typing import TypeVar
+
+    Data = TypeVar("Data")
 
 _UNPARSED: Any = object()
 
 
-class AnswerTransaction(Protocol):
+class Transaction(Protocol):
     """For `with` in a `def`, and for `async with` in an `async def`. It gives what other handlers get as `tx`."""
 
     def __enter__(self) -> Any: ...
-    def __exit__(self, *error: object) -> None: ...
+    def __exit__(self, *error: Any) -> None: ...
     async def __aenter__(self) -> Any: ...
-    async def __aexit__(self, *error: object) -> None: ...
+    async def __aexit__(self, *error: Any) -> None: ...
+
+
+class Transactions(Protocol):
+    """What the task of a handler without a transaction offers."""
+
+    def open_answer(self) -> Transaction: ...
+    def open_reading(self) -> Transaction: ...
 
 
 @dataclass(slots=True, kw_only=True)
-class Event:
-    """An event of the outbox."""
+class Event(Generic[Data]):
+    """An event of the outbox. With `on(…, data=Order)`, annotate it as `Event[Order]`."""
 
     id: str
     """The same in each repeat, so it is the idempotency key for other systems."""
@@ -42,20 +59,34 @@ class Event:
     """1, and one more after each failure that counts."""
 
     _data: Any = field(default=_UNPARSED, init=False, repr=False, compare=False)
-    _open: Callable[[], Any] | None = field(default=None, init=False, repr=False, compare=False)
+    _transactions: Transactions | None = field(default=None, init=False, repr=False, compare=False)
 
     @property
-    def data(self) -> Any:
-        """The payload as parsed JSON; None if it is empty. Raises `Rejected` if it is something else."""
+    def data(self) -> Data:
+        """The payload as parsed JSON; None if it is empty. Raises `Rejected` if it is something else.
+
+        With `on(…, data=Order)`, it is an `Order`.
+        """
         if self._data is _UNPARSED:
             try:
                 self._data = json.loads(self.payload) if self.payload else None
-            except ValueError as error:
+            except (ValueError, RecursionError) as error:
                 raise Rejected(f"the payload is not JSON ({error}); event.payload has its bytes") from error
-        return self._data
+        return self._data  # type: ignore[no-any-return]
 
-    def transaction(self) -> AnswerTransaction:
-        """In a handler with `transaction=False`: opens the transaction for the answer, which takes effect once."""
-        if self._open is None:
-            raise RuntimeError("event.transaction() is for handlers with transaction=False; this one has tx")
-        return self._open()  # type: ignore[no-any-return]
+    def transaction(self) -> Transaction:
+        """The event is done when this transaction commits, so it is the last step of the handler.
+
+        It is for a handler with `transaction=False`, and what it writes takes effect once. An error after its block
+        does not bring the event back. To read before you call another service, use `read()`.
+        """
+        return self._require_transactions("transaction").open_answer()
+
+    def read(self) -> Transaction:
+        """Opens a read-only transaction for a handler with `transaction=False`. It does not finish the event."""
+        return self._require_transactions("read").open_reading()
+
+    def _require_transactions(self, method: str) -> Transactions:
+        if self._transactions is None:
+            raise RuntimeError(f"event.{method}() is for handlers with transaction=False; this one has tx")
+        return self._transactions

@@ -22,18 +22,25 @@ class Handler:
         """Only for `waljet.testing`. In production the dispatcher chooses the handler."""
         return re.fullmatch(".*".join(map(re.escape, self.pattern.split("*"))), type, re.DOTALL) is not None
 
-    def call(self, events: list[Event], *tx: object) -> None:
-        _refuse_unfinished(self.function(events if self.batch else events[0], *tx))
-
-    async def call_async(self, events: list[Event], *tx: object) -> None:
-        _refuse_unfinished(await self.function(events if self.batch else events[0], *tx))
+    async def call(self, events: list[Event], *tx: object) -> None:
+        result = self.function(events if self.batch else events[0], *tx)
+        refuse_unfinished(await result if self.asynchronous else result)
 
 
 def is_asynchronous(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-def _refuse_unfinished(result: object) -> None:
+def takes(function: Callable[..., Any], count: int) -> bool:
+    """Returns whether the function can be called with so many arguments."""
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*range(count))
+    except TypeError:
+        return False
+    return True
+
+
+def refuse_unfinished(result: object) -> None:
     """The event would count as done, although the handler's work has not begun."""
     if result is None:
         return

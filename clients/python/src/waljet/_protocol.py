@@ -1,4 +1,4 @@
-"""The messages between worker and dispatcher, and the declaration. docs/worker-protocol.md describes them."""
+"""The messages between worker and dispatcher. docs/worker-protocol.md describes them."""
 
 import json
 from collections.abc import Sequence
@@ -6,27 +6,27 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from ._adapter import literal
 from ._event import Event
 from ._handler import Handler
 from ._task import Answer, Consumer, Task
 
-
-def declaration(name: str, handlers: Sequence[Handler], start: str, attempts: int) -> str:
-    types = ", ".join(literal(handler.pattern) for handler in handlers)
-    return f"SELECT waljet.add_consumer({literal(name)}, ARRAY[{types}], {literal(start)}, {attempts})"
+# Seconds without a request after which the dispatcher gives a worker up, unless the worker asks for more.
+DEFAULT_SILENCE = 6.0
 
 
 class Requests:
     """Writes requests. What is the same in all of them is encoded once."""
 
-    def __init__(self, worker: str, handlers: Sequence[Handler]) -> None:
+    def __init__(self, worker: str, handlers: Sequence[Handler], max_silence: float) -> None:
         offers = [
             {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
             for handler in handlers
         ]
         self._encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
-        self._head = self._encode({"worker": worker, "handlers": offers})[:-1] + ","
+        head: dict[str, object] = {"worker": worker, "handlers": offers}
+        if max_silence != DEFAULT_SILENCE:
+            head["max_silence_ms"] = round(max_silence * 1000)
+        self._head = self._encode(head)[:-1] + ","
 
     def write(self, concurrency: int, working: list[str], answers: list[Answer]) -> bytes:
         rest = self._encode({"concurrency": concurrency, "working": working, "answers": answers})
@@ -38,6 +38,7 @@ class Reply:
     tasks: list[Task]
     declare: bool
     error: str | None
+    revision: int
 
 
 def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> Reply:
@@ -50,7 +51,7 @@ def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> 
             events.append(_event(event, body[offset : offset + event["size"]]))
             offset += event["size"]
         tasks.append(Task(consumer, task["id"], task["ticket"], handlers[task["handler"]], events))
-    return Reply(tasks, head.get("declare", False), head.get("error"))
+    return Reply(tasks, head.get("declare", False), head.get("error"), head.get("revision", 1))
 
 
 def _event(fields: dict[str, Any], payload: bytes) -> Event:

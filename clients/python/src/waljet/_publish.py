@@ -1,38 +1,59 @@
-"""Writes an event to the outbox."""
+"""Writes events to the outbox."""
 
-import dataclasses
-import datetime
-import decimal
-import json
-import uuid
-from collections.abc import Awaitable, Coroutine, Mapping
-from typing import Any, TypedDict, Unpack, overload
+import functools
+import re
+import sys
+import warnings
+from collections.abc import Coroutine, Iterable, Mapping
+from typing import Any, TypedDict, TypeVar, Unpack, overload
 
-from . import _tracing
-from ._statement import AsyncTransaction, execute
+from . import _watch
+from ._errors import PublishedAloneWarning
+from ._row import Details, Identifier, NewEvent, row
+from ._statement import AsyncTransaction, Values, execute
 
-INSERT = """
-INSERT INTO public.outbox (id, aggregate_type, aggregate_id, event_type, payload, headers, tenant_id, schema_version)
-VALUES (CAST(%(id)s AS uuid), %(aggregate_type)s, %(aggregate_id)s, %(event_type)s,
-    CAST(CAST(%(payload)s AS text) AS jsonb), CAST(CAST(%(headers)s AS text) AS jsonb), %(tenant_id)s, %(version)s)
-"""
+T = TypeVar("T")
 
-Identifier = str | int | uuid.UUID
+OUTBOX = "public.outbox"
+COLUMNS = {
+    "id": "uuid",
+    "aggregate_type": "text",
+    "aggregate_id": "text",
+    "event_type": "text",
+    "payload": "jsonb",
+    "headers": "jsonb",
+    "tenant_id": "text",
+    "schema_version": "integer",
+}
+ONE_ROW = "VALUES (" + ", ".join(f"CAST(CAST(%({name})s AS text) AS {type})" for name, type in COLUMNS.items()) + ")"
+MANY_ROWS = (
+    f"SELECT {', '.join(f'CAST({name} AS {type})' for name, type in COLUMNS.items())} "
+    f"FROM unnest({', '.join(f'CAST(%({name})s AS text[])' for name in COLUMNS)}) "
+    f"WITH ORDINALITY AS event ({', '.join(COLUMNS)}, position) ORDER BY position"
+)
+
+ALONE = (
+    "waljet.publish was called outside of a transaction, so its event is committed without your other writes. Call it "
+    "in their transaction (in Django, inside transaction.atomic), or pass alone=True if the event is the only write"
+)
 
 
-class Details(TypedDict, total=False):
-    tenant_id: Identifier | None
-    schema_version: int
-    headers: Mapping[str, str] | None
+class Options(TypedDict, total=False):
+    alone: bool
+    table: str
+
+
+class _Arguments(Details, Options):
+    pass
 
 
 @overload
 def publish(  # type: ignore[overload-overlap]
-    tx: AsyncTransaction, type: str, aggregate_id: Identifier, data: object = None, **details: Unpack[Details]
+    tx: AsyncTransaction, type: str, aggregate_id: Identifier, data: object = None, **more: Unpack[_Arguments]
 ) -> Coroutine[Any, Any, str]: ...
 @overload
 def publish(
-    tx: object, type: str, aggregate_id: Identifier, data: object = None, **details: Unpack[Details]
+    tx: object, type: str, aggregate_id: Identifier, data: object = None, **more: Unpack[_Arguments]
 ) -> str: ...
 def publish(
     tx: object,
@@ -43,46 +64,72 @@ def publish(
     tenant_id: Identifier | None = None,
     schema_version: int = 1,
     headers: Mapping[str, str] | None = None,
+    alone: bool = False,
+    table: str = OUTBOX,
 ) -> str | Coroutine[Any, Any, str]:
     """Inserts an event in the caller's transaction, and returns its id. Await it if `tx` is asynchronous.
 
-    `tx` is a connection of psycopg, a session or connection of SQLAlchemy, or `django.db.connection`. `type` is the
-    aggregate's type, a dot, and what happened: `order.created`. `data` becomes JSON; a Decimal, a UUID, a date or a
-    time becomes a string, and a dataclass an object.
+    Args:
+        tx: A connection of psycopg or asyncpg, a session or connection of SQLAlchemy, or `django.db.connection`.
+        type: The aggregate's type, a dot, and what happened: `order.created`.
+        data: It becomes JSON. A Decimal, a UUID, a date or a time becomes a string, and a dataclass or a model of
+            Pydantic an object.
+        alone: Says that the event is the only write. Otherwise, a call outside of a transaction gives a
+            `PublishedAloneWarning`.
+        table: Another outbox with the same columns, such as `billing.outbox`.
     """
-    aggregate_type, _, event_type = type.partition(".")
-    if not aggregate_type or not event_type:
-        raise ValueError(f"the type of the event is {type!r}; expected two parts with a dot, such as 'order.created'")
-    # An object that was not saved yet has the id None, and all those would be one aggregate.
-    if aggregate_id is None or aggregate_id == "":
-        raise ValueError(f"the aggregate id of {type} is {aggregate_id!r}; save or flush the object first")
-    if not all(isinstance(value, str) for value in (headers or {}).values()):
-        raise TypeError(f"a header of {type} is no string")
-    event_id = str(uuid.uuid4())
-    row = {
-        "id": event_id,
-        "aggregate_type": aggregate_type,
-        "aggregate_id": str(aggregate_id),
-        "event_type": event_type,
-        "payload": None if data is None else json.dumps(data, allow_nan=False, default=_plain),
-        "headers": json.dumps({**_tracing.current_headers(), **(headers or {})}),
-        "tenant_id": None if tenant_id is None else str(tenant_id),
-        "version": schema_version,
-    }
-    insertion = execute(tx, INSERT, row)
-    return _after(insertion, event_id) if isinstance(insertion, Awaitable) else event_id
+    values = row(type, aggregate_id, data, tenant_id=tenant_id, schema_version=schema_version, headers=headers)
+    return _insert(tx, f"{_insert_into(table)} {ONE_ROW}", values, alone, str(values["id"]))
 
 
-async def _after(insertion: Awaitable[object], event_id: str) -> str:
+@overload
+def publish_many(  # type: ignore[overload-overlap]
+    tx: AsyncTransaction, events: Iterable[NewEvent], **options: Unpack[Options]
+) -> Coroutine[Any, Any, list[str]]: ...
+@overload
+def publish_many(tx: object, events: Iterable[NewEvent], **options: Unpack[Options]) -> list[str]: ...
+def publish_many(
+    tx: object, events: Iterable[NewEvent], *, alone: bool = False, table: str = OUTBOX
+) -> list[str] | Coroutine[Any, Any, list[str]]:
+    """Like `publish`, for any number of events in one statement. They keep their order. Returns their ids.
+
+    publish_many(tx, [{"type": "order.created", "aggregate_id": order.id, "data": …} for order in orders])
+    """
+    rows = []
+    for event in events:
+        if not isinstance(event, Mapping):
+            raise TypeError(f"an event is a {type(event).__name__}; expected a dict with type, aggregate_id and data")
+        rows.append(row(**event))
+    columns = {name: [values[name] for values in rows] for name in COLUMNS}
+    return _insert(tx, f"{_insert_into(table)} {MANY_ROWS}", columns, alone, [str(id) for id in columns["id"]])
+
+
+@functools.lru_cache
+def _insert_into(table: str) -> str:
+    return f"INSERT INTO {quoted_table(table)} ({', '.join(COLUMNS)})"
+
+
+def quoted_table(table: str) -> str:
+    """The allowed characters include none that a driver takes for a placeholder."""
+    if not re.fullmatch(r"([\w-]+\.)?[\w-]+", table):
+        raise ValueError(f"table is {table!r:.80}; expected a name without quotes, such as 'billing.outbox'")
+    return ".".join(f'"{part}"' for part in table.split("."))
+
+
+def _insert(tx: object, sql: str, values: Values, alone: bool, result: T) -> T | Coroutine[Any, Any, T]:
+    # The place is taken now, because an asynchronous statement may run in another task.
+    caller = sys._getframe(2)
+    file, line, variables = caller.f_code.co_filename, caller.f_lineno, caller.f_globals
+
+    def warn() -> None:
+        if not alone:
+            shown = variables.setdefault("__warningregistry__", {})
+            warnings.warn_explicit(ALONE, PublishedAloneWarning, file, line, variables.get("__name__"), shown)
+
+    insertion = execute(tx, sql, values, warn)
+    return _watch.current().note(_after(insertion, result)) if isinstance(insertion, Coroutine) else result
+
+
+async def _after(insertion: Coroutine[Any, Any, object], result: T) -> T:
     await insertion
-    return event_id
-
-
-def _plain(value: object) -> object:
-    if isinstance(value, decimal.Decimal | uuid.UUID):
-        return str(value)
-    if isinstance(value, datetime.date | datetime.time):
-        return value.isoformat()
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return dataclasses.asdict(value)
-    raise TypeError(f"the data of the event contains a {type(value).__name__}, which cannot be written as JSON")
+    return result

@@ -1,13 +1,15 @@
 """Runs a limited number of tasks at once, watches their deadlines, and collects their answers."""
 
 import asyncio
+import contextvars
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from ._task import Answer, Task
+from ._access import complete
+from ._task import Answer, Phase, Task
 from ._threads import Threads
 
 # Seconds after which a task that has not started goes back to the dispatcher, for a worker that is free.
@@ -30,19 +32,26 @@ class Runner:
     def __init__(self, concurrency: int, threads: Threads, on_answers: Callable[[], None]) -> None:
         self._concurrency, self._threads, self._on_answers = concurrency, threads, on_answers
         self._loop = asyncio.get_running_loop()
+        # Each task gets a copy. Otherwise it would see the variables that the task before it has set, such as a tenant.
+        self._context = contextvars.copy_context()
         self._coroutines: dict[Task, asyncio.Task[None]] = {}
         self._collection: asyncio.TimerHandle | None = None
         # Guards all that follows.
         self._lock = threading.Lock()
         self._waiting: deque[Task] = deque()
         self._running: set[Task] = set()
-        self._abandoned = 0
+        self._abandoned: set[Task] = set()
         self._answers: list[Answer] = []
         self._has_announced = False
 
     @property
     def concurrency(self) -> int:
-        return max(0, self._concurrency - max(0, self._abandoned - SPARE_PLACES))
+        return max(0, self._concurrency - max(0, len(self._abandoned) - SPARE_PLACES))
+
+    @property
+    def has_hanging_handlers(self) -> bool:
+        with self._lock:
+            return any(task.phase is Phase.HANDLER for task in self._abandoned)
 
     @property
     def has_room(self) -> bool:
@@ -75,12 +84,14 @@ class Runner:
         self._concurrency = 0
         self._give_back(float("inf"))
 
-    def check_deadlines(self) -> None:
+    def check_deadlines(self, *, was_blocked: bool) -> None:
+        """If this process was blocked, the database's answers may be waiting unread. So only handlers are late."""
         now = time.monotonic()
         with self._lock:
-            for task in [task for task in self._running if task.deadline <= now]:
+            late = [task for task in self._running if task.deadline <= now]
+            for task in [task for task in late if task.phase is Phase.HANDLER or not was_blocked]:
                 self._running.remove(task)
-                self._abandoned += 1
+                self._abandoned.add(task)
                 self._answers.append(task.abandon())
                 if task in self._coroutines:
                     self._coroutines[task].cancel()
@@ -102,7 +113,7 @@ class Runner:
     def _fill(self) -> None:
         while task := self._next():
             if task.handler.asynchronous:
-                self._coroutines[task] = asyncio.create_task(self._run_async(task))
+                self._coroutines[task] = asyncio.create_task(self._run_async(task), context=self._context.copy())
             else:
                 self._threads.start(partial(self._run_in_thread, task), lambda _: self._fill())
 
@@ -117,12 +128,12 @@ class Runner:
 
     def _run_in_thread(self, task: Task | None) -> None:
         while task:
-            if self._finish(task, task.run()):
+            if self._finish(task, self._context.copy().run(complete, task.run())):
                 self._threads.call_in_loop(self._on_answers)
             task = self._next(in_thread=True)
 
     async def _run_async(self, task: Task) -> None:
-        answer = await task.run_async()
+        answer = await task.run()
         del self._coroutines[task]
         if self._finish(task, answer):
             self._on_answers()
@@ -132,7 +143,7 @@ class Runner:
         """Returns whether the caller has to announce the answers."""
         with self._lock:
             if task.abandoned:
-                self._abandoned -= 1
+                self._abandoned.remove(task)
                 return False
             self._running.remove(task)
             self._answers.append(answer)

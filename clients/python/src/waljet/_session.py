@@ -13,16 +13,19 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from . import _protocol
+from ._access import Access
+from ._adapter import Adapter
 from ._broker import Broker
-from ._errors import WorkerError, describe, sqlstate
+from ._claims import ClaimHealth
+from ._declaration import Declaration, hint_for
+from ._errors import WorkerError, describe
 from ._handler import Handler
+from ._log import log
 from ._runner import Runner
 from ._task import Consumer
 from ._threads import Threads
 
-log = logging.getLogger("waljet")
-
-# All in seconds. The dispatcher gives a worker up after six without a request.
+# All in seconds.
 TICK = 0.2
 EARLY_TIMER = 0.02
 REQUEST_EVERY = 1.0
@@ -33,49 +36,57 @@ DEAD_AFTER = 30.0
 # With the longest reasons, so many still fit the default max_payload of NATS.
 ANSWERS_IN_A_REQUEST = 80
 
-INSTALL = "run the service's migrations, or: waljet init --consumer"
-HINTS = {
-    "3F000": INSTALL,
-    "42883": INSTALL,
-    "42501": "let the role of the worker call it: waljet init --consumer --grant-to ROLE",
-    "22023": "correct the worker's options",
-}
-
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    consumer: Consumer
+    name: str
+    database: Adapter
     concurrency: int
     attempts: int
     start: str
+    inbox: bool
+    max_silence: float
     nats: str | Mapping[str, Any] | None
     alive_file: Path | None
 
 
 class Session:
     def __init__(self, settings: Settings, handlers: Sequence[Handler]) -> None:
-        self._settings, self._handlers = settings, handlers
-        self._name = settings.consumer.name
+        self.pid = os.getpid()
+        self.has_started = asyncio.Event()
+        """Set when the first declaration has succeeded, or has failed for a reason that can pass."""
+        self._settings, self._handlers, self._name = settings, handlers, settings.name
+        claims, loop = ClaimHealth(self._name), asyncio.get_running_loop()
+        self._consumer = Consumer(self._name, settings.database, settings.inbox, claims, loop)
+        access = Access(settings.database, handlers[0].asynchronous)
+        self._declaration = Declaration(access, self._name, handlers, settings.start, settings.attempts)
         self._due = asyncio.Event()
         # One more thread than places, for the declaration.
         self._threads = Threads(f"waljet-{self._name}", settings.concurrency + 1)
         self._runner = Runner(settings.concurrency, self._threads, self._due.set)
         self._broker = Broker(self._name, settings.nats, self._receive)
-        self._requests = _protocol.Requests(f"{socket.gethostname()}:{os.getpid()}", handlers)
+        self._requests = _protocol.Requests(f"{socket.gethostname()}:{self.pid}", handlers, settings.max_silence)
         self._subject = ""
         self._must_declare = True
         self._stopping = False
+        self._refusal: WorkerError | None = None
         self._ticked_at = self._sent_at = self._heard_at = time.monotonic()
         self._state = ""
 
     def alive(self) -> bool:
-        return time.monotonic() - self._ticked_at < DEAD_AFTER and (self._stopping or self._runner.concurrency > 0)
+        if time.monotonic() - self._ticked_at > max(DEAD_AFTER, self._settings.max_silence):
+            return False
+        # Handlers that hang may hold connections of the user's pool that the adapter does not know.
+        is_starved = self._consumer.claims.seconds_failing > DEAD_AFTER and self._runner.has_hanging_handlers
+        return self._stopping or (self._runner.concurrency > 0 and not is_starved)
 
     def stop(self) -> None:
         """May be called from any thread."""
         self._stopping = True
 
     async def run(self) -> None:
+        self._settings.database.open()
+        self._warn_about_small_pool()
         loops = (self._tick_until_stopped, self._stay_declared, self._broker.stay_connected, self._send_when_due)
         tasks = [asyncio.create_task(loop()) for loop in loops]
         try:
@@ -91,14 +102,22 @@ class Session:
                 task.cancel()
             self._threads.close()
             await self._broker.close()
-            await self._settings.consumer.database.close()
+            await self._settings.database.close()
         for task in ended:
             task.result()
+        if self._refusal:
+            raise self._refusal
+
+    def _warn_about_small_pool(self) -> None:
+        pool, concurrency = self._settings.database.pool(), self._settings.concurrency
+        if pool and pool.size < concurrency:
+            message = f"the pool has {pool.size} connections, but concurrency is {concurrency}, so handlers will wait"
+            log(logging.WARNING, self._name, f"{message}; enlarge the pool, or lower concurrency")
 
     async def _tick_until_stopped(self) -> None:
         while not self._stopping:
             await self._tick()
-        log.info("%s: stopping when the running handlers have finished", self._name)
+        log(logging.INFO, self._name, "stopping when the running handlers have finished")
         self._runner.stop()
         self._due.set()
         while not self._runner.is_idle:
@@ -109,15 +128,26 @@ class Session:
             await self._broker.flush()
 
     async def _tick(self) -> None:
-        self._ticked_at = time.monotonic()
-        self._runner.check_deadlines()
+        now = time.monotonic()
+        gap, self._ticked_at = now - self._ticked_at, now
+        if gap > self._settings.max_silence:
+            self._warn_about_silence(gap)
+        self._runner.check_deadlines(was_blocked=gap > REQUEST_EVERY)
         # More often until a dispatcher answers, so that work begins soon after it has found the consumer.
-        if self._ticked_at - self._sent_at >= REQUEST_EVERY or self._state != "working":
+        if now - self._sent_at >= REQUEST_EVERY or self._state != "working":
             self._due.set()
         if self._settings.alive_file and self.alive():
             self._settings.alive_file.touch()
         # By the clock, so that the dispatcher wakes up once for many idle workers.
         await asyncio.sleep(TICK + EARLY_TIMER - (time.time() + EARLY_TIMER) % TICK)
+
+    def _warn_about_silence(self, seconds: float) -> None:
+        message = (
+            f"this worker was silent for {seconds:.0f} s, so the dispatcher has ended its transactions after "
+            f"{self._settings.max_silence:g} s. A handler has kept the GIL or blocked the event loop, or the process "
+            f"was frozen. If a handler needs that long, set Worker(…, max_silence={2 * seconds:.0f})"
+        )
+        log(logging.WARNING, self._name, message)
 
     async def _send_when_due(self) -> None:
         while True:
@@ -139,14 +169,25 @@ class Session:
         # Without a body, it is the server's "no responders".
         if not message.data:
             return
-        reply = _protocol.read_reply(message.data, self._settings.consumer, self._handlers)
+        reply = _protocol.read_reply(message.data, self._consumer, self._handlers)
         self._heard_at = time.monotonic()
         self._must_declare |= reply.declare
         if reply.error:
             self._change(reply.error, logging.ERROR, f"the dispatcher refuses this worker: {reply.error}")
+        elif reply.revision < 2 and self._settings.max_silence != _protocol.DEFAULT_SILENCE:
+            self._refuse_old_dispatcher("max_silence")
         else:
             self._change("working", logging.INFO, "the dispatcher answers")
         self._runner.add(reply.tasks)
+
+    def _refuse_old_dispatcher(self, option: str) -> None:
+        """It would ignore the option without a word."""
+        self._refusal = WorkerError(
+            f"{self._name}: the option {option} needs the dispatcher of waljet 0.3.0, but an older one has answered\n"
+            "hint: upgrade all dispatchers first, or remove the option"
+        )
+        self._runner.stop()
+        self.stop()
 
     async def _stay_declared(self) -> None:
         """The database may be dropped or restored while the worker runs, and then the subject changes."""
@@ -154,39 +195,21 @@ class Session:
             silent = self._runner.has_room and time.monotonic() - self._heard_at > SILENCE
             if self._must_declare or silent:
                 try:
-                    self._subject = await self._declare()
+                    self._subject = await self._declaration.send(self._threads)
+                except WorkerError:
+                    raise
                 except Exception as error:
                     self._report_declaration(error)
                 else:
                     self._must_declare = False
                     self._due.set()
-                    if silent and self._broker.connected:
+                    if silent and self._broker.connected and time.monotonic() - self._heard_at > SILENCE:
                         self._change("alone", logging.WARNING, "no dispatcher answers; is `waljet dispatch` running?")
+            self.has_started.set()
             await asyncio.sleep(DECLARE_EVERY)
 
-    async def _declare(self) -> str:
-        settings, database = self._settings, self._settings.consumer.database
-        sql = _protocol.declaration(self._name, self._handlers, settings.start, settings.attempts)
-        if self._handlers[0].asynchronous:
-            async with database.transaction_async() as tx:
-                return str(await database.execute_async(tx, sql))
-
-        def declare() -> str | Exception:
-            try:
-                with database.transaction() as tx:
-                    return str(database.execute(tx, sql))
-            except Exception as error:
-                return error
-
-        results: asyncio.Queue[str | Exception] = asyncio.Queue()
-        self._threads.start(declare, results.put_nowait)
-        if isinstance(result := await results.get(), Exception):
-            raise result
-        return result
-
     def _report_declaration(self, error: Exception) -> None:
-        text = f"could not call waljet.add_consumer: {describe(error)}"
-        hint = HINTS.get(sqlstate(error) or "")
+        text, hint = f"could not call waljet.add_consumer: {describe(error)}", hint_for(error)
         if hint and not self._subject:
             raise WorkerError(f"{self._name}: {text}\nhint: {hint}") from error
         self._change(text, logging.WARNING, f"{text}; {hint or 'trying again'}")
@@ -195,4 +218,4 @@ class Session:
         """Logs a state once, however long it lasts."""
         if state != self._state:
             self._state = state
-            log.log(level, "%s: %s", self._name, message)
+            log(level, self._name, message)

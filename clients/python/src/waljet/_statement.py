@@ -1,10 +1,14 @@
 """Runs a statement through whatever the caller's library calls a transaction, without importing the other libraries."""
 
 import sys
-from collections.abc import Awaitable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, Protocol, TypeAlias, cast
+
+from . import _driver
 
 Rows: TypeAlias = Sequence[Sequence[Any]]
+Values: TypeAlias = Mapping[str, object]
+Callback: TypeAlias = Callable[[], None]
 
 
 class _AsyncConnection(Protocol):
@@ -15,59 +19,108 @@ class _AsyncCursor(Protocol):
     async def fetchall(self) -> Any: ...
 
 
-AsyncTransaction: TypeAlias = _AsyncConnection | _AsyncCursor
+class _Asyncpg(Protocol):
+    async def fetchval(self, query: str, /) -> Any: ...
 
 
-def execute(tx: Any, sql: str, values: Mapping[str, object]) -> Rows | Awaitable[Rows]:
-    """Returns the rows, or an awaitable of them if `tx` is asynchronous. Parameters are written `%(name)s`."""
-    if _is(tx, "psycopg", "Cursor", "AsyncCursor", "Transaction", "AsyncTransaction"):
-        tx = tx.connection
-    # A cursor of our own, because the connection's may have other placeholders, or make other rows.
-    if _is(tx, "psycopg", "AsyncConnection"):
-        return _psycopg_async(tx, sql, values)
-    if _is(tx, "psycopg", "Connection"):
+AsyncTransaction: TypeAlias = _AsyncConnection | _AsyncCursor | _Asyncpg
+
+
+def execute(
+    tx: Any, sql: str, values: Values | None = None, if_alone: Callback = lambda: None
+) -> Rows | Coroutine[Any, Any, Rows]:
+    """Returns the rows, or a coroutine for them if `tx` is asynchronous. Parameters are written `%(name)s`.
+
+    `if_alone` is called first if no transaction is open, so that the statement will be committed by itself.
+    """
+    values = values or {}
+    tx = connection_of(tx)
+    if is_instance(tx, "psycopg", "AsyncConnection"):
+        return _psycopg_async(tx, sql, values, if_alone)
+    if is_instance(tx, "psycopg", "Connection"):
+        _check_autocommit(tx, if_alone)
+        # A cursor of our own, because the connection's may have other placeholders, or make other rows.
         psycopg = sys.modules["psycopg"]
         return _fetch(psycopg.Cursor(tx, row_factory=psycopg.rows.tuple_row), sql, values)
-    if _is(tx, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection", "async_scoped_session"):
-        return _sqlalchemy_async(tx, sql, values)
-    if _is(tx, "sqlalchemy.orm", "Session", "scoped_session") or _is(tx, "sqlalchemy", "Connection"):
-        return _sqlalchemy_rows(tx.execute(_sqlalchemy_text(sql, values), values))
-    if _is(tx, "django.db.backends.utils", "CursorWrapper"):
-        tx = tx.db
-    # Django's connection, and psycopg2's.
+    if is_instance(tx, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
+        return cast(Coroutine[Any, Any, Rows], tx.run_sync(_sqlalchemy, sql, values, if_alone))
+    if is_instance(tx, "sqlalchemy.orm", "Session") or is_instance(tx, "sqlalchemy", "Connection"):
+        return _sqlalchemy(tx, sql, values, if_alone)
+    if is_instance(tx, "asyncpg", "Connection", "Pool"):
+        return _asyncpg(tx, sql, values, if_alone)
+    if hasattr(tx, "atomic_blocks"):
+        return _django(tx, sql, values, if_alone)
+    # psycopg2.
     if hasattr(tx, "cursor") and hasattr(tx, "commit"):
+        _check_autocommit(tx, if_alone)
         return _fetch(tx.cursor(), sql, values)
     raise TypeError(
-        f"tx is a {type(tx).__name__}; expected a connection of psycopg, a session or connection of SQLAlchemy, "
-        "or django.db.connection"
+        f"tx is a {type(tx).__name__}; expected a connection of psycopg or asyncpg, a session or connection of "
+        "SQLAlchemy, or django.db.connection"
     )
 
 
-def _is(tx: object, module: str, *classes: str) -> bool:
+async def execute_async(tx: Any, sql: str, values: Values | None = None) -> Rows:
+    return await cast(Awaitable[Rows], execute(tx, sql, values))
+
+
+def connection_of(tx: Any) -> Any:
+    """Returns the connection or session that a cursor, or another stand-in, belongs to."""
+    if is_instance(tx, "psycopg", "Cursor", "AsyncCursor", "Transaction", "AsyncTransaction"):
+        return tx.connection
+    if is_instance(tx, "sqlalchemy.orm", "scoped_session"):
+        return tx()
+    if is_instance(tx, "sqlalchemy.ext.asyncio", "async_scoped_session"):
+        return tx()
+    if is_instance(tx, "django.db.backends.utils", "CursorWrapper"):
+        return tx.db
+    return tx
+
+
+def is_instance(tx: object, module: str, *classes: str) -> bool:
     library = sys.modules.get(module)
     return library is not None and isinstance(tx, tuple(getattr(library, name) for name in classes))
 
 
-def _fetch(cursor: Any, sql: str, values: Mapping[str, object]) -> Rows:
+def _check_autocommit(driver: Any, if_alone: Callback) -> None:
+    if getattr(driver, "autocommit", False) and _driver.is_outside_of_transaction(driver):
+        if_alone()
+
+
+def _fetch(cursor: Any, sql: str, values: Values) -> Rows:
     with cursor:
         cursor.execute(sql, values)
         return cursor.fetchall() if cursor.description else []
 
 
-async def _psycopg_async(connection: Any, sql: str, values: Mapping[str, object]) -> Rows:
+async def _psycopg_async(connection: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
+    _check_autocommit(connection, if_alone)
     psycopg = sys.modules["psycopg"]
     async with psycopg.AsyncCursor(connection, row_factory=psycopg.rows.tuple_row) as cursor:
         await cursor.execute(sql, values)
         return await cursor.fetchall() if cursor.description else []
 
 
-async def _sqlalchemy_async(tx: Any, sql: str, values: Mapping[str, object]) -> Rows:
-    return _sqlalchemy_rows(await tx.execute(_sqlalchemy_text(sql, values), values))
-
-
-def _sqlalchemy_text(sql: str, values: Mapping[str, object]) -> object:
-    return sys.modules["sqlalchemy"].text(sql % {name: f":{name}" for name in values})
-
-
-def _sqlalchemy_rows(result: Any) -> Rows:
+def _sqlalchemy(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
+    pooled = (tx.connection() if is_instance(tx, "sqlalchemy.orm", "Session") else tx).connection
+    # The isolation level AUTOCOMMIT sets this.
+    if getattr(pooled.dbapi_connection, "autocommit", False):
+        if_alone()
+    result = tx.execute(sys.modules["sqlalchemy"].text(sql % {name: f":{name}" for name in values}), values)
     return result.all() if result.returns_rows else []
+
+
+async def _asyncpg(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
+    # A pool has no transaction.
+    if not _driver.is_asyncpg(tx) or _driver.is_outside_of_transaction(tx):
+        if_alone()
+    numbered = sql % {name: f"${number}" for number, name in enumerate(values, 1)}
+    return cast(Rows, await tx.fetch(numbered, *values.values()))
+
+
+def _django(connection: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
+    # A TestCase runs inside blocks of its own. They do not count, or no test would find a missing `atomic`.
+    blocks = connection.atomic_blocks
+    if all(block._from_testcase for block in blocks) if blocks else connection.get_autocommit():
+        if_alone()
+    return _fetch(connection.cursor(), sql, values)

@@ -1,32 +1,38 @@
 """One task from the dispatcher: claim, handler, commit, and the answer that says how it went."""
 
+import asyncio
 import enum
 import logging
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 
-from . import _tracing
-from ._adapter import Adapter, literal
-from ._errors import ENDED, ConnectionLost, Rejected, describe, sqlstate
+from . import _tracing, _watch
+from ._access import Access, Block
+from ._adapter import ALREADY_CLAIMED, Adapter, literal
+from ._claims import ClaimHealth
+from ._errors import ENDED, LONGEST_REASON, UNFINISHED, ConnectionLost, describe, rejection, sqlstate
 from ._event import Event
 from ._handler import Handler
-
-log = logging.getLogger("waljet")
+from ._log import log
 
 Answer = dict[str, str]
 
-# Seconds for a connection or a commit, also if the handler's own limit is shorter.
+# Seconds to get a connection and claim. A commit has at least so long, also if the handler's own limit is shorter.
 DATABASE_PATIENCE = 10.0
+
+READ_ONLY = "SELECT set_config('transaction_read_only', 'on', true)"
 
 # What these codes mean if the statement before the commit gets them.
 AT_COMMIT = {
     "25P02": "the handler has caught an error of SQL, which ends the transaction; put a savepoint around the statement",
     "34000": ENDED,
 }
-# Another ticket came first, or the dispatcher has changed. Both are a normal part of a takeover.
-OUTDATED_TICKET = ("WJ001", "WJ002")
+AFTER_ANSWER = (
+    "is done, since its event.transaction() has committed. The handler does not run again, although it then {}. "
+    "Make event.transaction() the last step, and read with event.read()"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +42,8 @@ class Consumer:
     name: str
     database: Adapter
     inbox: bool
+    claims: ClaimHealth
+    loop: asyncio.AbstractEventLoop | None
 
 
 class Phase(enum.Enum):
@@ -48,172 +56,237 @@ class _Leave(BaseException):
     """Ends a handler whose work must not be committed. `except Exception` does not catch it."""
 
 
+class _TrialIsOver(Exception):
+    """Rolls a claim back."""
+
+
 class Task:
-    """It runs in a thread or a coroutine of its own. The event loop only reads `deadline`, and calls `abandon`."""
+    """It runs in a thread or a coroutine of its own. The event loop only reads its state, and calls `abandon`."""
 
     def __init__(self, consumer: Consumer, id: str, ticket: str, handler: Handler, events: list[Event]) -> None:
         self.id, self.handler = id, handler
         self.received_at = time.monotonic()
+        self.phase = Phase.CLAIM
         self.deadline = float("inf")
         self.abandoned = False
+        self._watch = _watch.Watch(consumer.loop)
         self._consumer, self._events = consumer, events
+        self._access = Access(consumer.database, handler.asynchronous)
         self._claim_sql = f"SELECT waljet.claim({literal(ticket)}, true)"
-        self._phase = Phase.CLAIM
         self._time_left = handler.timeout
-        self._committed = False
+        self._has_claim = self._committed = False
         self._claim_error: BaseException | None = None
+        self._cause_of_cut: Exception | None = None
+        self._pool_hint = ""
 
-    def run(self) -> Answer:
+    async def run(self) -> Answer:
+        """Never raises. Call it in a context that only this task has."""
         try:
-            with _tracing.span(self._consumer.name, self._events):
-                if self.handler.transaction:
-                    with self._claim() as (tx, events):
-                        if events:
-                            self.handler.call(events, tx)
-                else:
-                    with self._outside(self._answer):
-                        self.handler.call(self._events)
-                    if not self._committed:
-                        with self._claim():
-                            pass
+            await self.attempt()
         except BaseException as error:
-            return self._failure(error)
+            return {} if self.abandoned else self._failure(error)
         return {"task": self.id, "outcome": "done"}
 
-    async def run_async(self) -> Answer:
-        try:
-            with _tracing.span(self._consumer.name, self._events):
-                if self.handler.transaction:
-                    async with self._claim_async() as (tx, events):
-                        if events:
-                            await self.handler.call_async(events, tx)
-                else:
-                    with self._outside(self._answer_async):
-                        await self.handler.call_async(self._events)
-                    if not self._committed:
-                        async with self._claim_async():
-                            pass
-        except BaseException as error:
-            return self._failure(error)
-        return {"task": self.id, "outcome": "done"}
+    async def attempt(self) -> None:
+        """Raises what the handler or the database has raised."""
+        _watch.begin(self._watch)
+        with _tracing.span(self._consumer.name, self._events):
+            if self.handler.transaction:
+                async with self._claim() as (tx, events):
+                    if events:
+                        await self.handler.call(events, tx)
+            else:
+                await self._attempt_without_transaction()
 
     def abandon(self) -> Answer:
         """Returns the answer for a task that has missed its deadline. If it goes on, it does not commit."""
         self.abandoned = True
-        if self._phase is Phase.HANDLER:
-            return self._report("timed_out", f"the handler ran for more than {self.handler.timeout:g} s")
-        if self._phase is Phase.CLAIM:
-            return self._report("returned", "no connection to the database came in time, or the claim had to wait")
+        hint = self._hint_for_full_pool()
+        self._watch.interrupt()
+        too_long = f"ran for more than {self.handler.timeout:g} s"
+        if self._committed:
+            return self._done_with_problem(too_long)
+        if self.phase is Phase.HANDLER:
+            return self._report("timed_out", f"the handler {too_long}{hint}")
+        if self.phase is Phase.CLAIM:
+            return self._not_claimed(f"no connection came in time, or the database did not answer the claim{hint}")
         return self._report("interrupted", "the database did not answer the commit in time")
 
-    @contextmanager
-    def _claim(self) -> Iterator[tuple[object, list[Event]]]:
-        """Gives the transaction, and those events that the inbox does not know."""
-        database, events = self._consumer.database, self._events
-        with self._claiming(), database.claim(self._claim_sql) as tx:
-            if self._consumer.inbox:
-                events = self._new(database.execute(tx, self._inbox_sql()))
-            self._enter(Phase.HANDLER)
-            yield tx, events
-            self._enter(Phase.COMMIT)
+    def open_answer(self) -> Block:
+        return Block(self._access, self._answer())
 
-    @asynccontextmanager
-    async def _claim_async(self) -> AsyncIterator[tuple[object, list[Event]]]:
-        database, events = self._consumer.database, self._events
-        with self._claiming():
-            async with database.claim_async(self._claim_sql) as tx:
-                if self._consumer.inbox:
-                    events = self._new(await database.execute_async(tx, self._inbox_sql()))
-                self._enter(Phase.HANDLER)
-                yield tx, events
-                self._enter(Phase.COMMIT)
+    def open_reading(self) -> Block:
+        return Block(self._access, self._reading())
 
-    @contextmanager
-    def _claiming(self) -> Iterator[None]:
-        if self._committed:
-            raise RuntimeError("event.transaction() was committed before; an event has one such transaction")
-        self._enter(Phase.CLAIM)
-        try:
-            yield
-        except BaseException as error:
-            self._claim_error = error
-            raise
-        self._committed = True
-
-    @contextmanager
-    def _outside(self, open_answer: object) -> Iterator[None]:
-        """Surrounds a handler without a transaction."""
+    async def _attempt_without_transaction(self) -> None:
+        # If the event cannot be claimed, it will come again. Its mail would then be sent once for each of these tries.
+        with suppress(_TrialIsOver):
+            async with AsyncExitStack() as transaction:
+                await self._begin_claim(transaction)
+                raise _TrialIsOver
         for event in self._events:
-            event._open = open_answer  # type: ignore[assignment]
+            event._transactions = self
         self._enter(Phase.HANDLER)
         try:
-            yield
+            await self.handler.call(self._events)
         except _Leave:
             if not self._committed:
                 raise
+        if self._committed:
+            return
         # The handler has caught this error. If the event were claimed now, its answer would be lost.
-        if self._claim_error and not self._committed:
+        if self._claim_error is not None:
             raise self._claim_error
-
-    @contextmanager
-    def _answer(self) -> Iterator[object]:
-        with self._claim() as (tx, events):
-            if events:
-                yield tx
-        self._after_answer(events)
+        async with self._claim():
+            pass
 
     @asynccontextmanager
-    async def _answer_async(self) -> AsyncIterator[object]:
-        async with self._claim_async() as (tx, events):
+    async def _claim(self) -> AsyncIterator[tuple[object, list[Event]]]:
+        """Gives the transaction, and those events that the inbox does not know."""
+        if self._has_claim or self._committed:
+            raise RuntimeError("event.transaction() was opened before; an event has one, and event.read() is to read")
+        self._has_claim = True
+        try:
+            async with AsyncExitStack() as transaction:
+                tx = await self._begin_claim(transaction)
+                events = await self._new_events(tx) if self._consumer.inbox else self._events
+                self._enter(Phase.HANDLER)
+                try:
+                    yield tx, events
+                except Exception as error:
+                    await self._note_failure_of_handler(error)
+                    raise
+                if await self._has_unfinished_statements():
+                    unfinished = RuntimeError(UNFINISHED)
+                    self._cut_connection_for(unfinished)
+                    raise unfinished
+                self._enter(Phase.COMMIT)
+        except BaseException as error:
+            self._claim_error = error
+            raise
+        finally:
+            self._has_claim = False
+        self._committed = True
+
+    async def _begin_claim(self, transaction: AsyncExitStack) -> object:
+        self._enter(Phase.CLAIM)
+        try:
+            tx = await transaction.enter_async_context(self._access.claim(self._claim_sql))
+        except Exception as error:
+            if self.abandoned or sqlstate(error) == ALREADY_CLAIMED:
+                raise
+            # The adapter has discarded the connection. Often it was only closed while it was idle.
+            tx = await transaction.enter_async_context(self._access.claim(self._claim_sql))
+        self._consumer.claims.succeeded()
+        return tx
+
+    async def _new_events(self, tx: object) -> list[Event]:
+        ids = ", ".join(literal(event.id) for event in self._events)
+        name = literal(self._consumer.name)
+        sql = f"SELECT ARRAY(SELECT waljet.first_time_exact({name}, id) FROM unnest(ARRAY[{ids}]) id)"
+        first_time = await self._access.execute(tx, sql)
+        return [event for event, is_new in zip(self._events, first_time, strict=True) if is_new]
+
+    async def _note_failure_of_handler(self, error: Exception) -> None:
+        """Runs before the rollback."""
+        # It may be the pool's own time-out. After the rollback, the pool does not look full any more.
+        if "Timeout" in type(error).__name__:
+            self._pool_hint = self._hint_for_full_pool()
+        # As after `asyncio.gather`, which raises the first error while its other coroutines go on.
+        if await self._has_unfinished_statements():
+            self._cut_connection_for(error)
+
+    async def _has_unfinished_statements(self) -> bool:
+        if self.handler.asynchronous:
+            # Lets the tasks begin that the handler has created.
+            await asyncio.sleep(0)
+        return self._watch.has_unfinished_statements()
+
+    def _cut_connection_for(self, error: Exception) -> None:
+        """A statement that came after a rollback could be committed with the next event of that connection."""
+        self._cause_of_cut = error
+        self._watch.interrupt()
+
+    @asynccontextmanager
+    async def _answer(self) -> AsyncIterator[object]:
+        async with self._claim() as (tx, events):
             if events:
                 yield tx
-        self._after_answer(events)
-
-    def _after_answer(self, new: list[Event]) -> None:
         # The block of a `with` can only be skipped by an exception.
-        if not new:
+        if not events:
             raise _Leave
         self._enter(Phase.HANDLER)
+
+    @asynccontextmanager
+    async def _reading(self) -> AsyncIterator[object]:
+        if self.abandoned:
+            raise _Leave
+        async with self._access.transaction() as tx:
+            await self._access.execute(tx, READ_ONLY)
+            yield tx
 
     def _enter(self, phase: Phase) -> None:
         """Only the time in the handler counts against its limit."""
         if self.abandoned:
             raise _Leave
         now = time.monotonic()
-        if self._phase is Phase.HANDLER:
+        if self.phase is Phase.HANDLER:
             self._time_left = self.deadline - now
-        self.deadline = now + (
-            self._time_left if phase is Phase.HANDLER else max(self.handler.timeout, DATABASE_PATIENCE)
+        match phase:
+            case Phase.CLAIM:
+                self.deadline = now + DATABASE_PATIENCE
+            case Phase.HANDLER:
+                self.deadline = now + self._time_left
+            case Phase.COMMIT:
+                self.deadline = now + max(self.handler.timeout, DATABASE_PATIENCE)
+        self.phase = phase
+
+    def _hint_for_full_pool(self) -> str:
+        pool = self._consumer.database.pool()
+        if not pool or pool.in_use < pool.size:
+            return ""
+        return (
+            f"; the pool has {pool.size} connections, and all are in use. A handler that also uses the pool needs a "
+            "second one, so use tx, or a pool that is larger than concurrency"
         )
-        self._phase = phase
 
-    def _inbox_sql(self) -> str:
-        ids = ", ".join(literal(event.id) for event in self._events)
-        name = literal(self._consumer.name)
-        return f"SELECT ARRAY(SELECT waljet.first_time_exact({name}, id) FROM unnest(ARRAY[{ids}]) id)"
-
-    def _new(self, first_time: list[bool]) -> list[Event]:
-        return [event for event, new in zip(self._events, first_time, strict=True) if new]
+    def explain(self, error: BaseException) -> str | None:
+        """Returns what the handler has done wrong, if the database's error does not say it."""
+        if self._committed:
+            return "the event " + AFTER_ANSWER.format("raised this error")
+        return AT_COMMIT.get(sqlstate(error) or "") if self.phase is Phase.COMMIT else None
 
     def _failure(self, error: BaseException) -> Answer:
-        if self.abandoned:
-            return {}
+        if self._cause_of_cut is not None:
+            error = self._cause_of_cut
         code, reason = sqlstate(error), describe(error)
-        if self._phase is Phase.CLAIM:
-            return self._report("returned", reason, logging.INFO if code in OUTDATED_TICKET else logging.WARNING)
-        if isinstance(error, ConnectionLost):
+        if self._committed:
+            return self._done_with_problem(f"raised {reason}", error)
+        if self.phase is Phase.CLAIM:
+            return self._not_claimed(reason, code)
+        if issubclass(type(error), ConnectionLost):
             return self._report("interrupted", reason)
-        if isinstance(error, Rejected):
-            return self._report("rejected", reason, logging.ERROR, error)
-        if self._phase is Phase.COMMIT and code in AT_COMMIT:
-            reason = AT_COMMIT[code]
-        answer = self._report("failed", reason, logging.ERROR, error)
+        if (rejected := rejection(error)) is not None:
+            return self._report("rejected", describe(rejected), logging.ERROR, error)
+        answer = self._report("failed", (self.explain(error) or reason) + self._pool_hint, logging.ERROR, error)
         return answer | {"sqlstate": code} if code else answer
+
+    def _not_claimed(self, reason: str, code: str | None = None) -> Answer:
+        if code != ALREADY_CLAIMED:
+            self._consumer.claims.failed(reason, code)
+        return self._report("returned", reason, logging.DEBUG)
+
+    def _done_with_problem(self, problem: str, error: BaseException | None = None) -> Answer:
+        log(logging.ERROR, self._consumer.name, f"{self._names()} {AFTER_ANSWER.format(problem)}", error)
+        return {"task": self.id, "outcome": "done"}
 
     def _report(
         self, outcome: str, reason: str, level: int = logging.WARNING, error: BaseException | None = None
     ) -> Answer:
+        attempt = f", attempt {self._events[0].attempt}" if len(self._events) == 1 else ""
+        log(level, self._consumer.name, f"{self._names()}{attempt}: {outcome.replace('_', ' ')}: {reason}", error)
+        return {"task": self.id, "outcome": outcome, "reason": reason[:LONGEST_REASON]}
+
+    def _names(self) -> str:
         first, more = self._events[0], len(self._events) - 1
-        what = f"{first.type} {first.id}" + (f" and {more} more" if more else f", attempt {first.attempt}")
-        log.log(level, "%s: %s: %s: %s", self._consumer.name, what, outcome.replace("_", " "), reason, exc_info=error)
-        return {"task": self.id, "outcome": outcome, "reason": reason}
+        return f"{first.type} {first.id}" + (f" and {more} more" if more else "")

@@ -1,23 +1,31 @@
 """The worker as its users see it."""
 
 import asyncio
-import inspect
+import logging
 import os
-import signal
-import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from ._adapter import Adapter
-from ._errors import WorkerError
-from ._handler import Handler, is_asynchronous
+from ._errors import WorkerError, describe
+from ._handler import Handler, is_asynchronous, takes
+from ._log import log
+from ._payload import parser
+from ._protocol import DEFAULT_SILENCE
 from ._session import Session, Settings
-from ._task import Consumer
+from ._signals import stopping_on_signals
+from ._wrapping import with_parser, with_wrapper
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-DAY = 24 * 60 * 60
+HOUR = 60 * 60
+DAY = 24 * HOUR
+
+# With the workers of job queues, `on` adds a listener for these. Here it would declare a type that never comes.
+LISTENER_NAMES = {"error", "failed", "completed", "ready", "close", "closed", "active", "stalled", "drained"}
 
 
 class Worker:
@@ -32,6 +40,8 @@ class Worker:
         timeout: Seconds after which a handler has failed.
         start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones.
         inbox: Also remembers each event's id, so that an event which the stream gets again has no second effect.
+        max_silence: Seconds after which the dispatcher takes a silent worker for dead, from 6 to 3,600. Raise it if a
+            handler keeps the GIL or blocks the event loop for longer.
         alive_file: A file that is touched several times a second while `alive()` is true, for a liveness probe.
     """
 
@@ -46,26 +56,35 @@ class Worker:
         timeout: float = 30,
         start: Literal["first", "new"] = "first",
         inbox: bool = False,
+        max_silence: float = DEFAULT_SILENCE,
         alive_file: str | os.PathLike[str] | None = None,
     ) -> None:
         _check_text("the name of the consumer", name, 200)
         _check_count("concurrency", concurrency, 1000)
         _check_count("attempts", attempts, 2**31 - 1)
-        _check_timeout(timeout)
+        _check_seconds("timeout", timeout, 0.001, DAY)
+        _check_seconds("max_silence", max_silence, DEFAULT_SILENCE, HOUR)
         if start not in ("first", "new"):
             raise ValueError(f"start is {start!r}; expected 'first' or 'new'")
         if not isinstance(database, Adapter):
             raise TypeError(f"database is a {type(database).__name__}; expected one like waljet.psycopg.Database(url)")
         self.name = name
         file = Path(alive_file) if alive_file else None
-        self._settings = Settings(Consumer(name, database, inbox), concurrency, attempts, start, nats, file)
+        self._settings = Settings(name, database, concurrency, attempts, start, inbox, max_silence, nats, file)
         self._timeout = timeout
+        # As the user has written them. `_prepared_handlers` adds the wrapper and the adapter.
         self._handlers: list[Handler] = []
+        self._wrappers: list[Callable[..., Any]] = []
         self._session: Session | None = None
         self._stop_requested = False
 
     def on(
-        self, *types: str, transaction: bool = True, batch: int | None = None, timeout: float | None = None
+        self,
+        *types: str,
+        transaction: bool = True,
+        batch: int | None = None,
+        timeout: float | None = None,
+        data: type | None = None,
     ) -> Callable[[Function], Function]:
         """Makes the decorated function the handler of these types. A `*` in a type stands for any characters.
 
@@ -74,93 +93,185 @@ class Worker:
 
         Args:
             transaction: With False, no transaction is open and the handler gets only the event. It then runs at least
-                once; `event.transaction()` stores an answer once.
+                once. `event.read()` reads, and `event.transaction()` stores an answer once and finishes the event.
             batch: The handler gets a list of up to so many events that are ready, for one transaction.
             timeout: Seconds, in place of the worker's limit.
+            data: A dataclass or a model of Pydantic, which `event.data` then is. A payload that does not fit becomes
+                a dead letter at once.
         """
         if not types or callable(types[0]):
             raise TypeError('on() needs a type, as in @worker.on("order.created")')
         for pattern in types:
             _check_text("the type", pattern, 255)
+            if pattern in LISTENER_NAMES:
+                raise ValueError(
+                    f'on() takes a type of events, such as "order.created", and not {pattern!r}; '
+                    "to see the errors of all handlers, use @worker.around"
+                )
         if batch is not None:
             _check_count("batch", batch, 1000)
         limit = self._timeout if timeout is None else timeout
-        _check_timeout(limit)
+        _check_seconds("timeout", limit, 0.001, DAY)
+        parse = None if data is None else parser(data)
 
         def register(function: Function) -> Function:
-            if self._session:
-                raise RuntimeError(f"worker {self.name} runs already; add all handlers before that")
-            _check_parameters(function, ("event", "tx") if transaction else ("event",))
-            adapted = self._settings.consumer.database.adapt(function)
+            self._check_not_running()
+            # Otherwise every event would use up its attempts.
+            if not takes(function, 2 if transaction else 1):
+                parameters = "event, tx" if transaction else "event"
+                raise TypeError(f"the handler {_name_of(function)} must take ({parameters})")
+            # So that a handler which the adapter cannot serve is refused here, in the user's line.
+            self._settings.database.adapt(function)
+            checked = with_parser(function, parse) if parse else function
             for pattern in types:
                 if any(handler.pattern == pattern for handler in self._handlers):
                     raise ValueError(f"worker {self.name} has a handler for {pattern}; a second needs its own Worker")
-                self._handlers.append(Handler(pattern, adapted, is_asynchronous(adapted), transaction, batch, limit))
+                self._handlers.append(Handler(pattern, checked, is_asynchronous(function), transaction, batch, limit))
             self._handlers.sort(key=lambda handler: "*" in handler.pattern)
             return function
 
         return register
 
+    def around(self, wrapper: Function) -> Function:
+        """Makes the decorated function wrap every handler, as for logging, Sentry or a tenant's context.
+
+        It takes `(event, call)` or `(event, call, tx)`, and runs inside the transaction. `call()` runs the handler and
+        raises its error. That attempt has then failed, also if the wrapper catches the error. As for the handler,
+        `event` is a list with `batch`; `tx` is None with `transaction=False`.
+
+        A `def` wraps the handlers with `def`, and an `async def` those with `async def`, where it awaits `call()`.
+        """
+        self._check_not_running()
+        if not (takes(wrapper, 2) or takes(wrapper, 3)):
+            raise TypeError(f"the wrapper {_name_of(wrapper)} must take (event, call) or (event, call, tx)")
+        if other := self._wrapper_for(is_asynchronous(wrapper)):
+            raise ValueError(f"worker {self.name} has the wrapper {_name_of(other)}; let that one do both jobs")
+        self._wrappers.append(wrapper)
+        return wrapper
+
     def run(self) -> None:
         """Works until SIGTERM, SIGINT or `stop()`. Running handlers may finish; a second signal ends the process.
+
+        After a signal, the program's own handler for it is called. If it has none, the process ends 5 s later at most.
 
         Raises:
             WorkerError: The database lacks waljet's functions, or the options cannot work. Outages raise nothing.
         """
-        asyncio.run(run_all([self]))
+        run_all([self])
 
     async def run_async(self) -> None:
         """Like `run`, in your event loop and without handlers for signals. Call `stop()`, or cancel it."""
-        if not self._handlers:
-            raise WorkerError(f'worker {self.name} has no handler; add one with @worker.on("order.created")')
-        if self._session:
-            raise WorkerError(f"worker {self.name} runs already")
-        self._session = Session(self._settings, self._handlers)
-        if self._stop_requested:
-            self._session.stop()
+        await self._run(self._begin())
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Works in the background during an `async with` block, such as the lifespan of FastAPI.
+
+        A mistake of the set-up raises `WorkerError` before the block. At its end, the running handlers may finish.
+        """
+        session = self._begin()
+        run = asyncio.create_task(self._run(session))
+        started = asyncio.create_task(session.has_started.wait())
         try:
-            await self._session.run()
+            await asyncio.wait([run, started], return_when=asyncio.FIRST_COMPLETED)
+            if run.done():
+                run.result()
+            # Nobody awaits the run before the application ends.
+            run.add_done_callback(self._log_end)
+            yield
         finally:
-            self._session, self._stop_requested = None, False
+            started.cancel()
+            session.stop()
+            await run
 
     def stop(self) -> None:
         """Lets `run` return when the running handlers have finished. Any thread may call it."""
         self._stop_requested = True
-        if session := self._session:
+        if session := self._own_session():
             session.stop()
 
     def alive(self) -> bool:
-        """False if the worker does not run, its event loop is blocked, or hanging handlers have all its threads.
+        """False if the worker does not run, its event loop is blocked, or hanging handlers leave no room for others.
 
         It stays true while PostgreSQL, NATS or the dispatcher is away, since a restart would not help.
         """
-        session = self._session
+        session = self._own_session()
         return session is not None and session.alive()
 
+    def _begin(self) -> Session:
+        if not self._handlers:
+            raise WorkerError(f'worker {self.name} has no handler; add one with @worker.on("order.created")')
+        if self._own_session():
+            raise WorkerError(f"worker {self.name} runs already")
+        self._session = Session(self._settings, self._prepared_handlers())
+        if self._stop_requested:
+            self._session.stop()
+        return self._session
 
-async def run_all(workers: Sequence[Worker]) -> None:
+    async def _run(self, session: Session) -> None:
+        try:
+            await session.run()
+        finally:
+            self._session, self._stop_requested = None, False
+
+    def _log_end(self, run: "asyncio.Task[None]") -> None:
+        if not run.cancelled() and (error := run.exception()):
+            log(logging.ERROR, self.name, f"the worker has stopped: {describe(error)}", error)
+
+    def _own_session(self) -> Session | None:
+        """A forked process has a copy of its parent's session, but not the threads that run it."""
+        session = self._session
+        return session if session and session.pid == os.getpid() else None
+
+    def _check_not_running(self) -> None:
+        if self._own_session():
+            raise RuntimeError(f"worker {self.name} runs already; add all handlers and the wrapper before that")
+
+    def _wrapper_for(self, asynchronous: bool) -> Callable[..., Any] | None:
+        return next((wrapper for wrapper in self._wrappers if is_asynchronous(wrapper) == asynchronous), None)
+
+    def _prepared_handlers(self) -> list[Handler]:
+        return [self._prepare(handler) for handler in self._handlers]
+
+    def _prepare(self, handler: Handler) -> Handler:
+        function, database = handler.function, self._settings.database
+        if wrapper := self._wrapper_for(handler.asynchronous):
+            function = with_wrapper(function, wrapper, database)
+        elif self._wrappers:
+            kind = "async def" if handler.asynchronous else "def"
+            raise WorkerError(
+                f"{self.name}: the handler of {handler.pattern} is {kind}, but the wrapper is not\n"
+                f"hint: write the wrapper with {kind}; if the worker has handlers of both kinds, add one of each"
+            )
+        function = database.adapt(function)
+        return replace(handler, function=function, asynchronous=is_asynchronous(function))
+
+
+def run_all(workers: Sequence[Worker]) -> None:
     """Runs the workers until a signal comes, or one of them ends."""
-    signals = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
 
-    def stop(*_: object) -> None:
-        for number in signals:
-            signal.signal(number, signal.SIG_DFL)
+    def stop() -> None:
         for worker in workers:
             worker.stop()
 
-    previous = [signal.signal(number, stop) for number in signals]
+    # In this order, the signal also ends a process whose event loop cannot close because a handler hangs.
+    with asyncio.Runner() as runner, stopping_on_signals(stop):
+        runner.run(_run_together(workers))
+
+
+async def _run_together(workers: Sequence[Worker]) -> None:
     runs = [asyncio.create_task(worker.run_async()) for worker in workers]
-    try:
-        await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
-        for worker, run in zip(workers, runs, strict=True):
-            if not run.done():
-                worker.stop()
-        await asyncio.wait(runs)
-        for run in runs:
-            run.result()
-    finally:
-        for number, handler in zip(signals, previous, strict=True):
-            signal.signal(number, handler)
+    await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
+    for worker, run in zip(workers, runs, strict=True):
+        if not run.done():
+            worker.stop()
+    await asyncio.wait(runs)
+    for run in runs:
+        run.result()
+
+
+def _name_of(function: object) -> str:
+    return getattr(function, "__name__", repr(function))
 
 
 def _check_text(what: str, value: object, most: int) -> None:
@@ -173,15 +284,6 @@ def _check_count(what: str, value: object, most: int) -> None:
         raise ValueError(f"{what} is {value!r}; expected a whole number from 1 to {most}")
 
 
-def _check_timeout(value: object) -> None:
-    if not isinstance(value, int | float) or not 0.001 <= value <= DAY:
-        raise ValueError(f"timeout is {value!r}; expected seconds, from 0.001 to {DAY}")
-
-
-def _check_parameters(function: Callable[..., Any], parameters: tuple[str, ...]) -> None:
-    """Otherwise every event would use up its attempts."""
-    try:
-        inspect.signature(function, follow_wrapped=False).bind(*parameters)
-    except TypeError:
-        name = getattr(function, "__name__", repr(function))
-        raise TypeError(f"the handler {name} must take ({', '.join(parameters)})") from None
+def _check_seconds(what: str, value: object, least: float, most: float) -> None:
+    if not isinstance(value, int | float) or not least <= value <= most:
+        raise ValueError(f"{what} is {value!r}; expected seconds, from {least:g} to {most:g}")

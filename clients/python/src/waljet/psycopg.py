@@ -1,5 +1,9 @@
 """Workers with psycopg 3. `tx` is a `psycopg.Connection`, or in an `async def` a `psycopg.AsyncConnection`."""
 
+import copy
+import logging
+import os
+import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -8,25 +12,30 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from typing import Any
+from typing import Any, NoReturn, TypeVar
 
 import psycopg
 from psycopg import AsyncConnection, Connection, generators
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.errors import FinishedPGconn
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 
-from ._adapter import ALLOW_COMMIT, Adapter
-from ._errors import ConnectionLost, describe
+from . import _watch
+from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter
+from ._driver import LIBPQ_DEFAULTS
+from ._errors import ConnectionLost, describe, sqlstate
+from ._log import log
+from ._statement import connection_of
 
 __all__ = ["Database"]
 
-# Without them, a server that has vanished holds a thread for hours.
-DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 30, "tcp_user_timeout": 60_000}
+AnyConnection = TypeVar("AnyConnection", Connection[Any], AsyncConnection[Any])
 
 BACKEND_PID = "SELECT pg_backend_pid()"
 GUARDED_COMMIT = f"{ALLOW_COMMIT}; COMMIT"
+CLOSED: Any = FinishedPGconn()
 
 
 class Database(Adapter):
@@ -39,9 +48,12 @@ class Database(Adapter):
     def __init__(self, conninfo: str = "", **options: Any) -> None:
         if not isinstance(conninfo, str):
             raise TypeError(f"Database got a {type(conninfo).__name__}; expected a URL, since it has its own pool")
-        self._options: dict[str, Any] = {**DEFAULTS, **conninfo_to_dict(conninfo), **options, "autocommit": False}
+        # Projects with SQLAlchemy name a driver in their URL.
+        given = conninfo_to_dict(re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", conninfo))
+        self._options: dict[str, Any] = {**LIBPQ_DEFAULTS, **given, **options, "autocommit": False}
         self._idle: list[Connection[Any]] = []
         self._idle_async: list[AsyncConnection[Any]] = []
+        self._pid = os.getpid()
 
     def connect(self) -> Connection[Any]:
         return Connection.connect(**self._options)
@@ -68,11 +80,26 @@ class Database(Adapter):
         cursor = await tx.cursor(row_factory=tuple_row).execute(sql.encode(), prepare=False)
         return (await cursor.fetchall())[0][0]
 
+    @contextmanager
+    def savepoint(self, tx: Any) -> Iterator[Any]:
+        tx = connection_of(tx)
+        with tx.transaction() if isinstance(tx, Connection) else super().savepoint(tx):
+            yield tx
+
+    @asynccontextmanager
+    async def savepoint_async(self, tx: Any) -> AsyncIterator[Any]:
+        tx = connection_of(tx)
+        async with tx.transaction() if isinstance(tx, AsyncConnection) else super().savepoint_async(tx):
+            with _watch.current().statements_of(tx, "execute"):
+                yield tx
+
+    def open(self) -> None:
+        # The connections of the parent process stay its own. psycopg does not close them when a child drops them.
+        if self._pid != os.getpid():
+            self._idle, self._idle_async, self._pid = [], [], os.getpid()
+
     async def close(self) -> None:
-        while self._idle:
-            self._idle.pop().close()
-        while self._idle_async:
-            await self._idle_async.pop().close()
+        self._close_idle_connections()
 
     @contextmanager
     def _transaction(self, first: str, last: str) -> Iterator[Connection[Any]]:
@@ -81,52 +108,78 @@ class Database(Adapter):
         except IndexError:
             connection = self._open()
         try:
-            _send(connection, _begin(connection) + first)
-            yield connection
-            _send(connection, last)
-        except Exception as error:
-            with suppress(psycopg.Error):
-                connection.rollback()
-            if connection.broken:
-                raise ConnectionLost(describe(error)) from error
-            raise
+            with _watch.current().holding(connection), _noticing_loss(connection):
+                try:
+                    with self._discarding_after_error(connection):
+                        _send(connection, _begin(connection) + first)
+                    with _lend(connection) as tx:
+                        yield tx
+                    _send(connection, last)
+                except Exception:
+                    with suppress(psycopg.Error):
+                        connection.rollback()
+                    raise
         finally:
-            if _is_reusable(connection):
-                self._idle.append(connection)
-            else:
-                connection.close()
+            self._put_back(connection, self._idle)
 
     @asynccontextmanager
     async def _transaction_async(self, first: str, last: str) -> AsyncIterator[AsyncConnection[Any]]:
         connection = self._idle_async.pop() if self._idle_async else await self._open_async()
+        watch = _watch.current()
         try:
-            await _send_async(connection, _begin(connection) + first)
-            yield connection
-            await _send_async(connection, last)
-        except Exception as error:
-            with suppress(psycopg.Error):
-                await connection.rollback()
-            if connection.broken:
-                raise ConnectionLost(describe(error)) from error
-            raise
+            with watch.holding(connection), _noticing_loss(connection):
+                try:
+                    with self._discarding_after_error(connection):
+                        await _send_async(connection, _begin(connection) + first)
+                    with _lend(connection) as tx, watch.statements_of(tx, "execute"):
+                        yield tx
+                    await _send_async(connection, last)
+                except Exception:
+                    with suppress(psycopg.Error):
+                        await connection.rollback()
+                    raise
         finally:
-            if _is_reusable(connection):
-                self._idle_async.append(connection)
-            else:
-                await connection.close()
+            self._put_back(connection, self._idle_async)
+
+    @contextmanager
+    def _discarding_after_error(self, connection: AnyConnection) -> Iterator[None]:
+        """Surrounds the beginning of a transaction."""
+        try:
+            yield
+        except BaseException as error:
+            if sqlstate(error) != ALREADY_CLAIMED:
+                connection.pgconn.finish()
+                # They were opened to the same server, and have been idle for even longer.
+                self._close_idle_connections()
+            raise
+
+    def _put_back(self, connection: AnyConnection, idle: list[AnyConnection]) -> None:
+        if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+            idle.append(connection)
+        else:
+            connection.pgconn.finish()
+
+    def _close_idle_connections(self) -> None:
+        for idle in (self._idle, self._idle_async):
+            # Other threads take connections at the same time.
+            with suppress(IndexError):
+                while connection := idle.pop():
+                    connection.pgconn.finish()
 
     def _open(self) -> Connection[Any]:
         connection = self.connect()
-        avoid_prepared_statements_behind_pooler(connection, self.execute(connection, BACKEND_PID))
-        connection.commit()
+        with _watch.current().holding(connection), self._discarding_after_error(connection):
+            avoid_prepared_statements_behind_pooler(connection, self.execute(connection, BACKEND_PID))
+            connection.commit()
         # This only affects transactions that psycopg begins: it does so if a handler goes on after its own rollback.
         connection.set_read_only(True)
         return connection
 
     async def _open_async(self) -> AsyncConnection[Any]:
         connection = await self.connect_async()
-        avoid_prepared_statements_behind_pooler(connection, await self.execute_async(connection, BACKEND_PID))
-        await connection.commit()
+        with _watch.current().holding(connection), self._discarding_after_error(connection):
+            avoid_prepared_statements_behind_pooler(connection, await self.execute_async(connection, BACKEND_PID))
+            await connection.commit()
         await connection.set_read_only(True)
         return connection
 
@@ -137,13 +190,43 @@ def avoid_prepared_statements_behind_pooler(connection: Connection[Any] | AsyncC
         connection.prepare_threshold = None
 
 
-def _begin(connection: Connection[Any] | AsyncConnection[Any]) -> str:
+@contextmanager
+def _lend(connection: AnyConnection) -> Iterator[AnyConnection]:
+    """Gives a second object for the same connection, which is closed after the block.
+
+    A task or thread that the handler has left behind may still have `tx`. With the connection itself, it would write in
+    the transaction of another event.
+    """
+    tx = copy.copy(connection)
+    try:
+        yield tx
+    finally:
+        # So that `connection.broken` is false if the handler has called `tx.close()`.
+        connection._closed = tx._closed
+        tx.pgconn = CLOSED
+        tx.cursor = _refuse_late_statement  # type: ignore[method-assign]
+
+
+def _refuse_late_statement(*arguments: object, **options: object) -> NoReturn:
+    message = "tx was used after its handler had ended; wait for each task or thread that uses tx"
+    # Nobody may be waiting for the task or thread that gets the error.
+    log(logging.ERROR, "psycopg", message)
+    raise psycopg.InterfaceError(message)
+
+
+@contextmanager
+def _noticing_loss(connection: AnyConnection) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if connection.broken:
+            raise ConnectionLost(describe(error)) from error
+        raise
+
+
+def _begin(connection: AnyConnection) -> str:
     level = connection.isolation_level
     return f"BEGIN ISOLATION LEVEL {level.name.replace('_', ' ')}; " if level else "BEGIN; "
-
-
-def _is_reusable(connection: Connection[Any] | AsyncConnection[Any]) -> bool:
-    return connection.pgconn.transaction_status == TransactionStatus.IDLE
 
 
 def _send(connection: Connection[Any], sql: str) -> None:
@@ -158,7 +241,7 @@ async def _send_async(connection: AsyncConnection[Any], sql: str) -> None:
         _check(connection, await connection.wait(generators.execute(connection.pgconn)))
 
 
-def _check(connection: Connection[Any] | AsyncConnection[Any], results: Sequence[PGresult]) -> None:
+def _check(connection: AnyConnection, results: Sequence[PGresult]) -> None:
     for result in results:
         if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
             raise psycopg.errors.error_from_result(result, encoding=connection.info.encoding)

@@ -1,78 +1,78 @@
 """Workers with SQLAlchemy, and the outbox for Alembic. `tx` is a `Session`, or in an `async def` an `AsyncSession`."""
 
+import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from ._adapter import ALLOW_COMMIT, Adapter
-from ._errors import ENDED, ConnectionLost, describe
+from . import _driver, _other_sessions, _watch
+from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, Pool
+from ._errors import ENDED, ConnectionLost, describe, sqlstate
 from ._handler import is_asynchronous
+from ._migration import create_schema
 from ._outbox_table import outbox_table
-from ._schema import schema
+from ._statement import connection_of, is_instance
 
 # That module needs greenlet, which a service without async does not have.
 if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
+
+    Blocking: TypeAlias = sa.Engine | sessionmaker[Any] | scoped_session[Any]
+    Asynchronous: TypeAlias = AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]
 
 __all__ = ["Database", "create_schema", "outbox_table"]
 
-# Drivers then leave a % in the statement alone.
-VERBATIM = {"no_parameters": True}
+# Marks among the execution options of a connection, which last for one transaction.
+CLAIMED, LOST = "waljet_claimed", "waljet_lost"
 
-
-def create_schema(connection: sa.Connection) -> None:
-    """Runs `waljet.schema()`. In a migration of Alembic: `create_schema(op.get_bind())`."""
-    # As one statement, because asyncpg takes no more.
-    block = f"DO $waljet_block$ BEGIN EXECUTE $waljet_schema${schema()}$waljet_schema$; END $waljet_block$"
-    connection.exec_driver_sql(block, execution_options=VERBATIM)
+# The methods of AsyncSession at which a missing `await` loses a write.
+WRITING_METHODS = ("execute", "merge", "delete", "flush")
 
 
 class Database(Adapter):
-    """Takes an engine or a sessionmaker, whose pool needs `concurrency` connections, or a URL.
+    """Takes a URL, an engine, a sessionmaker or a scoped_session. Your own pool needs `concurrency` connections.
 
-    An `Engine` serves handlers with `def`, an `AsyncEngine` those with `async def`, and a URL both.
+    An `Engine` serves handlers with `def`, an `AsyncEngine` those with `async def`, and a URL both. While a handler
+    runs, a `scoped_session` that was given here stands for the handler's session.
     """
 
-    def __init__(self, source: "str | sa.URL | sa.Engine | AsyncEngine | sessionmaker[Any] | async_sessionmaker[Any]"):
+    def __init__(self, source: "str | sa.URL | Blocking | Asynchronous") -> None:
         self._url = _with_driver(sa.make_url(source)) if isinstance(source, str | sa.URL) else None
-        self._sessions: Any = None
-        self._sessions_async: Any = None
+        # By whether they are asynchronous.
+        self._sources: dict[bool, _Source] = {}
+        self._pid = os.getpid()
         if not self._url:
             self._use(source)
+        _other_sessions.listen()
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         asynchronous = is_asynchronous(handler)
-        if self._sessions_async if asynchronous else self._sessions:
-            return handler
-        if not self._url:
-            needed, other = ("an AsyncEngine", "def") if asynchronous else ("an Engine", "async def")
-            raise TypeError(f"this handler needs a Database with {needed}; or write it with {other}")
-        if asynchronous:
-            from sqlalchemy.ext.asyncio import create_async_engine
-
-            self._use(create_async_engine(self._url, pool_size=0))
-        else:
-            self._use(sa.create_engine(self._url, pool_size=0))
-        return handler
+        if asynchronous not in self._sources:
+            self._use(self._create_engine(asynchronous))
+        return _other_sessions.checked(handler)
 
     @contextmanager
     def transaction(self) -> Iterator[Session]:
-        with self._sessions.kw["bind"].connect() as connection, _noticing_loss(connection):
+        source = self._sources[False]
+        with source.engine.connect() as connection, _watched(connection):
             _prepare(connection)
             # In this block, the session refuses all statements after a commit or a rollback.
-            with self._sessions(bind=connection) as session, session.begin():
+            with source.session_on(connection) as session, source.in_scope(session), session.begin():
                 yield session
 
     @asynccontextmanager
     async def transaction_async(self) -> AsyncIterator["AsyncSession"]:
-        async with self._sessions_async.kw["bind"].connect() as connection:
-            with _noticing_loss(connection.sync_connection):
+        source = self._sources[True]
+        async with source.engine.connect() as connection:
+            with _watched(connection.sync_connection):
                 await connection.run_sync(_prepare)
-                async with self._sessions_async(bind=connection) as session, session.begin():
-                    yield session
+                async with source.session_on(connection) as session, session.begin():
+                    with source.in_scope(session), _watch.current().statements_of(session, *WRITING_METHODS):
+                        yield session
 
     @contextmanager
     def claim(self, sql: str) -> Iterator[Session]:
@@ -94,30 +94,169 @@ class Database(Adapter):
     async def execute_async(self, tx: "AsyncSession", sql: str) -> Any:
         return await tx.run_sync(self.execute, sql)
 
-    async def close(self) -> None:
-        if self._url and self._sessions:
-            self._sessions.kw["bind"].dispose()
-        if self._url and self._sessions_async:
-            await self._sessions_async.kw["bind"].dispose()
+    def flush(self, tx: Session) -> None:
+        _flush(tx)
 
-    def _use(self, source: Any) -> None:
-        is_maker = hasattr(source, "kw")
-        engine = source.kw.get("bind") if is_maker else source
+    async def flush_async(self, tx: "AsyncSession") -> None:
+        await tx.run_sync(_flush)
+
+    @contextmanager
+    def savepoint(self, tx: Any) -> Iterator[Session]:
+        """The handler gets a session of its own, as in a worker. Its `commit()` cannot end the test's transaction."""
+        source, tx = self._sources[False], connection_of(tx)
+        is_session = isinstance(tx, Session)
+        connection = tx.connection() if is_session else tx
+        if is_session:
+            tx.flush()
+        with (
+            connection.begin_nested(),
+            source.session_on(connection, join_transaction_mode="create_savepoint") as session,
+            source.in_scope(session),
+            session.begin(),
+        ):
+            yield session
+        if is_session:
+            tx.expire_all()
+
+    @asynccontextmanager
+    async def savepoint_async(self, tx: Any) -> AsyncIterator["AsyncSession"]:
+        source, tx = self._sources[True], connection_of(tx)
+        is_session = is_instance(tx, "sqlalchemy.ext.asyncio", "AsyncSession")
+        connection = await tx.connection() if is_session else tx
+        if is_session:
+            await tx.flush()
+        async with (
+            connection.begin_nested(),
+            source.session_on(connection, join_transaction_mode="create_savepoint") as session,
+            session.begin(),
+        ):
+            with source.in_scope(session), _watch.current().statements_of(session, *WRITING_METHODS):
+                yield session
+        # Expired objects would load themselves at the next access, which cannot be awaited.
+        for loaded in list(tx) if is_session else []:
+            try:
+                await tx.refresh(loaded)
+            except sa.exc.InvalidRequestError:
+                # The handler has deleted its row.
+                tx.expunge(loaded)
+
+    def pool(self) -> Pool | None:
+        for source in self._sources.values():
+            pool = source.core.pool
+            # Size 0 and overflow -1 both mean that there is no limit.
+            if isinstance(pool, sa.QueuePool) and pool.size() > 0 and pool._max_overflow >= 0:
+                return Pool(pool.size() + pool._max_overflow, pool.checkedout())
+        return None
+
+    def open(self) -> None:
+        # Two processes that share a connection would mix their transactions.
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            for source in self._sources.values():
+                source.core.dispose(close=False)
+
+    async def close(self) -> None:
+        if self._url and False in self._sources:
+            self._sources[False].engine.dispose()
+        if self._url and True in self._sources:
+            await self._sources[True].engine.dispose()
+
+    def _create_engine(self, asynchronous: bool) -> object:
+        kind, other = ("async def", "def") if asynchronous else ("def", "async def")
+        if not self._url:
+            needed = "an AsyncEngine" if asynchronous else "an Engine"
+            raise TypeError(f"this handler needs a Database with {needed}; or write it with {other}")
+        driver = self._url.get_driver_name()
+        if driver != "psycopg" and self._url.get_dialect().is_async != asynchronous:
+            raise TypeError(
+                f"this handler is {kind}, but the URL names the driver {driver}; "
+                f"write the handler with {other}, or begin the URL with postgresql+psycopg://"
+            )
+        if asynchronous:
+            from sqlalchemy.ext.asyncio import create_async_engine
+
+            return create_async_engine(self._url, pool_size=0)
+        return sa.create_engine(self._url, pool_size=0)
+
+    def _use(self, given: Any) -> None:
+        scoped = given if hasattr(given, "registry") else None
+        sessions = scoped.session_factory if scoped else given if hasattr(given, "kw") else None
+        engine = getattr(sessions, "kw", {}).get("bind") if sessions else given
         core = getattr(engine, "sync_engine", engine)
         if not isinstance(core, sa.Engine):
-            raise TypeError(f"Database got {source!r:.80}; expected an engine, a sessionmaker with a bind, or a URL")
-        if not sa.event.contains(core, "before_cursor_execute", _refuse_outside_of_claim):
-            sa.event.listen(core, "before_cursor_execute", _refuse_outside_of_claim)
-        if core is engine:
-            self._sessions = source if is_maker else sessionmaker(engine)
-        else:
+            raise TypeError(
+                f"Database got {given!r:.80}; expected a URL, an engine, a sessionmaker with a bind, or a "
+                "scoped_session of one. With Flask-SQLAlchemy, pass db.engine"
+            )
+        asynchronous = core is not engine
+        if core.dialect.name != "postgresql":
+            raise TypeError(f"Database got an engine for {core.dialect.name}; expected one for PostgreSQL")
+        if core.dialect.is_async and not asynchronous:
+            raise TypeError(f"the driver {core.dialect.driver} needs create_async_engine, and handlers with async def")
+        _listen_to(core)
+        if sessions is None and asynchronous:
             from sqlalchemy.ext.asyncio import async_sessionmaker
 
-            self._sessions_async = source if is_maker else async_sessionmaker(engine)
+            sessions = async_sessionmaker(engine)
+        self._sources[asynchronous] = _Source(engine, core, sessions or sessionmaker(engine), scoped)
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """Where the handlers of one kind get their sessions. `core` is the `Engine`, also that inside an `AsyncEngine`."""
+
+    engine: Any
+    core: sa.Engine
+    sessions: Any
+    scoped: Any
+
+    def session_on(self, connection: Any, **options: object) -> Any:
+        # Without expiry, the objects of `event.read()` can be used after its block.
+        given = self.sessions(bind=connection, expire_on_commit=False, **options)
+        session, own = getattr(given, "sync_session", given), getattr(connection, "sync_connection", connection)
+        session.info[_other_sessions.OWN] = True
+        # With `binds`, or a `get_bind` of its own, the session would open a second connection, and commit that apart.
+        if self.sessions.kw.get("binds") or type(session).get_bind is not Session.get_bind:
+            get_bind = session.get_bind
+            session.get_bind = lambda *a, **k: own if (bind := get_bind(*a, **k)) is self.core else bind
+        return given
+
+    @contextmanager
+    def in_scope(self, session: object) -> Iterator[None]:
+        """During the block, the user's scoped_session stands for this session."""
+        if self.scoped is None:
+            yield
+            return
+        registry = self.scoped.registry
+        previous = registry() if registry.has() else None
+        registry.set(session)
+        try:
+            yield
+        finally:
+            registry.clear()
+            if previous is not None:
+                registry.set(previous)
 
 
 def _with_driver(url: sa.URL) -> sa.URL:
     return url.set(drivername="postgresql+psycopg") if url.drivername in ("postgres", "postgresql") else url
+
+
+def _listen_to(engine: sa.Engine) -> None:
+    listeners: dict[str, Callable[..., None]] = {
+        "do_connect": _limit_connecting,
+        "before_cursor_execute": _refuse_outside_of_claim,
+        "handle_error": _note_loss,
+    }
+    for name, listener in listeners.items():
+        if not sa.event.contains(engine, name, listener):
+            sa.event.listen(engine, name, listener)
+
+
+def _limit_connecting(dialect: sa.Dialect, record: object, arguments: object, options: dict[str, Any]) -> None:
+    """A connection that hangs while it is being opened would keep its place in the pool for minutes."""
+    if _watch.is_in_task() and dialect.driver in ("psycopg", "psycopg2"):
+        options.setdefault("connect_timeout", _driver.LIBPQ_DEFAULTS["connect_timeout"])
 
 
 def _prepare(connection: sa.Connection) -> None:
@@ -132,35 +271,51 @@ def _prepare(connection: sa.Connection) -> None:
 
 
 @contextmanager
-def _noticing_loss(connection: sa.Connection) -> Iterator[None]:
+def _watched(connection: sa.Connection) -> Iterator[None]:
+    """Tells a lost connection from other errors. If the handler hangs, the pool gets a new connection in its place."""
+    pooled = connection.connection
     try:
-        yield
+        with _watch.current().holding(pooled.driver_connection, on_interrupt=pooled.detach):
+            yield
     except Exception as error:
-        if connection.invalidated:
+        if LOST in connection.get_execution_options():
             raise ConnectionLost(describe(error)) from error
         raise
 
 
+def _note_loss(context: sa.engine.ExceptionContext) -> None:
+    """SQLAlchemy closes a lost connection next. After that, it looks like one that the handler has closed."""
+    connection = context.connection
+    if not context.is_disconnect or connection is None or connection.invalidated or connection.closed:
+        return
+    if not _driver.was_closed_on_purpose(connection.connection.driver_connection):
+        connection.execution_options(**{LOST: True})
+
+
 def _claim(session: Session, sql: str) -> None:
     connection = session.connection()
-    connection.exec_driver_sql(sql).close()
-    connection.execution_options(waljet_claimed=True)
+    try:
+        connection.exec_driver_sql(sql).close()
+    except sa.exc.DBAPIError as error:
+        if sqlstate(error) != ALREADY_CLAIMED:
+            connection.invalidate()
+        raise
+    connection.execution_options(**{CLAIMED: True})
 
 
-def _allow_commit(session: Session) -> None:
+def _flush(session: Session) -> None:
     if not session.in_transaction():
         raise RuntimeError(ENDED)
     session.flush()
+
+
+def _allow_commit(session: Session) -> None:
+    _flush(session)
     session.connection().exec_driver_sql(ALLOW_COMMIT)
 
 
 def _refuse_outside_of_claim(connection: sa.Connection, *_: object) -> None:
     """SQLAlchemy does not notice a handler's ROLLBACK in plain SQL. What follows it could be committed."""
-    if "waljet_claimed" in connection.get_execution_options():
-        driver: Any = connection.connection.driver_connection
-        if hasattr(driver, "is_in_transaction"):
-            ended = not driver.is_closed() and not driver.is_in_transaction()
-        else:
-            ended = hasattr(driver, "info") and driver.info.transaction_status == 0
-        if ended:
-            raise RuntimeError(ENDED)
+    is_claimed = CLAIMED in connection.get_execution_options()
+    if is_claimed and _driver.is_outside_of_transaction(connection.connection.driver_connection):
+        raise RuntimeError(ENDED)

@@ -5,38 +5,45 @@
     assert [event.type for event in outbox.events()] == ["order.created"]
     outbox.deliver(worker)
 
-Handlers get the test's `tx`, and nothing is committed. An exception of a handler fails the test.
+Each handler runs in a savepoint of the test's transaction, so nothing is committed. What would fail the attempt in a
+worker, such as an exception or a `commit()`, fails the test.
 """
 
+import asyncio
+import contextvars
 import json
-from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
-from typing import Any, Self, cast
+from collections.abc import Coroutine, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Self
 
+from ._access import complete
+from ._claims import ClaimHealth
 from ._event import Event
 from ._handler import Handler
-from ._statement import Rows, execute
+from ._publish import OUTBOX, quoted_table
+from ._savepoints import Savepoints
+from ._statement import Rows, execute, execute_async
+from ._task import Consumer, Task
 from ._worker import Worker
 
 __all__ = ["AsyncOutbox", "Outbox"]
 
-LAST = "SELECT coalesce(max(seq), 0) FROM public.outbox"
+LAST = "SELECT coalesce(max(seq), 0) FROM {table}"
 AFTER = """
 SELECT CAST(id AS text), aggregate_type, aggregate_id, event_type, tenant_id, schema_version, CAST(payload AS text),
     CAST(headers AS text), created_at
-FROM public.outbox WHERE seq > %(last)s ORDER BY seq
+FROM {table} WHERE seq > %(last)s ORDER BY seq
 """
 
 
 class Outbox:
     """Sees the events that are published after its creation, as far as `tx` sees them.
 
-    `tx` is what `waljet.publish` takes: a connection of psycopg, a session of SQLAlchemy, or `django.db.connection`.
+    `tx` and `table` are what `waljet.publish` takes.
     """
 
-    def __init__(self, tx: object) -> None:
-        self._tx = tx
+    def __init__(self, tx: object, *, table: str = OUTBOX) -> None:
+        self._tx, self._table = tx, quoted_table(table)
         self._deliveries = _Deliveries()
         self._last = self._query(LAST)[0][0]
 
@@ -48,21 +55,17 @@ class Outbox:
         """Gives each worker the events that it has not had, also those that handlers publish. Returns them."""
         delivered: list[Event] = []
         while calls := self._deliveries.pending(workers, self.events()):
-            for handler, events in calls:
-                if handler.asynchronous:
-                    raise TypeError(f"the handler of {handler.pattern} is async def, so it needs AsyncOutbox")
-                handler.call(events, *_arguments(handler, events, self._tx, self._answer))
-                delivered += events
+            for call in calls:
+                if call.handler.asynchronous:
+                    raise TypeError(f"the handler of {call.handler.pattern} is async def, so it needs AsyncOutbox")
+                contextvars.copy_context().run(complete, call.run(self._tx))
+                delivered += call.events
         return delivered
 
-    @contextmanager
-    def _answer(self) -> Iterator[object]:
-        yield self._tx
-
     def _query(self, sql: str, **values: object) -> Rows:
-        rows = execute(self._tx, sql, values)
-        if isinstance(rows, Awaitable):
-            cast(Any, rows).close()
+        rows = execute(self._tx, sql.format(table=self._table), values)
+        if isinstance(rows, Coroutine):
+            rows.close()
             raise TypeError("tx is asynchronous; use: await AsyncOutbox.create(tx)")
         return rows
 
@@ -70,30 +73,47 @@ class Outbox:
 class AsyncOutbox:
     """`Outbox` for an asynchronous `tx`, and handlers with `async def`."""
 
-    def __init__(self, tx: object, last: int) -> None:
-        self._tx, self._last = tx, last
+    def __init__(self, tx: object, last: int, *, table: str = OUTBOX) -> None:
+        self._tx, self._last, self._table = tx, last, quoted_table(table)
         self._deliveries = _Deliveries()
 
     @classmethod
-    async def create(cls, tx: object) -> Self:
-        return cls(tx, (await cast(Awaitable[Rows], execute(tx, LAST, {})))[0][0])
+    async def create(cls, tx: object, *, table: str = OUTBOX) -> Self:
+        return cls(tx, (await execute_async(tx, LAST.format(table=quoted_table(table))))[0][0], table=table)
 
     async def events(self) -> list[Event]:
-        return [_event(row) for row in await cast(Awaitable[Rows], execute(self._tx, AFTER, {"last": self._last}))]
+        rows = await execute_async(self._tx, AFTER.format(table=self._table), {"last": self._last})
+        return [_event(row) for row in rows]
 
     async def deliver(self, *workers: Worker) -> list[Event]:
         delivered: list[Event] = []
         while calls := self._deliveries.pending(workers, await self.events()):
-            for handler, events in calls:
-                if not handler.asynchronous:
-                    raise TypeError(f"the handler of {handler.pattern} is def, so it needs Outbox")
-                await handler.call_async(events, *_arguments(handler, events, self._tx, self._answer))
-                delivered += events
+            for call in calls:
+                if not call.handler.asynchronous:
+                    raise TypeError(f"the handler of {call.handler.pattern} is def, so it needs Outbox")
+                # A task has context variables of its own.
+                await asyncio.create_task(call.run(self._tx))
+                delivered += call.events
         return delivered
 
-    @asynccontextmanager
-    async def _answer(self) -> AsyncIterator[object]:
-        yield self._tx
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    worker: Worker
+    handler: Handler
+    events: list[Event]
+
+    async def run(self, tx: object) -> None:
+        """Takes the same steps as a worker. Only the adapter is another one."""
+        name, database = self.worker.name, Savepoints(self.worker._settings.database, tx)
+        consumer = Consumer(name, database, inbox=False, claims=ClaimHealth(name), loop=None)
+        task = Task(consumer, "test", "no ticket", self.handler, self.events)
+        try:
+            await task.attempt()
+        except Exception as error:
+            if explanation := task.explain(error):
+                error.add_note(f"In a worker, {explanation}")
+            raise
 
 
 class _Deliveries:
@@ -102,34 +122,29 @@ class _Deliveries:
     def __init__(self) -> None:
         self._done: set[tuple[str, str]] = set()
 
-    def pending(self, workers: Sequence[Worker], events: list[Event]) -> list[tuple[Handler, list[Event]]]:
-        calls: list[tuple[Handler, list[Event]]] = []
+    def pending(self, workers: Sequence[Worker], events: list[Event]) -> list[_Call]:
+        calls: list[_Call] = []
         for worker in workers:
+            handlers = worker._prepared_handlers()
             for event in events:
-                handler = next((handler for handler in worker._handlers if handler.matches(event.type)), None)
+                handler = next((handler for handler in handlers if handler.matches(event.type)), None)
                 if handler is None or (worker.name, event.id) in self._done:
                     continue
                 self._done.add((worker.name, event.id))
-                if calls and calls[-1][0] is handler and len(calls[-1][1]) < (handler.batch or 1):
-                    calls[-1][1].append(replace(event))
+                if calls and calls[-1].handler is handler and len(calls[-1].events) < (handler.batch or 1):
+                    calls[-1].events.append(replace(event))
                 else:
-                    calls.append((handler, [replace(event)]))
+                    calls.append(_Call(worker, handler, [replace(event)]))
         return calls
-
-
-def _arguments(handler: Handler, events: list[Event], tx: object, open_answer: Any) -> tuple[object, ...]:
-    if handler.transaction:
-        return (tx,)
-    for event in events:
-        event._open = open_answer
-    return ()
 
 
 def _event(row: Sequence[Any]) -> Event:
     id, aggregate_type, aggregate_id, event_type, tenant_id, schema_version, payload, headers, created_at = row
+    # The dispatcher has the same rule.
+    has_prefix = event_type.lower().startswith(f"{aggregate_type.lower()}.")
     return Event(
         id=id,
-        type=event_type if event_type.startswith(f"{aggregate_type}.") else f"{aggregate_type}.{event_type}",
+        type=event_type if has_prefix else f"{aggregate_type}.{event_type}",
         aggregate_type=aggregate_type,
         aggregate_id=aggregate_id,
         tenant_id=tenant_id,

@@ -3,20 +3,27 @@
 A handler uses the ORM as usual. It runs inside `transaction.atomic`, and `tx` is that database's connection.
 """
 
-import functools
+import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
-from asgiref.sync import async_to_sync
+from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from .._adapter import ALLOW_COMMIT, Adapter
-from .._errors import ENDED, ConnectionLost, describe
+from .. import _driver, _watch
+from .._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, Pool
+from .._errors import ENDED, ConnectionLost, WorkerError, describe, sqlstate
 from .._handler import is_asynchronous
+from ._asynchronous import run_in_loop
 
 __all__ = ["Database"]
+
+T = TypeVar("T")
+
+_resizing = threading.Lock()
 
 
 class Database(Adapter):
@@ -24,30 +31,37 @@ class Database(Adapter):
 
     def __init__(self, alias: str = DEFAULT_DB_ALIAS) -> None:
         self._alias = alias
+        self._pid = os.getpid()
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
-        # Django has no asynchronous transactions. This way the ORM's asynchronous methods run in the worker's thread.
-        function = async_to_sync(handler) if is_asynchronous(handler) else handler
+        asynchronous = is_asynchronous(handler)
 
-        @functools.wraps(handler)
         def run(*arguments: object) -> object:
             try:
-                return function(*arguments)
+                return run_in_loop(handler, arguments, self._alias) if asynchronous else handler(*arguments)
             finally:
                 _release_connections()
 
         return run
+
+    async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
+        return await sync_to_async(function)()
 
     @contextmanager
     def transaction(self) -> Iterator[BaseDatabaseWrapper]:
         connection = connections[self._alias]
         connection.ensure_connection()
         driver = connection.connection
+        is_lost = False
         try:
-            with transaction.atomic(self._alias):
-                yield connection
+            with _watched(connection), transaction.atomic(self._alias):
+                try:
+                    yield connection
+                finally:
+                    # `atomic` closes a lost connection next. After that, it looks like one that the handler has closed.
+                    is_lost = driver.closed and not _driver.was_closed_on_purpose(driver)
         except Exception as error:
-            if driver.closed:
+            if is_lost:
                 raise ConnectionLost(describe(error)) from error
             raise
         finally:
@@ -56,7 +70,13 @@ class Database(Adapter):
     @contextmanager
     def claim(self, sql: str) -> Iterator[BaseDatabaseWrapper]:
         with self.transaction() as connection:
-            self.execute(connection, sql)
+            try:
+                self.execute(connection, sql)
+            except Exception as error:
+                if sqlstate(error) != ALREADY_CLAIMED:
+                    # Django's own `close` would give the connection back to its pool.
+                    connection.connection.close()
+                raise
             with connection.execute_wrapper(_refuse_outside_of_claim):
                 yield connection
                 # In one round trip. Django's own commit then has nothing to send, and runs the on_commit functions.
@@ -67,10 +87,60 @@ class Database(Adapter):
             cursor.execute(sql)
             return cursor.fetchone()[0] if cursor.description else None
 
+    @contextmanager
+    def savepoint(self, tx: Any) -> Iterator[BaseDatabaseWrapper]:
+        with transaction.atomic(self._alias):
+            yield connections[self._alias]
+
+    def pool(self) -> Pool | None:
+        pool = getattr(connections[self._alias], "pool", None)
+        if pool is None:
+            return None
+        counts = pool.get_stats()
+        return Pool(pool.max_size, counts["pool_size"] - counts["pool_available"])
+
+    def open(self) -> None:
+        if self._alias not in connections or connections[self._alias].vendor != "postgresql":
+            raise WorkerError(
+                f"settings.DATABASES has no PostgreSQL database with the alias {self._alias!r}\n"
+                'hint: name the alias of the service\'s database, as in Database("default")'
+            )
+        connection: Any = connections[self._alias]
+        # Without it, a connection that hangs while it is being opened holds its thread for minutes.
+        connection.settings_dict["OPTIONS"].setdefault("connect_timeout", _driver.LIBPQ_DEFAULTS["connect_timeout"])
+        # A forked process shares the connections of its parent's pools, and lacks their threads.
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            connection._connection_pools.clear()
+
+
+@contextmanager
+def _watched(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """A handler that hangs never gives its connection back. So the pool may have one more, until the handler ends."""
+    pool, is_enlarged = getattr(connection, "pool", None), False
+
+    def enlarge_pool() -> None:
+        nonlocal is_enlarged
+        if pool is not None:
+            is_enlarged = True
+            _resize(pool, +1)
+
+    try:
+        with _watch.current().holding(connection.connection, on_interrupt=enlarge_pool):
+            yield
+    finally:
+        if is_enlarged:
+            _resize(pool, -1)
+
+
+def _resize(pool: Any, change: int) -> None:
+    with _resizing:
+        pool.resize(pool.min_size + change, pool.max_size + change)
+
 
 def _refuse_outside_of_claim(execute: Callable[..., Any], sql: str, values: Any, many: bool, context: Any) -> Any:
     """Django does not notice a handler's ROLLBACK in plain SQL. What follows it could be committed."""
-    if context["connection"].connection.info.transaction_status == 0:
+    if _driver.is_outside_of_transaction(context["connection"].connection):
         raise RuntimeError(ENDED)
     return execute(sql, values, many, context)
 

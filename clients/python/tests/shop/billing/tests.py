@@ -1,3 +1,6 @@
+import asyncio
+import warnings
+
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 
@@ -15,19 +18,48 @@ class Billing(TestCase):
     def test_an_order_gets_an_invoice(self):
         self.assertEqual(OutboxEvent.objects.count(), 0)
         outbox = Outbox(connection)
-        waljet.publish(connection, "basket.ordered", 1, {"total": 5})
+        waljet.publish(connection, "basket.ordered", 1, {"total": 5}, alone=True)
         outbox.deliver(worker)
         self.assertEqual(
             [(event.type, event.data) for event in outbox.events()],
-            [("basket.ordered", {"total": 5}), ("invoice.issued", {"total": 5}), ("reminder.set", None)],
+            [
+                ("basket.ordered", {"total": 5}),
+                ("invoice.issued", {"total": 5}),
+                ("reminder.set", None),
+                ("mail.sent", None),
+            ],
         )
 
     test_and_again_without_the_events_of_the_other_test = test_an_order_gets_an_invoice
+
+    def test_a_missing_atomic_is_noticed_although_the_test_has_a_transaction(self):
+        with self.assertWarns(waljet.PublishedAloneWarning):
+            waljet.publish(connection, "order.created", 1)
+        with warnings.catch_warnings(action="error"), transaction.atomic():
+            waljet.publish(connection, "order.created", 2)
+
+    def test_what_fails_in_a_worker_fails_in_a_test(self):
+        @transaction.atomic(durable=True)
+        def durable(event, tx):
+            pass
+
+        async def forgetful(event, tx):
+            self.task = asyncio.create_task(OutboxEvent.objects.acount())
+
+        for handler, message in (durable, "durable atomic block"), (forgetful, "before all its statements had ended"):
+            strict, outbox = waljet.Worker("strict", Database()), Outbox(connection)
+            strict.on("order.*")(handler)
+            waljet.publish(connection, "order.created", 1, alone=True)
+            with self.assertRaisesRegex(RuntimeError, message):
+                outbox.deliver(strict)
 
 
 class Claims(TransactionTestCase):
     def test_only_the_worker_commits(self):
         self.assertEqual(OutboxEvent.objects.count(), 0)
+        with self.assertWarns(waljet.PublishedAloneWarning):
+            waljet.publish(connection, "order.alone", 0)
+        OutboxEvent.objects.all().delete()
         hooks = []
         with self.assertRaisesRegex(RuntimeError, "has ended its transaction"), Database().claim(CLAIM) as tx:
             transaction.on_commit(lambda: hooks.append("rolled back"))

@@ -1,3 +1,5 @@
+import threading
+
 from django.db import transaction
 
 import waljet
@@ -16,3 +18,11 @@ def bill(event, tx):
 @worker.on("invoice.issued")
 async def remind(event, tx):
     await OutboxEvent.objects.acreate(aggregate_type="reminder", aggregate_id=event.aggregate_id, event_type="set")
+
+
+@worker.on("reminder.set", transaction=False)
+async def send(event):
+    async with event.transaction():
+        await OutboxEvent.objects.acreate(aggregate_type="mail", aggregate_id=event.aggregate_id, event_type="sent")
+        # Handlers can share a client only if they share the event loop, which `run` has in the main thread.
+        print("in the worker's loop:", threading.current_thread() is threading.main_thread(), flush=True)

@@ -1,6 +1,5 @@
 """`manage.py waljet_worker`"""
 
-import asyncio
 from importlib import import_module
 from typing import Any
 
@@ -25,7 +24,7 @@ class Command(BaseCommand):
         self.stdout.write(f"Running {', '.join(worker.name for worker in workers)}")
         self.stdout.flush()
         try:
-            asyncio.run(run_all(workers))
+            run_all(workers)
         except WorkerError as error:
             raise CommandError(error) from error
 

@@ -1,0 +1,107 @@
+"""Connections that are closed, hang, lead elsewhere or cannot be had. All adapters meet each fault at once."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+from rig.consumer import Event
+from rig.fleet import Fleet, Member, started, working
+from rig.programs import Program
+from rig.proxy import Mode, Proxy
+from rig.servers import Postgres
+from rig.service import ROLE, Service
+
+CONCURRENCY = 2
+
+
+@pytest.fixture(scope="module")
+def proxy(service: Service) -> Iterator[Proxy]:
+    with closing(Proxy(service.postgres.port)) as proxy:
+        yield proxy
+
+
+@pytest.fixture(scope="module")
+def shared(service: Service, programs: list[Program], proxy: Proxy) -> Iterator[Fleet]:
+    url = f"postgresql://{ROLE}@127.0.0.1:{proxy.port}/postgres"
+    with working(service, programs, {"DATABASE_URL": url}, concurrency=CONCURRENCY) as fleet:
+        yield fleet
+
+
+@pytest.fixture
+def fleet(shared: Fleet, service: Service, proxy: Proxy) -> Fleet:
+    """Each worker has as many idle connections as it can use."""
+    proxy.target, proxy.mode = service.postgres.port, Mode.FORWARD
+    shared.publish(*(events := [Event(f"warm-{n}", {"sleep": 0.2}) for n in range(CONCURRENCY)]))
+    shared.wait_for_effects(*events)
+    return shared
+
+
+def some_events() -> list[Event]:
+    return [Event(f"a-{n % 3}") for n in range(6)]
+
+
+def assert_each_ran_once(fleet: Fleet, events: list[Event]) -> None:
+    """So the fault has cost no attempt, and has not interrupted a handler."""
+
+    def ran_once(member: Member) -> bool:
+        copies = [event.copy_for(member.consumer) for event in events]
+        attempts = [effect.attempt for effect in member.consumer.effects(*copies)]
+        return attempts == [1] * len(copies) and all(member.consumer.calls()[copy.id] == 1 for copy in copies)
+
+    fleet.wait_for_effects(*events)
+    assert fleet.failing(ran_once) == []
+
+
+def test_idle_connections_that_were_closed_are_replaced(fleet: Fleet, proxy: Proxy) -> None:
+    proxy.cut()
+    fleet.publish(*(events := some_events()))
+    assert_each_ran_once(fleet, events)
+
+
+def test_connections_that_hang_are_replaced_also_while_they_are_being_opened(fleet: Fleet, proxy: Proxy) -> None:
+    fleet = fleet.having("timeout")
+    proxy.mode, accepted = Mode.HANG, proxy.accepted
+    proxy.hang()
+    fleet.publish(*(events := some_events()))
+    # By then, the workers have given up the connections that they had, and most are opening new ones.
+    fleet.wait_until("to open connections", lambda _: proxy.accepted >= accepted + len(fleet.members))
+    proxy.mode = Mode.FORWARD
+    assert_each_ran_once(fleet, events)
+
+
+def test_workers_leave_a_former_primary_and_say_why_they_cannot_work(
+    fleet: Fleet, service: Service, proxy: Proxy
+) -> None:
+    standby = Postgres(service.folder, service.postgres.binaries, primary=service.postgres.url())
+    try:
+        logged = {member.program.name: len(member.log()) for member in fleet.members}
+        proxy.target = standby.port
+        proxy.cut()
+        fleet.publish(*(events := some_events()))
+        fleet.having("alive").wait_until(
+            "to warn", lambda member: "standby" in member.log()[logged[member.program.name] :]
+        )
+        # The name is right again. The connections to the standby stay open unless the workers close them.
+        proxy.target = service.postgres.port
+        assert_each_ran_once(fleet, events)
+    finally:
+        standby.crash()
+
+
+def test_no_mail_is_sent_while_the_workers_cannot_claim(fleet: Fleet, proxy: Proxy) -> None:
+    fleet = fleet.having("no-transaction")
+    proxy.mode, accepted = Mode.REFUSE, proxy.accepted
+    proxy.cut()
+    fleet.publish(mail := Event("mail", {"answer": True}, "mail"))
+    fleet.wait_until("to try again and again", lambda _: proxy.accepted >= accepted + 6 * len(fleet.members))
+    proxy.mode = Mode.FORWARD
+    assert_each_ran_once(fleet, [mail])
+
+
+def test_a_missing_database_is_told_in_the_same_way_everywhere(service: Service, programs: list[Program]) -> None:
+    url = service.postgres.url(ROLE, "misspelt")
+    with started(service, programs, {"DATABASE_URL": url}) as everyone:
+        fleet = everyone.having("alive")
+        fleet.wait_until("to end", lambda member: member.worker.exit_code)
+        words = ["could not call waljet.add_consumer", '"misspelt" does not exist', "hint: "]
+        assert fleet.failing(lambda member: all(part in member.log() for part in words)) == []

@@ -1,0 +1,77 @@
+"""One way to call an adapter, for handlers with `def` and with `async def`.
+
+The steps of a task are written once, as a coroutine. For a `def`, that coroutine calls the adapter's blocking methods.
+It then never has to wait for an event loop, so the handler's thread can run it to its end with `complete`.
+"""
+
+from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from ._adapter import Adapter
+
+T = TypeVar("T")
+
+
+def complete(steps: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that never waits, without an event loop."""
+    try:
+        steps.send(None)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    steps.close()
+    raise RuntimeError("a step for a handler with def has waited for an event loop")
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    database: Adapter
+    asynchronous: bool
+
+    def transaction(self) -> AbstractAsyncContextManager[Any]:
+        return self.database.transaction_async() if self.asynchronous else _Blocking(self.database.transaction())
+
+    def claim(self, sql: str) -> AbstractAsyncContextManager[Any]:
+        return self.database.claim_async(sql) if self.asynchronous else _Blocking(self.database.claim(sql))
+
+    async def execute(self, tx: Any, sql: str) -> Any:
+        return await self.database.execute_async(tx, sql) if self.asynchronous else self.database.execute(tx, sql)
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Lets a handler enter a transaction of its task, with `with` in a `def` and `async with` in an `async def`."""
+
+    access: Access
+    manager: AbstractAsyncContextManager[Any]
+
+    def __enter__(self) -> Any:
+        if self.access.asynchronous:
+            raise TypeError("this handler is an async def, so it needs `async with` and not `with`")
+        return complete(self.manager.__aenter__())
+
+    def __exit__(self, *error: Any) -> None:
+        complete(self.manager.__aexit__(*error))
+
+    async def __aenter__(self) -> Any:
+        if self.access.asynchronous:
+            return await self.manager.__aenter__()
+        return await self.access.database.in_thread_of_handler(self.__enter__)
+
+    async def __aexit__(self, *error: Any) -> None:
+        if self.access.asynchronous:
+            await self.manager.__aexit__(*error)
+        else:
+            await self.access.database.in_thread_of_handler(lambda: self.__exit__(*error))
+
+
+@dataclass(frozen=True, slots=True)
+class _Blocking:
+    manager: AbstractContextManager[Any]
+
+    async def __aenter__(self) -> Any:
+        return self.manager.__enter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return self.manager.__exit__(*error)

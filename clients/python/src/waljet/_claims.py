@@ -1,0 +1,43 @@
+"""Whether a worker's claims succeed. An outage gets one line in the log, and not one for each event."""
+
+import logging
+import time
+
+from ._log import log
+
+# Seconds. Claims also fail for a moment when another dispatcher takes over, which is no reason for a warning.
+WARN_AFTER = 5.0
+
+# The ticket is from a former dispatcher, or for another database.
+FOREIGN_TICKET = "WJ002"
+WRONG_SERVER = "; the worker's connections may lead to a standby, or to another database than the dispatcher's"
+
+
+class ClaimHealth:
+    """The threads of all handlers use it without a lock. At worst, a line is logged twice."""
+
+    def __init__(self, consumer: str) -> None:
+        self._consumer = consumer
+        self._failing_since: float | None = None
+        self._has_warned = False
+
+    @property
+    def seconds_failing(self) -> float:
+        since = self._failing_since
+        return 0 if since is None else time.monotonic() - since
+
+    def succeeded(self) -> None:
+        self._failing_since = None
+        if self._has_warned:
+            self._has_warned = False
+            log(logging.WARNING, self._consumer, "events can be claimed again")
+
+    def failed(self, reason: str, code: str | None) -> None:
+        if self._failing_since is None:
+            self._failing_since = time.monotonic()
+            log(logging.INFO, self._consumer, f"could not claim an event, which will come again: {reason}")
+        elif self.seconds_failing > WARN_AFTER and not self._has_warned:
+            self._has_warned = True
+            hint = WRONG_SERVER if code == FOREIGN_TICKET else ""
+            message = f"could claim no event for {self.seconds_failing:.0f} s, and keeps trying: {reason}{hint}"
+            log(logging.WARNING, self._consumer, message)

@@ -1,0 +1,90 @@
+"""Declares a consumer in its database, and tells mistakes of the set-up from outages."""
+
+import asyncio
+import contextvars
+import re
+from collections.abc import Sequence
+
+from . import _watch
+from ._access import Access, complete
+from ._adapter import literal
+from ._errors import WorkerError, describe, sqlstate
+from ._handler import Handler
+from ._task import DATABASE_PATIENCE
+from ._threads import Threads
+
+INSTALL = "run the service's migrations, or: waljet init --consumer"
+LOGIN = "correct the role and the password of the worker's database URL, or the server's pg_hba.conf"
+
+# Errors that waiting does not heal.
+HINTS = {
+    "3D000": "create the database, or correct its name in the worker's database URL",
+    "28000": LOGIN,
+    "28P01": LOGIN,
+    "3F000": INSTALL,
+    "42883": INSTALL,
+    "42501": "let the role of the worker call it: waljet init --consumer --grant-to ROLE",
+    "22023": "correct the worker's options",
+}
+
+# libpq drops the code of an error that comes while it connects. With a server in another language, these texts do not
+# match, and the worker logs the error and keeps trying.
+LOGIN_ERRORS = {
+    "3D000": re.compile('database ".*" does not exist'),
+    "28000": re.compile('role ".*" (does not exist|is not permitted to log in)|no pg_hba.conf entry'),
+    "28P01": re.compile("password authentication failed"),
+}
+
+# A setting of this kind lasts until the transaction ends. So a second statement sees it only in the same transaction.
+SET_MARK = "SELECT set_config('waljet.mark', 'set', true)"
+READ_MARK = "SELECT current_setting('waljet.mark', true)"
+NOT_SHARED = (
+    "two statements in a transaction of the database adapter did not share one, so a claim would be committed without "
+    "its effect\nhint: give the worker a connection that is not in autocommit mode, as with Database(url)"
+)
+
+
+def hint_for(error: Exception) -> str | None:
+    """Returns what to do if the error is a mistake of the set-up."""
+    text = describe(error)
+    code = sqlstate(error) or next((code for code, words in LOGIN_ERRORS.items() if words.search(text)), "")
+    return HINTS.get(code)
+
+
+class Declaration:
+    def __init__(self, access: Access, name: str, handlers: Sequence[Handler], start: str, attempts: int) -> None:
+        types = ", ".join(literal(handler.pattern) for handler in handlers)
+        self._sql = f"SELECT waljet.add_consumer({literal(name)}, ARRAY[{types}], {literal(start)}, {attempts})"
+        self._access, self._name = access, name
+
+    async def send(self, threads: Threads) -> str:
+        """Returns the subject for the worker's requests."""
+        watch = _watch.Watch()
+        if self._access.asynchronous:
+            outcome: asyncio.Future[str | Exception] = asyncio.create_task(self._declare(watch))
+        else:
+            outcome, context = asyncio.get_running_loop().create_future(), contextvars.copy_context()
+            threads.start(
+                lambda: context.run(complete, self._declare(watch)),
+                lambda result: None if outcome.done() else outcome.set_result(result),
+            )
+        try:
+            await asyncio.wait([outcome], timeout=DATABASE_PATIENCE)
+            result = outcome.result() if outcome.done() else TimeoutError("the database did not answer in time")
+        finally:
+            watch.interrupt()
+            outcome.cancel()
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def _declare(self, watch: _watch.Watch) -> str | Exception:
+        _watch.begin(watch)
+        try:
+            async with self._access.transaction() as tx:
+                await self._access.execute(tx, SET_MARK)
+                if not await self._access.execute(tx, READ_MARK):
+                    raise WorkerError(f"{self._name}: {NOT_SHARED}")
+                return str(await self._access.execute(tx, self._sql))
+        except Exception as error:
+            return error

@@ -1,0 +1,51 @@
+"""What the adapters need to know about a connection of psycopg 3, psycopg2 or asyncpg, without importing these."""
+
+import socket
+from contextlib import suppress
+from typing import Any
+
+# The states of a transaction in libpq.
+IDLE, ACTIVE = 0, 1
+
+# Without them, a server that has vanished holds a thread for hours.
+LIBPQ_DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 30, "tcp_user_timeout": 60_000}
+
+
+def is_asyncpg(driver: Any) -> bool:
+    return hasattr(driver, "is_in_transaction")
+
+
+def is_outside_of_transaction(driver: Any) -> bool:
+    """Returns whether the connection is open, and has no transaction."""
+    if is_asyncpg(driver):
+        return not driver.is_closed() and not driver.is_in_transaction()
+    return hasattr(driver, "info") and bool(driver.info.transaction_status == IDLE)
+
+
+def is_busy(driver: Any) -> bool:
+    """Returns whether a statement is running. asyncpg does not say so, but refuses a second statement."""
+    return hasattr(driver, "info") and bool(driver.info.transaction_status == ACTIVE)
+
+
+def was_closed_on_purpose(driver: Any) -> bool:
+    """Returns whether somebody has called its `close`, as opposed to the server or the network ending it."""
+    if is_asyncpg(driver):
+        return False
+    if hasattr(driver, "broken"):
+        return bool(driver.closed and not driver.broken)
+    # psycopg2 has 2 for a connection that broke.
+    return bool(getattr(driver, "closed", 0) == 1)
+
+
+def cut(driver: Any) -> None:
+    """Ends the connection under a thread or coroutine that may be waiting for it, which then gets an error.
+
+    `close` of libpq would free memory that the other thread still uses. So this only shuts the socket down.
+    """
+    # Each driver has its own error for a connection that is closed already.
+    with suppress(Exception):
+        if is_asyncpg(driver):
+            driver.terminate()
+        else:
+            with socket.socket(fileno=socket.dup(driver.fileno())) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,189 @@
+"""Turns a payload into the type that `Worker.on` has as `data`: a model of Pydantic, or a dataclass."""
+
+import dataclasses
+import datetime
+import decimal
+import enum
+import types
+import typing
+import uuid
+from collections import abc
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from ._errors import Rejected
+from ._event import Event
+
+Parser = Callable[[Event], object]
+
+# Takes a value of JSON, and its place in the payload, such as `lines.0.price`.
+Converter = Callable[[Any, str], object]
+
+# For each type: what JSON may have for it, and how that is converted. `publish` writes the last five as strings.
+SCALARS: dict[object, tuple[tuple[type, ...], Callable[[Any], object]]] = {
+    str: ((str,), str),
+    int: ((int,), int),
+    bool: ((bool,), bool),
+    float: ((float, int), float),
+    types.NoneType: ((types.NoneType,), lambda value: value),
+    decimal.Decimal: ((str, int, float), lambda value: decimal.Decimal(str(value))),
+    uuid.UUID: ((str,), uuid.UUID),
+    datetime.datetime: ((str,), datetime.datetime.fromisoformat),
+    datetime.date: ((str,), datetime.date.fromisoformat),
+    datetime.time: ((str,), datetime.time.fromisoformat),
+}
+
+
+class _Misfit(Exception):
+    """Its text has no value of the payload, because reasons appear in logs."""
+
+    def __init__(self, place: str, problem: str) -> None:
+        super().__init__(f"{place}: {problem}" if place else problem)
+
+
+def parser(data: Any) -> Parser:
+    """Raises TypeError at once for a type that no payload could be checked against."""
+    if not isinstance(data, type) or not (hasattr(data, "model_validate_json") or dataclasses.is_dataclass(data)):
+        raise TypeError(f"data is {data!r:.80}; expected a dataclass, or a model of Pydantic 2")
+    convert = _Converters().of(data) if dataclasses.is_dataclass(data) else None
+
+    def parse(event: Event) -> object:
+        try:
+            return convert(event.data, "") if convert else _validate(data, event.payload)
+        except _Misfit as misfit:
+            raise Rejected(f"the payload is no {data.__name__}: {misfit}") from None
+
+    return parse
+
+
+def _validate(model: Any, payload: bytes) -> object:
+    try:
+        return model.model_validate_json(payload or b"null")
+    except ValueError as error:
+        raise _misfit_of(error, "") from None
+
+
+def _misfit_of(error: ValueError, place: str) -> _Misfit:
+    """Pydantic's error lists its fields. Any other comes from a dataclass's `__post_init__`."""
+    if not hasattr(error, "errors"):
+        return _Misfit(place, str(error))
+    misfits = (_Misfit(_within(place, *entry["loc"]), entry["msg"]) for entry in error.errors())
+    return _Misfit("", "; ".join(map(str, misfits)))
+
+
+def _within(place: str, *names: object) -> str:
+    return ".".join(map(str, [place, *names] if place else names))
+
+
+def _expect(value: object, kind: type, place: str, name: str) -> None:
+    if not isinstance(value, kind):
+        raise _Misfit(place, f"expected {name}")
+
+
+class _Converters:
+    """Makes a converter for an annotation. It remembers dataclasses, since one can contain itself."""
+
+    def __init__(self) -> None:
+        self._known: dict[type, Converter] = {}
+
+    def of(self, annotation: Any) -> Converter:
+        origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+        if annotation in (Any, object):
+            return lambda value, place: value
+        if isinstance(annotation, typing.NewType):
+            return self.of(annotation.__supertype__)
+        if annotation in SCALARS:
+            return _scalar(annotation.__name__, *SCALARS[annotation])
+        if origin is typing.Literal:
+            return _choice([(choice, choice) for choice in arguments])
+        if origin in (typing.Union, types.UnionType):
+            return self._union(arguments)
+        if origin in (list, abc.Sequence) or (origin is tuple and arguments[1:] == (...,)):
+            return _array(self.of(arguments[0] if arguments else Any), tuple if origin is tuple else list)
+        if origin in (dict, abc.Mapping) and arguments[:1] in ((), (str,)):
+            return _object(self.of(arguments[1] if arguments else Any))
+        if isinstance(annotation, enum.EnumType):
+            return _choice([(member.value, member) for member in annotation.__members__.values()])  # type: ignore[var-annotated]
+        if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
+            return self._known.get(annotation) or self._dataclass(annotation)
+        raise TypeError(f"a field of data has the type {annotation!r}, which waljet cannot check; use a Pydantic model")
+
+    def _union(self, members: tuple[Any, ...]) -> Converter:
+        is_optional = types.NoneType in members
+        converters = [self.of(member) for member in members if member is not types.NoneType]
+
+        def convert(value: Any, place: str) -> object:
+            if value is None and is_optional:
+                return None
+            misfits = []
+            for converter in converters:
+                try:
+                    return converter(value, place)
+                except _Misfit as misfit:
+                    misfits.append(str(misfit))
+            raise _Misfit("", ", or ".join(misfits))
+
+        return convert
+
+    def _dataclass(self, model: Any) -> Converter:
+        fields = [field for field in dataclasses.fields(model) if field.init]
+        converters: dict[str, Converter] = {}
+
+        def convert(value: Any, place: str) -> object:
+            _expect(value, dict, place, "an object")
+            # Members without a field are ignored, so that a producer can add some.
+            values = {}
+            for field in fields:
+                if field.name in value:
+                    values[field.name] = converters[field.name](value[field.name], _within(place, field.name))
+                elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
+                    raise _Misfit(_within(place, field.name), "it is missing")
+            try:
+                return model(**values)
+            except ValueError as error:
+                raise _misfit_of(error, place) from None
+
+        self._known[model] = convert
+        annotations = typing.get_type_hints(model, localns={model.__name__: model})
+        converters.update({field.name: self.of(annotations[field.name]) for field in fields})
+        return convert
+
+
+def _scalar(name: str, accepted: tuple[type, ...], build: Callable[[Any], object]) -> Converter:
+    def convert(value: Any, place: str) -> object:
+        # Not isinstance: for Python, True is an int.
+        if type(value) in accepted:
+            with suppress(ValueError, ArithmeticError):
+                return build(value)
+        raise _Misfit(place, f"expected {name}")
+
+    return convert
+
+
+def _choice(choices: list[tuple[object, object]]) -> Converter:
+    """Each choice is a value of JSON, and what it becomes."""
+
+    def convert(value: Any, place: str) -> object:
+        for written, result in choices:
+            if type(value) is type(written) and value == written:
+                return result
+        raise _Misfit(place, f"expected one of {', '.join(repr(written) for written, _ in choices)}")
+
+    return convert
+
+
+def _array(convert_item: Converter, collect: Callable[[Any], object]) -> Converter:
+    def convert(value: Any, place: str) -> object:
+        _expect(value, list, place, "an array")
+        return collect(convert_item(item, _within(place, index)) for index, item in enumerate(value))
+
+    return convert
+
+
+def _object(convert_member: Converter) -> Converter:
+    def convert(value: Any, place: str) -> object:
+        _expect(value, dict, place, "an object")
+        return {name: convert_member(member, _within(place, name)) for name, member in value.items()}
+
+    return convert

@@ -1,0 +1,117 @@
+"""What a task has in use while its handler runs, so that the worker can check it, or take it away.
+
+Each task has a `Watch` in a context variable. Adapters tell it about their connection, and about statements that may
+outlive the handler. An adapter that tells it nothing still works.
+"""
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from . import _driver
+
+Statement = TypeVar("Statement", bound=Coroutine[Any, Any, Any])
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Held:
+    driver: Any
+    on_interrupt: Callable[[], object] | None
+
+
+class Watch:
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self.loop = loop
+        """The worker's event loop. A unit test has none."""
+        # With it, `interrupt` cannot meet a connection that has gone back to its pool.
+        self._lock = threading.Lock()
+        self._held: list[_Held] = []
+        self._statements: list[Coroutine[Any, Any, Any]] = []
+        self._callers: set[asyncio.Task[Any]] = set()
+
+    @contextmanager
+    def holding(self, driver: Any = None, on_interrupt: Callable[[], object] | None = None) -> Iterator[None]:
+        """During this block, `interrupt` cuts the driver's connection, and calls the function."""
+        held = _Held(driver, on_interrupt)
+        self._held.append(held)
+        try:
+            yield
+        finally:
+            with self._lock:
+                if held in self._held:
+                    self._held.remove(held)
+
+    def interrupt(self) -> None:
+        """Any thread may call it."""
+        with self._lock:
+            while self._held:
+                held = self._held.pop()
+                _driver.cut(held.driver)
+                if held.on_interrupt:
+                    with suppress(Exception):
+                        held.on_interrupt()
+
+    @contextmanager
+    def statements_of(self, tx: object, *methods: str) -> Iterator[None]:
+        """During this block, each coroutine of these methods is noted."""
+
+        def noted(method: Callable[..., Any]) -> Callable[..., Any]:
+            return lambda *arguments, **options: self.note(method(*arguments, **options))
+
+        for name in methods:
+            setattr(tx, name, noted(getattr(tx, name)))
+        try:
+            yield
+        finally:
+            for name in methods:
+                delattr(tx, name)
+
+    def note(self, statement: Statement) -> Statement:
+        """Notes a statement that the handler has to await, and the task of asyncio that it comes from."""
+        self._statements = [earlier for earlier in self._statements if _is_open(earlier)]
+        self._statements.append(statement)
+        if caller := current_task():
+            self._callers.add(caller)
+        return statement
+
+    def has_unfinished_statements(self) -> bool:
+        """Asked when the handler has ended. Another task that has used `tx` and still runs may send more."""
+        statements, callers = self._statements, self._callers - {current_task()}
+        self._statements, self._callers = [], set()
+        return (
+            any(_driver.is_busy(held.driver) for held in self._held)
+            or any(map(_is_open, statements))
+            or not all(caller.done() for caller in callers)
+        )
+
+
+_current: ContextVar[Watch] = ContextVar("waljet.watch")
+
+
+def begin(watch: Watch) -> None:
+    """Call it in a context that only this task has."""
+    _current.set(watch)
+
+
+def current() -> Watch:
+    """Outside of a task, this is a watch that nobody looks at."""
+    return _current.get(None) or Watch()
+
+
+def is_in_task() -> bool:
+    return _current.get(None) is not None
+
+
+def current_task() -> "asyncio.Task[Any] | None":
+    """Unlike that of asyncio, it also works in a thread without an event loop."""
+    loop = asyncio._get_running_loop()
+    return asyncio.current_task(loop) if loop else None
+
+
+def _is_open(statement: Coroutine[Any, Any, Any]) -> bool:
+    return inspect.getcoroutinestate(statement) != inspect.CORO_CLOSED
