@@ -1,9 +1,10 @@
+import os
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 from rig.consumer import Consumer
-from rig.programs import Program, registered
+from rig.programs import Program, available, registered
 from rig.service import Service, Setup, running
 
 
@@ -13,12 +14,23 @@ def service() -> Iterator[Service]:
         yield service
 
 
-@pytest.fixture(scope="module", params=registered())
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(name, marks=[pytest.mark.long] * entry.is_long) for name, entry in registered().items()],
+)
 def program(request: pytest.FixtureRequest) -> Program:
     program = registered()[request.param]
     if obstacle := program.obstacle():
         pytest.skip(f"{program.name}: {obstacle}")
     return program
+
+
+@pytest.fixture(scope="session")
+def programs(request: pytest.FixtureRequest) -> list[Program]:
+    """For tests that wait for seconds, and so run all programs at once. WALJET_ADAPTERS=pg,django chooses some."""
+    if names := os.environ.get("WALJET_ADAPTERS"):
+        return [registered()[name] for name in names.split(",") if not registered()[name].obstacle()]
+    return available(long=request.config.getoption("--long"))
 
 
 @pytest.fixture

@@ -78,10 +78,9 @@ def test_an_event_has_its_fields(shared: Consumer, program: Program) -> None:
     assert json.loads(shared.wait_for_effects(bare)[0].seen or "")["tenant_id"] is None
 
 
-@pytest.mark.parametrize("deed", ["fail", "swallow", "commit", "rollback"])
+@pytest.mark.parametrize("deed", ["fail", "swallow", "commit", "rollback", "unawaited", "close", "unprintable"])
 def test_an_attempt_that_goes_wrong_commits_nothing(shared: Consumer, program: Program, deed: str) -> None:
-    if deed in ("commit", "rollback"):
-        needs(program, "guard")
+    needs(program, "guard" if deed in ("commit", "rollback") else deed)
     events = Event(deed, {"do": deed, "times": 1}), Event(deed)
     shared.publish(*events)
     assert attempts(shared, *events) == [2, 1]
@@ -135,6 +134,52 @@ def test_a_handler_without_a_transaction_has_none_and_stores_its_answer_once(
     gate.touch()
     assert attempts(shared, answered, last) == [2, 1]
     assert (shared.calls()[silent.id], shared.calls()[answered.id]) == (1, 2)
+
+
+def test_reading_does_not_finish_an_event(shared: Consumer, program: Program) -> None:
+    needs(program, "read")
+    event = Event("reads", {"read": True, "answer": True, "do": "fail", "times": 1}, "mail")
+    shared.publish(event)
+    assert attempts(shared, event) == [2]
+
+
+def test_an_error_after_the_answer_is_logged_and_is_no_attempt(shared: Consumer, program: Program) -> None:
+    needs(program, "no-transaction")
+    events = Event("afterwards", {"answer": True, "afterwards": True}, "mail"), Event("afterwards")
+    shared.publish(*events)
+    assert attempts(shared, *events) == [1, 1]
+
+    def lines() -> list[str]:
+        return [line for line in shared.workers[0].log.read_text().splitlines() if events[0].id in line]
+
+    [line] = wait_for("the error in the log", lines)
+    assert "is done" in line and "told to fail afterwards" in line and "attempt" not in line
+
+
+def test_no_handler_sees_the_context_of_another_event(shared: Consumer, program: Program) -> None:
+    needs(program, "around")
+    events = [Event(f"context-{n}", {"context": True}, tenant_id=f"t{n}" if n % 2 else None) for n in range(40)]
+    shared.publish(*events)
+    seen = {effect.event_id: effect.seen for effect in shared.wait_for_effects(*events)}
+    assert seen == {event.id: event.tenant_id for event in events}
+
+
+def test_the_wrapper_sees_an_error_and_cannot_hide_it(shared: Consumer, program: Program) -> None:
+    needs(program, "around")
+    event = Event("wrapped", {"do": "fail", "times": 1})
+    shared.publish(event)
+    assert attempts(shared, event) == [2]
+    assert shared.workers[0].out.read_text().count(f"around {event.id}") == 1
+
+
+def test_a_payload_that_does_not_fit_its_type_is_a_dead_letter_at_once(shared: Consumer, program: Program) -> None:
+    needs(program, "typed")
+    good, bad = Event("fits", {"total": 5}, "typed"), Event("misfits", {"total": "five"}, "typed")
+    shared.publish(good, bad)
+    assert attempts(shared, good) == [1]
+    letter = shared.wait_for_dead_letter(bad)
+    assert "total" in letter.reason and letter.attempts <= 1
+    assert shared.calls()[bad.id] == 0
 
 
 def test_a_batch_keeps_the_order_and_only_its_bad_event_fails(shared: Consumer, program: Program) -> None:

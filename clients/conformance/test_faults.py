@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import pytest
 from rig.consumer import Consumer, Event
 from rig.process import Process, wait_for
-from rig.programs import registered
+from rig.programs import available
 from rig.service import Service, Setup, running
 
 AGGREGATES = 200
@@ -63,7 +63,7 @@ def play(consumer: Consumer, plan: Plan) -> None:
     seed = int(os.environ.get("WALJET_SEED") or random.randrange(10**9))
     print(f"WALJET_SEED={seed}")
     dice = random.Random(seed)
-    programs = [program for program in registered().values() if not program.obstacle()]
+    programs = available(long=plan is LONG)
     for program in programs * plan.replicas:
         consumer.start(program, attempts=ATTEMPTS, concurrency=2, wait=not consumer.workers)
     wait_until_all_work(consumer)

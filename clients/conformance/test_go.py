@@ -16,7 +16,7 @@ def test_the_example_in_go_bills_an_order(service: Service) -> None:
     variables = {"DATABASE_URL": f"{service.postgres.url()}?sslmode=disable", "NATS_URL": service.nats.url}
     worker = Process(service.folder / "billing-go", ["../run", "billing"], variables=variables, folder=program.folder)
     try:
-        event_id = waljet.publish(service.connection, "order.created", 7)
+        event_id = waljet.publish(service.connection, "order.created", 7, alone=True)
         query = "SELECT order_id FROM invoice WHERE event_id = %s"
         worker.wait_until("to bill the order", lambda: service.sql(query, [event_id]) == [("7",)])
         assert worker.stop() == 0

@@ -1,6 +1,5 @@
 """The Python package as its users get it: built as a wheel, and installed outside of the checkout."""
 
-import re
 import shutil
 import subprocess
 import sys
@@ -8,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from rig.pages import block_of
 from rig.process import Process
 from rig.programs import CLIENTS
 from rig.service import Service
@@ -28,19 +28,19 @@ def variables(service: Service) -> Iterator[dict[str, str]]:
     service.sql("DELETE FROM waljet.consumer_declaration WHERE name IN ('billing', 'django-shop')")
 
 
-def blocks(page: Path, containing: str) -> list[str]:
-    return [block for block in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL) if containing in block]
-
-
 @pytest.mark.parametrize(
     ("page", "marker"),
-    [("python/README.md", "worker.run()"), ("../docs/workers.md", "worker.run()"), ("../docs/workers.md", "asyncpg")],
+    [
+        ("python/README.md", "worker.run()"),
+        ("../docs/workers.md", "worker.run()"),
+        ("python/README.md", "asyncpg.create_pool"),
+    ],
 )
 def test_the_programs_of_the_pages_bill_an_order(
     service: Service, variables: dict[str, str], page: str, marker: str, tmp_path: Path
 ) -> None:
-    source = blocks(CLIENTS / page, marker)[0]
-    if marker == "asyncpg":
+    source = block_of(page, marker)
+    if "asyncpg" in marker:
         source += """
 worker = waljet.Worker("billing", Database())
 @worker.on("order.created")
@@ -48,11 +48,11 @@ async def bill(event, tx):
     await tx.execute("INSERT INTO invoice VALUES ($1, $2)", event.id, event.aggregate_id)
 worker.run()
 """
-    (tmp_path / "billing.py").write_text(f"import os, waljet\n{source}" if marker == "asyncpg" else source)
+    (tmp_path / "billing.py").write_text(f"import os, waljet\n{source}" if "asyncpg" in marker else source)
     service.sql("CREATE TABLE IF NOT EXISTS invoice (event_id uuid, order_id text)")
     worker = Process(tmp_path / "billing", [sys.executable, "billing.py"], variables=variables)
     try:
-        event_id = waljet.publish(service.connection, "order.created", 42)
+        event_id = waljet.publish(service.connection, "order.created", 42, alone=True)
         query = "SELECT order_id FROM invoice WHERE event_id = %s"
         worker.wait_until("to bill the order", lambda: service.sql(query, [event_id]) == [("42",)])
         assert worker.stop() == 0
@@ -67,11 +67,11 @@ def test_manage_py_runs_the_workers_of_the_installed_apps(
     command = [sys.executable, "-m", "django", "waljet_worker", "--settings=settings"]
     worker = Process(shop / "worker", command, variables=variables)
     try:
-        waljet.publish(service.connection, "basket.ordered", 7)
-        query = "SELECT aggregate_id FROM outbox WHERE aggregate_type = 'reminder'"
-        worker.wait_until("to run both handlers", lambda: service.sql(query) == [("7",)])
+        waljet.publish(service.connection, "basket.ordered", 7, alone=True)
+        query = "SELECT aggregate_id FROM outbox WHERE aggregate_type = 'mail'"
+        worker.wait_until("to run all handlers", lambda: service.sql(query) == [("7",)])
         assert worker.stop() == 0
-        assert worker.out.read_text() == "Running django-shop\nbilled 7\n"
+        assert worker.out.read_text() == "Running django-shop\nbilled 7\nin the worker's loop: True\n"
     finally:
         worker.kill()
 

@@ -5,7 +5,7 @@ import json
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ HANDLERS: dict[str, tuple[dict[str, object], set[str]]] = {
     "hurried": ({"timeout": 1}, {"timeout"}),
     "mail": ({"transaction": False}, {"no-transaction"}),
     "bulk": ({"batch": 20}, {"batch"}),
+    "typed": ({"typed": True}, {"typed"}),
 }
 
 _numbers = itertools.count(1)
@@ -35,6 +36,10 @@ class Event:
     schema_version: int = 1
     headers: Mapping[str, str] = field(default_factory=dict)
     id: str = field(default_factory=lambda: str(uuid.uuid4()))
+
+    def copy_for(self, consumer: "Consumer") -> "Event":
+        """Returns the same event with an id that only this consumer has, since ids are unique in the outbox."""
+        return replace(self, id=str(uuid.uuid5(uuid.UUID(self.id), consumer.name)))
 
 
 class Effect(NamedTuple):
@@ -67,6 +72,7 @@ class Consumer:
         pooler: bool = False,
         broken: bool = False,
         wait: bool = True,
+        variables: Mapping[str, str] | None = None,
         **options: object,
     ) -> Process:
         """Starts a worker, and waits until the consumer is declared with its types."""
@@ -77,7 +83,7 @@ class Consumer:
             for more, needs in [HANDLERS.get(kind, ({}, set()))]
             if not needs & program.lacks
         }
-        variables = {
+        settings = {
             "PATH": search_path(),
             "DATABASE_URL": self.service.url_for_workers(pooler=pooler),
             "NATS_URL": self.service.nats.url,
@@ -86,10 +92,11 @@ class Consumer:
             "WORKER_OPTIONS": json.dumps({"concurrency": 4, "start": "new"} | options),
             "WORKER_HANDLERS": json.dumps([{"on": pattern} | more for pattern, more in handlers.items()]),
         } | ({"WORKER_BROKEN": "1"} if broken else {})
-        worker = Process(self.service.folder / name, program.command, variables=variables, folder=program.folder)
+        settings |= variables or {}
+        worker = Process(self.service.folder / name, program.command, variables=settings, folder=program.folder)
         self.workers.append(worker)
         if wait:
-            worker.wait_until("to declare its types", lambda: self._types() >= handlers.keys())
+            worker.wait_until("to declare its types", lambda: self.types() >= handlers.keys())
         return worker
 
     def publish(self, *events: Event) -> None:
@@ -171,6 +178,6 @@ class Consumer:
         # wait until the killed workers are forgotten.
         self.service.sql("DELETE FROM waljet.consumer_declaration WHERE name = %s", [self.name])
 
-    def _types(self) -> set[str]:
+    def types(self) -> set[str]:
         rows = self.service.sql("SELECT pattern FROM waljet.consumer_type WHERE name = %s", [self.name])
         return {pattern for (pattern,) in rows}

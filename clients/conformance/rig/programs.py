@@ -1,4 +1,4 @@
-"""The worker programs that the files `conformance/workers.toml` of clients and examples register."""
+"""The worker programs that the files `conformance/workers.toml` of clients, crates and examples register."""
 
 import functools
 import os
@@ -19,6 +19,8 @@ class Program:
     command: tuple[str, ...]
     prepare: tuple[str, ...]
     lacks: frozenset[str]
+    is_long: bool
+    """Whether only the long form runs it."""
 
     def obstacle(self) -> str | None:
         """Installs and builds what it needs. Returns why it cannot run on this machine, if so."""
@@ -33,11 +35,17 @@ def registered() -> dict[str, Program]:
             tuple(entry["command"]),
             tuple(entry.get("prepare", ())),
             frozenset(entry.get("lacks", ())),
+            entry.get("long", False),
         )
-        for folder in (CLIENTS, CLIENTS.with_name("examples"))
+        for folder in (CLIENTS, CLIENTS.with_name("crates"), CLIENTS.with_name("examples"))
         for file in sorted(folder.glob("*/conformance/workers.toml"))
         for name, entry in tomllib.loads(file.read_text()).items()
     }
+
+
+def available(*, long: bool) -> list[Program]:
+    """Returns those of this form of the suite that can run on this machine."""
+    return [program for program in registered().values() if (long or not program.is_long) and not program.obstacle()]
 
 
 def search_path() -> str:

@@ -37,15 +37,21 @@ def temporary_folder() -> Iterator[Path]:
 class Postgres:
     """A cluster that trusts every local role. Without `durable` it survives a crash of its processes only."""
 
-    def __init__(self, folder: Path, binaries: Path, *more_settings: str, durable: bool = False) -> None:
-        self.port = free_port()
-        data, user = folder / "postgres", server_user()
-        data.mkdir()
+    def __init__(
+        self, folder: Path, binaries: Path, *more_settings: str, durable: bool = False, primary: str | None = None
+    ) -> None:
+        """With the URL of a `primary`, it is a standby of that server."""
+        self.port, self.binaries = free_port(), binaries
+        data, user = folder / ("standby" if primary else "postgres"), server_user()
+        data.mkdir(0o700)
         if user:
             os.chown(data, user.pw_uid, user.pw_gid)
-        options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
-        initdb = Process(folder / "initdb", [binaries / "initdb", *options, data], user=user)
-        assert initdb.wait() == 0, initdb.log.read_text()
+        if primary:
+            tool, options = "pg_basebackup", [f"--dbname={primary}", "--checkpoint=fast", "--write-recovery-conf"]
+        else:
+            tool, options = "initdb", ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale"]
+        creation = Process(folder / tool, [binaries / tool, *options, "--no-sync", f"--pgdata={data}"], user=user)
+        assert creation.wait() == 0, creation.log.read_text()
         settings = [
             f"--port={self.port}",
             "--listen_addresses=127.0.0.1",
