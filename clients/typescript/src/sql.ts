@@ -6,7 +6,8 @@ export type Row = Record<string, unknown>;
 type Values = (string | null)[];
 
 /** A transaction of one of the libraries, or anything else with a method `query` like that of pg. */
-export type Queryable = PgQueryable | DrizzleQueryable | PrismaQueryable | PostgresJsQueryable;
+export type Queryable =
+  PgQueryable | DrizzleQueryable | PrismaQueryable | KyselyQueryable | KnexQueryable | PostgresJsQueryable;
 
 interface PgQueryable {
   query(sql: string, values: Values): Promise<{ rows: Row[] }>;
@@ -18,6 +19,17 @@ interface DrizzleQueryable {
 
 interface PrismaQueryable {
   $queryRawUnsafe(sql: string, ...values: Values): PromiseLike<unknown>;
+}
+
+interface KyselyQueryable {
+  readonly isTransaction: boolean;
+  executeQuery(query: never): PromiseLike<unknown>;
+}
+
+interface KnexQueryable {
+  isTransaction?: boolean;
+  client: unknown;
+  raw(sql: string, values: Values): PromiseLike<unknown>;
 }
 
 interface PostgresJsQueryable {
@@ -33,7 +45,7 @@ export interface Sender {
 }
 
 /** Each function recognises the objects of one library. The first that does decides. */
-const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, drizzle, postgresJs, pg];
+const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, drizzle, kysely, knex, postgresJs, pg];
 
 export function findSender(tx: unknown): Sender | undefined {
   for (const recognise of LIBRARIES) {
@@ -76,10 +88,42 @@ function drizzle(tx: unknown): Sender | undefined {
   };
 }
 
+function kysely(tx: unknown): Sender | undefined {
+  if (!has<KyselyQueryable>(tx, "executeQuery")) return undefined;
+  // This is what Kysely's `CompiledQuery.raw` returns.
+  const compiled = (sql: string, parameters: Values) => {
+    const query = { kind: "RawNode", sqlFragments: [sql], parameters: [] };
+    return { sql, parameters, query, queryId: { queryId: "waljet" } };
+  };
+  return {
+    send: (sql, values) => tx.executeQuery(compiled(sql, values) as never),
+    isOutsideTransaction: !tx.isTransaction,
+  };
+}
+
+interface KnexTransactionClient {
+  acquireConnection(): Promise<unknown>;
+  query(connection: unknown, query: { sql: string; bindings: Values }): Promise<{ response: unknown }>;
+}
+
+function knex(tx: unknown): Sender | undefined {
+  if (!has<KnexQueryable>(tx, "raw") || !has(tx, "queryBuilder")) return undefined;
+  const client = tx.client as KnexTransactionClient;
+  const send = async (text: string, values: Values) => {
+    // Knex takes each question mark for the next value, unless a backslash is before it.
+    const sql = text.replaceAll("?", "\\?").replace(/\$\d+/g, "?");
+    const bindings = Array.from(text.matchAll(/\$(\d+)/g), ([, n]) => values[Number(n) - 1] ?? null);
+    if (!tx.isTransaction) return tx.raw(sql, bindings);
+    // `raw` takes so many steps that the COMMIT of a callback which does not await us would come first.
+    return (await client.query(await client.acquireConnection(), { sql, bindings })).response;
+  };
+  return { send, isOutsideTransaction: !tx.isTransaction };
+}
+
 function postgresJs(tx: unknown): Sender | undefined {
   if (!has<PostgresJsQueryable>(tx, "unsafe")) return undefined;
   // A pool with one connection may be in a transaction that a plain BEGIN has opened.
-  const isPool = has(tx, "begin") && (tx as { options?: { max?: number } }).options?.max !== 1;
+  const isPool = has(tx, "listen") && (tx as { options?: { max?: number } }).options?.max !== 1;
   return { send: (sql, values) => tx.unsafe(sql, values), isOutsideTransaction: isPool };
 }
 

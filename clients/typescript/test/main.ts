@@ -2,6 +2,7 @@
 import { after } from "node:test";
 import "./guard.js";
 import "./adapters.js";
+import "./other-libraries.js";
 import "./publish.js";
 import "./testing.js";
 import "./tasks.js";

@@ -1,0 +1,119 @@
+/** One connection of Postgres.js, in an instance of its own, so that ending the instance closes only this connection. */
+
+import postgres, { type ReservedSql, type Sql, type TransactionSql } from "postgres";
+import type { Connection } from "./driver.js";
+import type { Guard } from "./guard.js";
+import { guardedSql, intercept, type Query, type Route, settled } from "./postgres-transaction.js";
+import type { Row } from "./sql.js";
+
+/** The OID of the type `boolean[]`. */
+const BOOLEAN_ARRAY = 1000;
+
+export class PostgresJsConnection<Types extends Record<string, unknown>> implements Connection<TransactionSql<Types>> {
+  readonly #sql: Sql<Types>;
+  readonly #idle: Set<PostgresJsConnection<Types>>;
+  readonly #running = new Set<Query>();
+  #reserved: ReservedSql<Types> | undefined;
+  #isRunningOwnStatement = false;
+  #loss: Error | undefined;
+
+  /** @param idle The connection is in this set while it is open and not reserved. */
+  constructor(options: Sql<Types>["options"], idle: Set<PostgresJsConnection<Types>>) {
+    const { column } = options.transform;
+    const rename = column.from;
+    // The worker finds the columns of its own statements by their names.
+    const from = rename && ((name: string) => (this.#isRunningOwnStatement ? name : rename(name)));
+    const own = {
+      ...options,
+      max: 1,
+      min: 0,
+      no_subscribe: true,
+      transform: { ...options.transform, column: { ...column, from } },
+      onclose: (_id: number, error?: Error) => this.#end(error),
+    };
+    this.#sql = postgres(own as never) as Sql<Types>;
+    this.#idle = idle;
+  }
+
+  /** Opens the connection if it is new, and keeps Postgres.js from closing it until `release`. */
+  async reserve(signal: AbortSignal): Promise<void> {
+    this.#idle.delete(this);
+    const destroy = () => this.destroy();
+    signal.addEventListener("abort", destroy);
+    try {
+      // In version 3 and without `fetch_types`, `reserve` never returns if it has to open the connection.
+      if (!this.#reserved) await intercept(this.#sql.unsafe("SELECT"), this.#route);
+      this.#reserved = await this.#sql.reserve();
+    } catch (error) {
+      destroy();
+      throw error;
+    } finally {
+      signal.removeEventListener("abort", destroy);
+    }
+  }
+
+  async query(sql: string): Promise<Row[]> {
+    this.#isRunningOwnStatement = true;
+    try {
+      const result = await intercept(this.#session.unsafe(sql).values(), this.#route);
+      // Only several results come in a plain array.
+      return rowsOf("command" in result ? result : (result as never[]).at(-1));
+    } finally {
+      this.#isRunningOwnStatement = false;
+    }
+  }
+
+  use<T>(guard: Guard, work: (tx: TransactionSql<Types>) => Promise<T>): Promise<T> {
+    return work(guardedSql(this.#session, guard, this.#route));
+  }
+
+  release(): void {
+    if (this.#loss) return;
+    this.#session.release();
+    this.#idle.add(this);
+  }
+
+  destroy(): void {
+    this.#end();
+  }
+
+  loss(): unknown {
+    return this.#loss;
+  }
+
+  get #session(): ReservedSql<Types> {
+    if (!this.#reserved) throw new Error("the connection is not reserved");
+    return this.#reserved;
+  }
+
+  /** Version 3 would send a statement to a socket that is gone, and that error would end the process. */
+  readonly #route: Route = (query, send) => {
+    if (this.#loss) return query.reject(this.#loss);
+    this.#running.add(query);
+    void settled(query).then(() => this.#running.delete(query));
+    send();
+  };
+
+  #end(cause?: Error): void {
+    if (this.#loss) return;
+    this.#loss = new Error("the connection was closed", { cause });
+    this.#idle.delete(this);
+    // Version 3 would open a new connection for a request that is waiting, even after `end`.
+    Object.assign(this.#sql.options, { socket: () => Promise.reject(this.#loss) });
+    this.#sql.end({ timeout: 0 }).catch(() => {});
+    // It also forgets the statements that it has not yet sent.
+    for (const query of this.#running) query.reject(this.#loss);
+  }
+}
+
+type Values = readonly unknown[][] & { columns?: readonly { name: string; type: number }[] | null };
+
+function rowsOf(result: Values = []): Row[] {
+  const columns = result.columns ?? [];
+  // Without `fetch_types`, Postgres.js leaves an array as text, such as {t,f}.
+  const read = (value: unknown, type: number) =>
+    type === BOOLEAN_ARRAY && typeof value === "string" ? value.match(/[tf]/g)?.map((flag) => flag === "t") : value;
+  return Array.from(result, (row) =>
+    Object.fromEntries(columns.map(({ name, type }, n) => [name, read(row[n], type)])),
+  );
+}
