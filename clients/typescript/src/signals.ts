@@ -5,7 +5,10 @@ const GRACE = 5000;
 
 /** What all workers of a process share, also those of another copy of this package. */
 interface Shared {
-  listeners: WeakSet<object>;
+  /** One listener serves all workers, since Node warns of more than ten. */
+  listener(signal: NodeJS.Signals): void;
+  /** The workers that have not begun to stop, and their signals. */
+  listening: Map<AbortController, readonly NodeJS.Signals[]>;
   runningCount: number;
   /** The signal that would have ended the process if no worker had listened. */
   postponed?: NodeJS.Signals | undefined;
@@ -20,20 +23,18 @@ const globals = globalThis as { [SHARED]?: Shared; [SIGNAL_EXIT]?: { count: numb
 /** Aborts `stop` at one of the signals. Returns the function to call when the worker has stopped. */
 export function listenForSignals(signals: readonly NodeJS.Signals[], stop: AbortController): () => void {
   if (signals.length === 0) return () => {};
-  globals[SHARED] ??= { listeners: new WeakSet(), runningCount: 0 };
+  globals[SHARED] ??= newShared();
   const shared = globals[SHARED];
-  const onSignal = (signal: NodeJS.Signals) => {
-    if (!hasOwnListener(signal, shared)) shared.postponed ??= signal;
-    // Our listener has to stay until the others have run: signal-exit ends the process if it finds itself alone.
-    process.nextTick(() => stop.abort());
-  };
-  shared.listeners.add(onSignal);
   shared.runningCount++;
-  // Ours comes first, because a listener of `process.once` is gone when it has run.
-  for (const signal of signals) process.prependListener(signal, onSignal);
-  // So a second signal ends the process at once.
+  for (const signal of new Set(signals)) {
+    // Ours comes first, because a listener of `process.once` is gone when it has run.
+    if (stoppedBy(signal, shared).length === 0) process.prependListener(signal, shared.listener);
+  }
+  shared.listening.set(stop, signals);
   stop.signal.addEventListener("abort", () => {
-    for (const signal of signals) process.off(signal, onSignal);
+    shared.listening.delete(stop);
+    // So a second signal ends the process at once.
+    for (const signal of signals) if (stoppedBy(signal, shared).length === 0) process.off(signal, shared.listener);
   });
 
   return () => {
@@ -44,8 +45,26 @@ export function listenForSignals(signals: readonly NodeJS.Signals[], stop: Abort
   };
 }
 
-function hasOwnListener(signal: NodeJS.Signals, shared: Shared): boolean {
+function newShared(): Shared {
+  const shared: Shared = {
+    listener(signal) {
+      if (!hasOwnListener(signal)) shared.postponed ??= signal;
+      // Our listener has to stay until the others have run: signal-exit ends the process if it finds itself alone.
+      for (const stop of stoppedBy(signal, shared)) process.nextTick(() => stop.abort());
+    },
+    listening: new Map(),
+    runningCount: 0,
+  };
+  return shared;
+}
+
+function stoppedBy(signal: NodeJS.Signals, { listening }: Shared): AbortController[] {
+  return [...listening].flatMap(([stop, signals]) => (signals.includes(signal) ? [stop] : []));
+}
+
+/** Returns whether the program has a listener besides ours. */
+function hasOwnListener(signal: NodeJS.Signals): boolean {
   const ofVersion3 = (process as { __signal_exit_emitter__?: { count: number } }).__signal_exit_emitter__;
   const passiveCount = (globals[SIGNAL_EXIT]?.count ?? 0) + (ofVersion3?.count ?? 0);
-  return process.listeners(signal).filter((listener) => !shared.listeners.has(listener)).length > passiveCount;
+  return process.listenerCount(signal) > 1 + passiveCount;
 }

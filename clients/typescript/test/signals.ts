@@ -10,7 +10,9 @@ test("a signal is raised again after the last worker, unless the program listens
   const kills = t.mock.method(process, "kill", () => true).mock;
   const stopTwoWorkers = async () => {
     const start = () => new Worker("billing", silent, { signals: ["SIGUSR2"] }).on("a.b", () => {}).run();
+    const others = process.listenerCount("SIGUSR2");
     const ended = [start(), start()];
+    assert.equal(process.listenerCount("SIGUSR2"), others + 1);
     process.emit("SIGUSR2", "SIGUSR2");
     await Promise.all(ended);
     t.mock.timers.tick(5000);
