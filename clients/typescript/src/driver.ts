@@ -92,6 +92,7 @@ class Lease<Tx> {
 
   /** Returns whether the connection still works. */
   async #rollBack(): Promise<boolean> {
+    this.#guard.close();
     try {
       await this.#query("ROLLBACK");
       return true;

@@ -27,6 +27,8 @@ interface DriverAdapterFactory {
 
 interface Loan {
   client: { query(statement: never): Promise<unknown> };
+  /** Is called when Prisma regards its transaction as ended. */
+  onReturned?(): void;
   /** Set when Prisma has taken the client. A loan counts for one transaction, and not for others that it starts. */
   taken?: { pool: Pool; isolationLevel: string | undefined };
 }
@@ -65,12 +67,25 @@ export async function onPoolOf<Tx extends object>(
 }
 
 function lend<Tx extends object, T>(prisma: Client, loan: Loan, work: (tx: Tx) => Promise<T>): Promise<T> {
+  let isWorking = false;
   const onLentClient = async (tx: Tx) => {
     // On another connection, the handler's writes would commit without the claim.
     if (!loan.taken && loan.client !== NO_CLIENT) throw new Error("Prisma has not used the worker's connection");
-    return work(keepingBatches(tx));
+    isWorking = true;
+    try {
+      return await work(keepingBatches(tx));
+    } finally {
+      isWorking = false;
+    }
   };
-  return loans.run(loan, () => prisma.$transaction(onLentClient as never, NO_LIMITS)) as Promise<T>;
+  return new Promise((resolve, reject) => {
+    // `$disconnect()` waits for our connection, and the handler's next query would wait for `$disconnect()`.
+    loan.onReturned = () => {
+      if (isWorking) reject(new Error("Prisma was disconnected while a handler ran: await worker.stop() first"));
+    };
+    const ended = loans.run(loan, () => prisma.$transaction(onLentClient as never, NO_LIMITS));
+    (ended as Promise<T>).then(resolve, reject);
+  });
 }
 
 const wrappedClasses = new WeakSet<DriverAdapter>();
@@ -92,7 +107,8 @@ async function acceptLoans(factory: DriverAdapterFactory): Promise<void> {
 
     // The worker has sent BEGIN already, listens for the connection's errors, and will release it.
     const ignore = () => {};
-    const standIn = { on: ignore, removeListener: ignore, release: ignore, query: NO_CLIENT.query as unknown };
+    const release = () => loan.onReturned?.();
+    const standIn = { on: ignore, removeListener: ignore, release, query: NO_CLIENT.query as unknown };
     const transaction = await startTransaction.call(
       Object.create(this, { client: { value: { connect: async () => standIn } } }),
     );

@@ -94,7 +94,10 @@ test("Prisma: the service keeps its own transactions, its isolation level and $d
   await assert.rejects(failed, /as planned/);
   assert.deepEqual(await invoices(url), ["own"]);
 
-  await prisma.$disconnect();
+  await assert.rejects(
+    adapter.transaction(PLAN, () => prisma.$disconnect()),
+    /was disconnected while a handler ran/,
+  );
   const levels = await adapter.transaction(PLAN, (tx) => tx.$queryRaw`SHOW transaction_isolation`);
   assert.deepEqual(levels, [{ transaction_isolation: "serializable" }]);
 });
