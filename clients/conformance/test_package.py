@@ -67,11 +67,12 @@ def test_manage_py_runs_the_workers_of_the_installed_apps(
     command = [sys.executable, "-m", "django", "waljet_worker", "--settings=settings"]
     worker = Process(shop / "worker", command, variables=variables)
     try:
-        waljet.publish(service.connection, "basket.ordered", 7, alone=True)
+        waljet.publish(service.connection, "basket.ordered", 7, "with a bad hook", alone=True)
         query = "SELECT aggregate_id FROM outbox WHERE aggregate_type = 'mail'"
         worker.wait_until("to run all handlers", lambda: service.sql(query) == [("7",)])
         assert worker.stop() == 0
         assert worker.out.read_text() == "Running django-shop\nbilled 7\nin the worker's loop: True\n"
+        assert "is done, since its transaction has committed" in worker.log.read_text()
     finally:
         worker.kill()
 

@@ -112,7 +112,7 @@ def test_a_function_bills_an_order_once_and_no_test_event(dev: Dev) -> None:
     dev.tx.execute("CREATE TABLE invoice (total integer)")
     function = dev.start("function", sys.executable, "-c", find("```python\n(.*?)```", SERVERLESS) + FUNCTION)
     function.wait_until("to listen", lambda: listens(dev.port))
-    dev.prints(f"id={waljet.publish(dev.tx, 'order.created', 1, {'total': 99})}  delivered")
+    dev.prints(f"id={waljet.publish(dev.tx, 'order.created', 1, {'total': 99}, alone=True)}  delivered")
     dev.waljet(find("`waljet (targets resend .*?)`", SERVERLESS))
     function.wait_until("to get it again", lambda: function.log.read_text().count('" 204') >= 2)
     dev.waljet("targets test billing")
@@ -132,7 +132,7 @@ def test_a_second_stream_has_the_latest_event_of_each_aggregate(dev: Dev) -> Non
     sources = [{"name": "OUTBOX", "filter_subject": "outbox.stock.>"}]
     dev.jetstream("STREAM.CREATE.LATEST", name="LATEST", storage="file", sources=sources, **limit)
     for kind, article in [("added", 1), ("sold", 1), ("added", 2)]:
-        waljet.publish(dev.tx, f"stock.{kind}", article)
+        waljet.publish(dev.tx, f"stock.{kind}", article, alone=True)
 
     def subjects() -> Any:
         return dev.jetstream("STREAM.INFO.LATEST", subjects_filter=">")["state"].get("subjects", {})
@@ -142,7 +142,7 @@ def test_a_second_stream_has_the_latest_event_of_each_aggregate(dev: Dev) -> Non
 
 
 def test_all_events_of_a_person_are_erased_and_a_new_worker_gets_the_others(dev: Dev) -> None:
-    ids = [waljet.publish(dev.tx, "user.changed", user) for user in [7, 8, 7, *[8] * 10, 7, 9]]
+    ids = [waljet.publish(dev.tx, "user.changed", user, alone=True) for user in [7, 8, 7, *[8] * 10, 7, 9]]
     dev.prints(f"id={ids[-1]}")
     dev.tx.execute("DELETE FROM outbox WHERE aggregate_type = 'user' AND aggregate_id = '7'")
     tail = dev.start("tail", program("WALJET_PROGRAM"), *find("`waljet (tail .*?)`", PATTERNS).split())

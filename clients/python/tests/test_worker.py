@@ -253,6 +253,26 @@ def test_each_handler_begins_with_the_context_in_which_the_worker_was_started(na
     assert seen == ["release 7"] * 2
 
 
+def test_a_callable_object_is_a_handler_and_its_cancelled_task_is_only_a_failure(nats_url: str) -> None:
+    class Handler:
+        async def __call__(self, event, tx):
+            task = asyncio.create_task(asyncio.sleep(0))
+            if event.id == "cancelled":
+                task.cancel()
+            await task
+
+    worker = waljet.Worker("w", AsyncNotes(), nats=nats_url)
+    worker.on("a.*")(Handler())
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            for id, outcome in ("cancelled", "failed"), ("next", "done"):
+                await dispatcher.give(id)
+                assert await dispatcher.outcome(id) == outcome
+
+    asyncio.run(play())
+
+
 def test_a_longer_silence_needs_a_dispatcher_that_knows_it(nats_url: str) -> None:
     database = Notes()
     worker = waljet.Worker("w", database, nats=nats_url, max_silence=20)

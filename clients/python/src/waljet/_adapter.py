@@ -22,7 +22,7 @@ SAVEPOINT = "SAVEPOINT waljet_handler"
 
 
 @dataclass(frozen=True, slots=True)
-class Pool:
+class PoolUsage:
     """A pool that belongs to the user, and has a limit."""
 
     size: int
@@ -57,17 +57,17 @@ class Adapter:
     def claim_async(self, sql: str) -> AbstractAsyncContextManager[Any]:
         return _claim_async(self, sql)
 
-    def flush(self, tx: Any) -> None:
+    def flush_writes(self, tx: Any) -> None:
         """Sends the writes that an ORM has kept back, so that the wrapper of `Worker.around` sees their errors."""
 
-    async def flush_async(self, tx: Any) -> None:
+    async def flush_writes_async(self, tx: Any) -> None:
         pass
 
-    def savepoint(self, tx: Any) -> AbstractContextManager[Any]:
+    def savepoint_in_test(self, tx: Any) -> AbstractContextManager[Any]:
         """For `waljet.testing`: like `transaction`, but inside the transaction `tx` of a test."""
         return _savepoint(tx)
 
-    def savepoint_async(self, tx: Any) -> AbstractAsyncContextManager[Any]:
+    def savepoint_in_test_async(self, tx: Any) -> AbstractAsyncContextManager[Any]:
         return _savepoint_async(tx)
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,11 +81,11 @@ class Adapter:
         """For an adapter that turns an `async def` into a `def`: runs the function where the connection lives."""
         raise TypeError("this handler is a def, so it needs `with` and not `async with`")
 
-    def pool(self) -> Pool | None:
+    def pool_usage(self) -> PoolUsage | None:
         """Returns the state of the user's pool, for hints when it is too small."""
         return None
 
-    def open(self) -> None:
+    def on_worker_start(self) -> None:
         """The worker calls it when it starts, which may be in a process that was forked after the adapter was made."""
 
     async def close(self) -> None:

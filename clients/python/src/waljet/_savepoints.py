@@ -27,10 +27,10 @@ class Savepoints(Adapter):
         self._database, self._tx = database, tx
 
     def transaction(self) -> AbstractContextManager[Any]:
-        return self._database.savepoint(self._tx)
+        return self._database.savepoint_in_test(self._tx)
 
     def transaction_async(self) -> AbstractAsyncContextManager[Any]:
-        return self._database.savepoint_async(self._tx)
+        return self._database.savepoint_in_test_async(self._tx)
 
     def execute(self, tx: Any, sql: str) -> None:
         _statement.execute(tx, sql)
@@ -43,7 +43,7 @@ class Savepoints(Adapter):
         with self.transaction() as tx:
             self.execute(tx, GUARD)
             yield tx
-            self._database.flush(tx)
+            self._database.flush_writes(tx)
             for statement in BEFORE_COMMIT:
                 self.execute(tx, statement)
 
@@ -52,7 +52,7 @@ class Savepoints(Adapter):
         async with self.transaction_async() as tx:
             await self.execute_async(tx, GUARD)
             yield tx
-            await self._database.flush_async(tx)
+            await self._database.flush_writes_async(tx)
             for statement in BEFORE_COMMIT:
                 await self.execute_async(tx, statement)
 

@@ -85,7 +85,7 @@ class Session:
         self._stopping = True
 
     async def run(self) -> None:
-        self._settings.database.open()
+        self._settings.database.on_worker_start()
         self._warn_about_small_pool()
         loops = (self._tick_until_stopped, self._stay_declared, self._broker.stay_connected, self._send_when_due)
         tasks = [asyncio.create_task(loop()) for loop in loops]
@@ -109,7 +109,7 @@ class Session:
             raise self._refusal
 
     def _warn_about_small_pool(self) -> None:
-        pool, concurrency = self._settings.database.pool(), self._settings.concurrency
+        pool, concurrency = self._settings.database.pool_usage(), self._settings.concurrency
         if pool and pool.size < concurrency:
             message = f"the pool has {pool.size} connections, but concurrency is {concurrency}, so handlers will wait"
             log(logging.WARNING, self._name, f"{message}; enlarge the pool, or lower concurrency")

@@ -29,10 +29,8 @@ AT_COMMIT = {
     "25P02": "the handler has caught an error of SQL, which ends the transaction; put a savepoint around the statement",
     "34000": ENDED,
 }
-AFTER_ANSWER = (
-    "is done, since its event.transaction() has committed. The handler does not run again, although it then {}. "
-    "Make event.transaction() the last step, and read with event.read()"
-)
+AFTER_COMMIT = "is done, since its transaction has committed. The handler does not run again, although it then {}"
+LAST_STEP = ". Make event.transaction() the last step, and read with event.read()"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +72,7 @@ class Task:
         self._access = Access(consumer.database, handler.asynchronous)
         self._claim_sql = f"SELECT waljet.claim({literal(ticket)}, true)"
         self._time_left = handler.timeout
-        self._has_claim = self._committed = False
+        self._has_claim = False
         self._claim_error: BaseException | None = None
         self._cause_of_cut: Exception | None = None
         self._pool_hint = ""
@@ -104,7 +102,7 @@ class Task:
         hint = self._hint_for_full_pool()
         self._watch.interrupt()
         too_long = f"ran for more than {self.handler.timeout:g} s"
-        if self._committed:
+        if self._watch.has_committed:
             return self._done_with_problem(too_long)
         if self.phase is Phase.HANDLER:
             return self._report("timed_out", f"the handler {too_long}{hint}")
@@ -130,9 +128,9 @@ class Task:
         try:
             await self.handler.call(self._events)
         except _Leave:
-            if not self._committed:
+            if not self._watch.has_committed:
                 raise
-        if self._committed:
+        if self._watch.has_committed:
             return
         # The handler has caught this error. If the event were claimed now, its answer would be lost.
         if self._claim_error is not None:
@@ -143,7 +141,7 @@ class Task:
     @asynccontextmanager
     async def _claim(self) -> AsyncIterator[tuple[object, list[Event]]]:
         """Gives the transaction, and those events that the inbox does not know."""
-        if self._has_claim or self._committed:
+        if self._has_claim or self._watch.has_committed:
             raise RuntimeError("event.transaction() was opened before; an event has one, and event.read() is to read")
         self._has_claim = True
         try:
@@ -166,7 +164,7 @@ class Task:
             raise
         finally:
             self._has_claim = False
-        self._committed = True
+        self._watch.has_committed = True
 
     async def _begin_claim(self, transaction: AsyncExitStack) -> object:
         self._enter(Phase.CLAIM)
@@ -242,7 +240,7 @@ class Task:
         self.phase = phase
 
     def _hint_for_full_pool(self) -> str:
-        pool = self._consumer.database.pool()
+        pool = self._consumer.database.pool_usage()
         if not pool or pool.in_use < pool.size:
             return ""
         return (
@@ -252,15 +250,15 @@ class Task:
 
     def explain(self, error: BaseException) -> str | None:
         """Returns what the handler has done wrong, if the database's error does not say it."""
-        if self._committed:
-            return "the event " + AFTER_ANSWER.format("raised this error")
+        if self._watch.has_committed:
+            return "the event " + self._after_commit("raised this error")
         return AT_COMMIT.get(sqlstate(error) or "") if self.phase is Phase.COMMIT else None
 
     def _failure(self, error: BaseException) -> Answer:
         if self._cause_of_cut is not None:
             error = self._cause_of_cut
         code, reason = sqlstate(error), describe(error)
-        if self._committed:
+        if self._watch.has_committed:
             return self._done_with_problem(f"raised {reason}", error)
         if self.phase is Phase.CLAIM:
             return self._not_claimed(reason, code)
@@ -277,8 +275,12 @@ class Task:
         return self._report("returned", reason, logging.DEBUG)
 
     def _done_with_problem(self, problem: str, error: BaseException | None = None) -> Answer:
-        log(logging.ERROR, self._consumer.name, f"{self._names()} {AFTER_ANSWER.format(problem)}", error)
+        log(logging.ERROR, self._consumer.name, f"{self._names()} {self._after_commit(problem)}", error)
         return {"task": self.id, "outcome": "done"}
+
+    def _after_commit(self, problem: str) -> str:
+        """A handler with a transaction gets here by a function that it has given to Django's `on_commit`."""
+        return AFTER_COMMIT.format(problem) + ("" if self.handler.transaction else LAST_STEP)
 
     def _report(
         self, outcome: str, reason: str, level: int = logging.WARNING, error: BaseException | None = None

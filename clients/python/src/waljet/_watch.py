@@ -28,6 +28,8 @@ class Watch:
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.loop = loop
         """The worker's event loop. A unit test has none."""
+        self.has_committed = False
+        """Whether the claim is committed. An adapter sets it early if more of the user's code runs after COMMIT."""
         # With it, `interrupt` cannot meet a connection that has gone back to its pool.
         self._lock = threading.Lock()
         self._held: list[_Held] = []

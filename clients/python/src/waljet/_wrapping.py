@@ -45,7 +45,7 @@ def with_wrapper(handler: Function, wrapper: Function, database: Adapter) -> Fun
             with record.calling():
                 refuse_unfinished(handler(argument, *tx))
                 if tx:
-                    database.flush(*tx)
+                    database.flush_writes(*tx)
 
         refuse_unfinished(wrapper(argument, call, *last_argument(tx)))
         record.check()
@@ -57,7 +57,7 @@ def with_wrapper(handler: Function, wrapper: Function, database: Adapter) -> Fun
             with record.calling():
                 refuse_unfinished(await handler(argument, *tx))
                 if tx:
-                    await database.flush_async(*tx)
+                    await database.flush_writes_async(*tx)
 
         refuse_unfinished(await wrapper(argument, call, *last_argument(tx)))
         record.check()

@@ -81,19 +81,19 @@ class Database(Adapter):
         return (await cursor.fetchall())[0][0]
 
     @contextmanager
-    def savepoint(self, tx: Any) -> Iterator[Any]:
+    def savepoint_in_test(self, tx: Any) -> Iterator[Any]:
         tx = connection_of(tx)
-        with tx.transaction() if isinstance(tx, Connection) else super().savepoint(tx):
+        with tx.transaction() if isinstance(tx, Connection) else super().savepoint_in_test(tx):
             yield tx
 
     @asynccontextmanager
-    async def savepoint_async(self, tx: Any) -> AsyncIterator[Any]:
+    async def savepoint_in_test_async(self, tx: Any) -> AsyncIterator[Any]:
         tx = connection_of(tx)
-        async with tx.transaction() if isinstance(tx, AsyncConnection) else super().savepoint_async(tx):
+        async with tx.transaction() if isinstance(tx, AsyncConnection) else super().savepoint_in_test_async(tx):
             with _watch.current().statements_of(tx, "execute"):
                 yield tx
 
-    def open(self) -> None:
+    def on_worker_start(self) -> None:
         # The connections of the parent process stay its own. psycopg does not close them when a child drops them.
         if self._pid != os.getpid():
             self._idle, self._idle_async, self._pid = [], [], os.getpid()

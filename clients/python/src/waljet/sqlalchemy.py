@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from . import _driver, _other_sessions, _watch
-from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, Pool
+from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
 from ._errors import ENDED, ConnectionLost, describe, sqlstate
 from ._handler import is_asynchronous
 from ._migration import create_schema
@@ -94,14 +94,14 @@ class Database(Adapter):
     async def execute_async(self, tx: "AsyncSession", sql: str) -> Any:
         return await tx.run_sync(self.execute, sql)
 
-    def flush(self, tx: Session) -> None:
+    def flush_writes(self, tx: Session) -> None:
         _flush(tx)
 
-    async def flush_async(self, tx: "AsyncSession") -> None:
+    async def flush_writes_async(self, tx: "AsyncSession") -> None:
         await tx.run_sync(_flush)
 
     @contextmanager
-    def savepoint(self, tx: Any) -> Iterator[Session]:
+    def savepoint_in_test(self, tx: Any) -> Iterator[Session]:
         """The handler gets a session of its own, as in a worker. Its `commit()` cannot end the test's transaction."""
         source, tx = self._sources[False], connection_of(tx)
         is_session = isinstance(tx, Session)
@@ -119,7 +119,7 @@ class Database(Adapter):
             tx.expire_all()
 
     @asynccontextmanager
-    async def savepoint_async(self, tx: Any) -> AsyncIterator["AsyncSession"]:
+    async def savepoint_in_test_async(self, tx: Any) -> AsyncIterator["AsyncSession"]:
         source, tx = self._sources[True], connection_of(tx)
         is_session = is_instance(tx, "sqlalchemy.ext.asyncio", "AsyncSession")
         connection = await tx.connection() if is_session else tx
@@ -140,15 +140,15 @@ class Database(Adapter):
                 # The handler has deleted its row.
                 tx.expunge(loaded)
 
-    def pool(self) -> Pool | None:
+    def pool_usage(self) -> PoolUsage | None:
         for source in self._sources.values():
             pool = source.core.pool
             # Size 0 and overflow -1 both mean that there is no limit.
             if isinstance(pool, sa.QueuePool) and pool.size() > 0 and pool._max_overflow >= 0:
-                return Pool(pool.size() + pool._max_overflow, pool.checkedout())
+                return PoolUsage(pool.size() + pool._max_overflow, pool.checkedout())
         return None
 
-    def open(self) -> None:
+    def on_worker_start(self) -> None:
         # Two processes that share a connection would mix their transactions.
         if self._pid != os.getpid():
             self._pid = os.getpid()

@@ -17,3 +17,4 @@ DATABASES = {
         "OPTIONS": {"pool": "POOL" in os.environ},
     }
 }
+DATABASES["reports"] = DATABASES["default"] | {"OPTIONS": {}, "TEST": {"MIRROR": "default"}}

@@ -8,13 +8,14 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import _driver, _watch
-from .._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, Pool
+from .._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
 from .._errors import ENDED, ConnectionLost, WorkerError, describe, sqlstate
 from .._handler import is_asynchronous
 from ._asynchronous import run_in_loop
@@ -32,11 +33,14 @@ class Database(Adapter):
     def __init__(self, alias: str = DEFAULT_DB_ALIAS) -> None:
         self._alias = alias
         self._pid = os.getpid()
+        # Each thread has its own, and only that thread may close it through Django.
+        self._drivers: WeakSet[Any] = WeakSet()
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         asynchronous = is_asynchronous(handler)
 
         def run(*arguments: object) -> object:
+            self._check_other_connections_when_used()
             try:
                 return run_in_loop(handler, arguments, self._alias) if asynchronous else handler(*arguments)
             finally:
@@ -52,6 +56,8 @@ class Database(Adapter):
         connection = connections[self._alias]
         connection.ensure_connection()
         driver = connection.connection
+        if not getattr(connection, "pool", None):
+            self._drivers.add(driver)
         is_lost = False
         try:
             with _watched(connection), transaction.atomic(self._alias):
@@ -81,6 +87,8 @@ class Database(Adapter):
                 yield connection
                 # In one round trip. Django's own commit then has nothing to send, and runs the on_commit functions.
                 self.execute(connection, f"{ALLOW_COMMIT}; COMMIT")
+            # An error of those functions does not undo the commit.
+            _watch.current().has_committed = True
 
     def execute(self, tx: BaseDatabaseWrapper, sql: str) -> Any:
         with tx.cursor() as cursor:
@@ -88,18 +96,18 @@ class Database(Adapter):
             return cursor.fetchone()[0] if cursor.description else None
 
     @contextmanager
-    def savepoint(self, tx: Any) -> Iterator[BaseDatabaseWrapper]:
+    def savepoint_in_test(self, tx: Any) -> Iterator[BaseDatabaseWrapper]:
         with transaction.atomic(self._alias):
             yield connections[self._alias]
 
-    def pool(self) -> Pool | None:
+    def pool_usage(self) -> PoolUsage | None:
         pool = getattr(connections[self._alias], "pool", None)
         if pool is None:
             return None
         counts = pool.get_stats()
-        return Pool(pool.max_size, counts["pool_size"] - counts["pool_available"])
+        return PoolUsage(pool.max_size, counts["pool_size"] - counts["pool_available"])
 
-    def open(self) -> None:
+    def on_worker_start(self) -> None:
         if self._alias not in connections or connections[self._alias].vendor != "postgresql":
             raise WorkerError(
                 f"settings.DATABASES has no PostgreSQL database with the alias {self._alias!r}\n"
@@ -112,6 +120,19 @@ class Database(Adapter):
         if self._pid != os.getpid():
             self._pid = os.getpid()
             connection._connection_pools.clear()
+            self._drivers.clear()
+
+    async def close(self) -> None:
+        for driver in list(self._drivers):
+            # Another worker of this process may share this adapter, and be in a transaction.
+            if _driver.is_outside_of_transaction(driver):
+                _driver.cut(driver)
+
+    def _check_other_connections_when_used(self) -> None:
+        """The server may have closed one while it was idle. The claim finds that out only for its own connection."""
+        for connection in connections.all(initialized_only=True):
+            if connection.alias != self._alias and not connection.in_atomic_block:
+                connection.health_check_enabled, connection.health_check_done = True, False
 
 
 @contextmanager

@@ -1,7 +1,8 @@
 import asyncio
 import warnings
 
-from django.db import connection, transaction
+import psycopg
+from django.db import connection, connections, transaction
 from django.test import TestCase, TransactionTestCase
 
 import waljet
@@ -11,6 +12,7 @@ from waljet.testing import Outbox
 
 from .workers import worker
 
+BACKEND = "SELECT pg_backend_pid()"
 CLAIM = "DECLARE waljet_guard CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()"
 
 
@@ -55,6 +57,8 @@ class Billing(TestCase):
 
 
 class Claims(TransactionTestCase):
+    databases = "__all__"
+
     def test_only_the_worker_commits(self):
         self.assertEqual(OutboxEvent.objects.count(), 0)
         with self.assertWarns(waljet.PublishedAloneWarning):
@@ -77,3 +81,18 @@ class Claims(TransactionTestCase):
         self.assertEqual(hooks, ["committed"])
 
     test_and_again_without_the_events_of_the_other_test = test_only_the_worker_commits
+
+    def test_a_second_database_whose_idle_connection_was_closed_is_connected_again(self):
+        handler = Database().adapt(lambda event, tx: Database().execute(connections["reports"], BACKEND))
+        first = handler(None, None)
+        Database().execute(connection, f"SELECT pg_terminate_backend({first}, 60000)")
+        self.assertNotEqual(handler(None, None), first)
+
+    def test_a_worker_that_has_stopped_keeps_no_connection(self):
+        database = Database("reports")
+        with database.transaction() as tx:
+            pass
+        asyncio.run(database.close())
+        with self.assertRaises(psycopg.OperationalError):
+            tx.connection.execute(BACKEND)
+        tx.close()

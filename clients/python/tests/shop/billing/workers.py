@@ -13,6 +13,8 @@ worker = waljet.Worker("django-shop", Database())
 def bill(event, tx):
     waljet.publish(tx, "invoice.issued", event.aggregate_id, event.data)
     transaction.on_commit(lambda: print("billed", event.aggregate_id, flush=True))
+    if event.data == "with a bad hook":
+        transaction.on_commit(lambda: 1 / 0)
 
 
 @worker.on("invoice.issued")
