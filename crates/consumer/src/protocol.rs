@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,12 @@ use serde::{Deserialize, Serialize};
 pub(crate) const MOST: usize = 1000;
 /// The longest time limit of a handler.
 pub(crate) const LONGEST_TIMEOUT_MS: u64 = 86_400_000;
+/// How long a worker may send no request, unless it asks for more.
+pub(crate) const DEFAULT_SILENCE: Duration = Duration::from_secs(6);
+/// The longest silence that a worker can ask for.
+pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(3600);
+/// The revision of the protocol that this dispatcher speaks. Revision 2 has added `max_silence_ms`.
+pub(crate) const REVISION: u32 = 2;
 
 /// What a worker sends.
 #[derive(Debug, Deserialize, Serialize)]
@@ -17,6 +24,8 @@ pub(crate) struct Request<'a> {
     #[serde(default, borrow)]
     pub(crate) worker: Cow<'a, str>,
     pub(crate) concurrency: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) max_silence_ms: Option<u64>,
     pub(crate) handlers: Vec<Handler>,
     #[serde(default)]
     pub(crate) working: Vec<String>,
@@ -55,14 +64,21 @@ pub(crate) enum Outcome {
 }
 
 /// The first line of what the dispatcher sends. The payloads follow it.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(bound(deserialize = "T: Deserialize<'de>"))]
 pub(crate) struct Reply<T> {
     pub(crate) tasks: Vec<T>,
+    /// A dispatcher ignores the members of a request that it does not know. By this, a worker sees whether it has.
+    #[serde(default = "first_revision")]
+    pub(crate) revision: u32,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) declare: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
+}
+
+fn first_revision() -> u32 {
+    1
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -91,10 +107,19 @@ pub(crate) struct EventHead<'a> {
 }
 
 impl Request<'_> {
+    pub(crate) fn max_silence(&self) -> Duration {
+        self.max_silence_ms.map_or(DEFAULT_SILENCE, Duration::from_millis)
+    }
+
     /// Returns which limit it exceeds.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.concurrency > MOST {
             return Err(format!("concurrency is {}, expected at most {MOST}", self.concurrency));
+        }
+        if !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(&self.max_silence()) {
+            let [found, least, most] =
+                [self.max_silence(), DEFAULT_SILENCE, LONGEST_SILENCE].map(|time| time.as_millis());
+            return Err(format!("max_silence_ms is {found}, expected {least} to {most}"));
         }
         let types: usize = self.handlers.iter().map(|handler| handler.types.len().max(1)).sum();
         if types > MOST {
@@ -113,6 +138,10 @@ impl Request<'_> {
 }
 
 impl<T: Serialize> Reply<T> {
+    pub(crate) fn new(tasks: Vec<T>) -> Self {
+        Self { tasks, revision: REVISION, declare: false, error: None }
+    }
+
     /// Returns the body of the message.
     pub(crate) fn encode<'a>(&self, payloads: impl Iterator<Item = &'a [u8]>) -> Bytes {
         // Texts and numbers have no values that JSON cannot hold.
@@ -155,6 +184,21 @@ mod tests {
         assert!(with(r#", "batch": 0"#).unwrap_err().contains("batch is 0"));
         assert!(with(r#", "timeout_ms": 86400001"#).unwrap_err().contains("timeout_ms"));
         assert!(check(r#"{"concurrency": 1001, "handlers": []}"#).unwrap_err().contains("at most 1000"));
+    }
+
+    #[test]
+    fn a_worker_may_ask_for_a_silence_from_six_seconds_to_an_hour() {
+        let with = |ms: u64| check(&format!(r#"{{"concurrency": 1, "handlers": [], "max_silence_ms": {ms}}}"#));
+        assert_eq!((with(6000), with(3_600_000)), (Ok(()), Ok(())));
+        assert_eq!(with(5999).unwrap_err(), "max_silence_ms is 5999, expected 6000 to 3600000");
+        assert!(with(3_600_001).is_err() && with(u64::MAX).is_err());
+    }
+
+    #[test]
+    fn a_reply_without_a_revision_has_the_first_one() {
+        let revision = |body: Bytes| Reply::decode(&body).unwrap().0.revision;
+        assert_eq!(revision("{\"tasks\":[]}\n".into()), 1);
+        assert_eq!(revision(Reply::<()>::new(Vec::new()).encode(std::iter::empty())), 2);
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl Post {
 
     /// Sends a reply without tasks.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
-        let reply = Reply::<()> { tasks: Vec::new(), declare, error };
+        let reply = Reply::<()> { declare, error, ..Reply::new(Vec::new()) };
         at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
     }
 
@@ -118,7 +118,7 @@ impl Post {
     }
 
     fn send_letter(&self, address: &str, letter: Letter<'_>) {
-        let body = Reply { tasks: letter.tasks, declare: false, error: None }.encode(letter.payloads.into_iter());
+        let body = Reply::new(letter.tasks).encode(letter.payloads.into_iter());
         // The server says there if the worker is gone.
         let reply = format!("{}.{}", self.signal_prefix, letter.first.unwrap_or_default());
         at_once(self.client.publish_with_reply(address.to_owned(), reply, body));
@@ -163,6 +163,7 @@ pub(super) fn read_request(body: &[u8], task_prefix: &str) -> Result<(String, Re
     };
     let heard = Request {
         concurrency: request.concurrency,
+        max_silence: request.max_silence(),
         handlers: request.handlers.into_iter().map(handler).collect(),
         working: request.working.iter().map(|task| number(task)).collect(),
         answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),

@@ -74,6 +74,7 @@ fn arrived(sequence: u64) -> Arrived<u64> {
 /// Checks the limits that `docs/worker-protocol.md` states.
 fn check_limits(request: &Request) {
     assert!(request.concurrency <= 1000);
+    assert!((6000..=3_600_000).contains(&request.max_silence.as_millis()));
     for Handler { timeout, batch, .. } in &request.handlers {
         assert!(!timeout.is_zero() && *timeout <= Duration::from_secs(24 * 3600) && (1..=1000).contains(batch));
     }

@@ -11,7 +11,7 @@ use waljet_stream::{Broker, Event};
 use super::Role;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
-use super::rules::{Answer, Beat, Dispatch};
+use super::rules::{Answer, Beat, CAUSES_OF_SILENCE, Dispatch};
 use crate::owner::database::{Census, Declaration};
 use crate::owner::keeper::{Job, Reply};
 use crate::owner::outlet::{End, Outlet};
@@ -107,7 +107,7 @@ impl RemoteWorkers {
         }
         let workers = self.rules.beat(flow, self.ownership.since.elapsed());
         if workers > 0 {
-            tracing::warn!(workers, "workers have died or are frozen; their events go to others");
+            tracing::warn!(workers, hint = CAUSES_OF_SILENCE, "workers have become silent; their events go to others");
         }
         self.declaration_age += 1;
         self.is_sweep_due = true;

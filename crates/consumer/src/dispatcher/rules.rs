@@ -26,10 +26,10 @@ use waljet_event::matches_pattern;
 
 pub(crate) use self::assignment::Assignment;
 use self::intake::Intake;
-pub(crate) use self::verdict::Answer;
 use self::verdict::FailureHistory;
+pub(crate) use self::verdict::{Answer, CAUSES_OF_SILENCE};
+use self::workers::{HEARTBEAT, Workers};
 pub(crate) use self::workers::{Handler, WorkerAddress};
-use self::workers::{SILENT, Workers};
 use crate::owner::database::{Census, Declaration};
 use crate::owner::rules::{Arrived, Flow, Place, Read, Time};
 
@@ -50,6 +50,8 @@ const MARGIN: Beat = 10;
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) concurrency: usize,
+    /// For how long it keeps its tasks without a request.
+    pub(crate) max_silence: Duration,
     pub(crate) handlers: Vec<Handler>,
     /// The tasks that it has not answered; `None` for one of another owner.
     pub(crate) working: Vec<Option<u64>>,
@@ -166,10 +168,15 @@ impl<M> Dispatch<M> {
         self.workers.all.get(address).is_none_or(|worker| worker.heard < self.beat)
     }
 
-    /// Takes a worker's request. Returns whether the worker is new, or stops.
+    /// Takes a worker's request. Returns whether the worker is new, is back, or stops.
     pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
-        let was_running = self.workers.all.get(address).is_some_and(|worker| !worker.is_stopping());
-        if self.workers.hear(address, request.concurrency, request.handlers, self.beat) {
+        let known = self.workers.all.get(address);
+        let was_running = known.is_some_and(workers::Worker::is_running);
+        if known.is_some_and(|worker| self.beat - worker.heard > HEARTBEAT) {
+            // The worker was blocked. What was sent to it meanwhile lies in its socket, so this request cannot list it.
+            self.tasks.values_mut().filter(|task| task.address == *address).for_each(|task| task.listed = self.beat);
+        }
+        if self.workers.hear(address, &request, self.beat) {
             flow.wake();
         }
         let (listed, mut other_tasks) = (request.working.len(), 0);
@@ -209,7 +216,7 @@ impl<M> Dispatch<M> {
 
     /// Messages get through again. Workers need time to connect, too.
     pub(crate) fn outage_is_over(&mut self) {
-        self.workers.all.values_mut().for_each(|worker| worker.heard = self.beat);
+        self.workers.all.values_mut().for_each(|worker| worker.excuse(self.beat));
         self.tasks.values_mut().for_each(|task| task.listed = self.beat);
     }
 
@@ -219,17 +226,12 @@ impl<M> Dispatch<M> {
     pub(crate) fn beat(&mut self, flow: &mut Flow<M>, now: Time) -> usize {
         self.beat += 1;
         let beat = self.beat;
-        let lost = self.workers.all.values().filter(|worker| beat - worker.heard > SILENT && worker.tasks > 0).count();
+        let lost = self.workers.all.values().filter(|worker| worker.is_given_up(beat) && worker.tasks > 0).count();
         let overdue = self.tasks.iter().filter_map(|(number, task)| Some((*number, self.overdue(task)?)));
         for (number, answer) in overdue.collect::<Vec<_>>() {
             self.end(number, answer);
         }
-        let silent = self.workers.all.iter().filter(|(_, worker)| beat - worker.heard > SILENT);
-        for address in silent.map(|(address, _)| address.clone()).collect::<Vec<_>>() {
-            self.workers.remove(&address);
-            self.last_departure = beat;
-        }
-        if self.workers.running().next().is_none() {
+        if self.workers.notice_silence(beat) || self.workers.running().next().is_none() {
             self.last_departure = beat;
         }
         // If all workers are ailing, this could move the whole stream into the database. The flow makes room slowly.
@@ -244,12 +246,13 @@ impl<M> Dispatch<M> {
     fn overdue(&self, task: &Task) -> Option<Answer> {
         let worker = self.workers.all.get(&task.address)?;
         let has_ended = worker.is_stopping() && worker.listed == 0 && self.beat - worker.heard > 1;
-        if self.beat - worker.heard > SILENT {
+        if worker.is_given_up(self.beat) {
             Some(Answer::Silence)
-        } else if worker.heard.saturating_sub(task.listed) > 2 || has_ended {
+        } else if worker.heard.saturating_sub(task.listed) > HEARTBEAT || has_ended {
             // The task or its answer got lost, or it arrived after its worker had ended.
             Some(Answer::Returned)
-        } else if self.beat - task.sent > 2 * task.timeout.as_secs() + MARGIN {
+        } else if self.beat - task.sent > 2 * task.timeout.as_secs() + MARGIN + worker.extra_silence() {
+            // The task may have spent a whole silence in its worker's socket.
             Some(Answer::timed_out(task.timeout))
         } else {
             None

@@ -181,6 +181,7 @@ impl Worker {
         let request = Request {
             worker: self.name.as_str().into(),
             concurrency,
+            max_silence_ms: None,
             handlers: vec![self.handler.clone()],
             working: self.running.iter().chain(self.queue.iter().map(|(task, _)| &task.id)).cloned().collect(),
             answers: std::mem::take(&mut self.answers),

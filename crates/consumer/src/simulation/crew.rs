@@ -9,6 +9,7 @@ use super::database::{Claim, Database, Transaction};
 use super::stream::Message;
 use crate::dispatcher::rules::{Answer, Assignment, Handler, Request, WorkerAddress};
 use crate::owner::rules::Failure;
+use crate::protocol::DEFAULT_SILENCE;
 
 const WORKERS: usize = 3;
 
@@ -18,6 +19,7 @@ pub(super) enum Incident {
     Died,
     FrozeBeforeClaim,
     FrozeAfterClaim,
+    WokeUpWithUnreadTasks,
     FalseDone,
     FalseFailure,
     CommittedAfterTimeout,
@@ -47,8 +49,11 @@ struct Task {
 struct Worker {
     address: WorkerAddress,
     concurrency: usize,
+    max_silence: Duration,
     handlers: Vec<Handler>,
     tasks: Vec<Task>,
+    /// The tasks that have arrived while it was frozen. It reads them after its next request.
+    unread: Vec<Task>,
     answers: Vec<((u64, u64), Answer)>,
     is_frozen: bool,
 }
@@ -72,7 +77,11 @@ impl Crew {
     pub(super) fn calm_down(&mut self) {
         self.is_calm = true;
         self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
-        self.start(2, vec![Handler { types: vec!["*".to_owned()], timeout: Duration::from_secs(30), batch: 1 }]);
+        self.start(
+            2,
+            DEFAULT_SILENCE,
+            vec![Handler { types: vec!["*".to_owned()], timeout: Duration::from_secs(30), batch: 1 }],
+        );
     }
 
     fn start_any(&mut self, random: &mut Rng) {
@@ -82,13 +91,23 @@ impl Crew {
             let handler = Handler { types: vec![pattern.to_owned()], timeout, batch: random.usize(1..5) };
             handlers.extend((random.u8(..5) < 3).then_some(handler));
         }
-        self.start(random.usize(1..4), handlers);
+        let max_silence = Duration::from_secs([6, 6, 6, 20, 20, 60][random.usize(..6)]);
+        self.start(random.usize(1..4), max_silence, handlers);
     }
 
-    fn start(&mut self, concurrency: usize, handlers: Vec<Handler>) {
+    fn start(&mut self, concurrency: usize, max_silence: Duration, handlers: Vec<Handler>) {
         self.started += 1;
-        let (address, tasks, answers) = (self.started.to_string().into(), Vec::new(), Vec::new());
-        self.workers.push(Worker { address, concurrency, handlers, tasks, answers, is_frozen: false });
+        let (address, tasks, unread, answers) = (self.started.to_string().into(), Vec::new(), Vec::new(), Vec::new());
+        self.workers.push(Worker {
+            address,
+            concurrency,
+            max_silence,
+            handlers,
+            tasks,
+            unread,
+            answers,
+            is_frozen: false,
+        });
     }
 
     /// Something happens to a worker.
@@ -122,10 +141,13 @@ impl Crew {
             let answers = take(&mut worker.answers).into_iter().filter_map(|(id, answer)| Some((number(id)?, answer)));
             let request = Request {
                 concurrency: worker.concurrency,
+                max_silence: worker.max_silence,
                 handlers: worker.handlers.clone(),
                 working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(|task| number(task.id)).collect(),
                 answers: answers.collect(),
             };
+            self.incidents.extend((!worker.unread.is_empty()).then_some(Incident::WokeUpWithUnreadTasks));
+            worker.tasks.append(&mut worker.unread);
             if self.is_calm || random.u8(..30) > 0 {
                 requests.push((worker.address.clone(), request));
             }
@@ -145,7 +167,8 @@ impl Crew {
             self.incidents.push(Incident::LostMessage);
             return true;
         }
-        worker.tasks.push(Task {
+        let tasks = if worker.is_frozen { &mut worker.unread } else { &mut worker.tasks };
+        tasks.push(Task {
             id: (epoch, *task),
             claims: events.iter().map(|work| Transaction { epoch, task: *task, place: work.place }).collect(),
             events: events.iter().filter_map(|work| work.message.event).collect(),

@@ -1,5 +1,7 @@
 //! Cases with workers that chance finds too seldom, or whose result is more than "once and in order".
 
+mod silence;
+
 use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
@@ -9,6 +11,7 @@ use super::stream::{Message, Stream};
 use crate::dispatcher::rules::{Answer, Assignment, Dispatch, Handler, Request};
 use crate::owner::database::{Declaration, DeclaredType};
 use crate::owner::rules::{Command, Failure, Flow, Limits, Loaded, Retries, Time};
+use crate::protocol::DEFAULT_SILENCE;
 
 /// One dispatcher whose servers answer at once.
 struct Scene {
@@ -19,6 +22,8 @@ struct Scene {
     rules: Dispatch<Message>,
     /// The workers that send requests, each with its concurrency.
     workers: Vec<(&'static str, usize, Handler)>,
+    /// What these workers ask for.
+    max_silence: Duration,
     /// The tasks that were given out and that the test has not taken.
     given: Vec<Assignment<Message>>,
     unanswered: Vec<(String, u64)>,
@@ -49,6 +54,7 @@ impl Scene {
             database,
             flow,
             workers: workers.to_vec(),
+            max_silence: DEFAULT_SILENCE,
             given: Vec::new(),
             unanswered: Vec::new(),
             loaded: 0,
@@ -77,7 +83,8 @@ impl Scene {
     fn turn(&mut self) {
         for (address, concurrency, handler) in self.workers.clone() {
             let working = self.unanswered.iter().filter(|task| task.0 == address).map(|task| Some(task.1)).collect();
-            let request = Request { concurrency, handlers: vec![handler], working, answers: Vec::new() };
+            let (max_silence, handlers) = (self.max_silence, vec![handler]);
+            let request = Request { concurrency, max_silence, handlers, working, answers: Vec::new() };
             self.rules.hear(&mut self.flow, &address.into(), request, self.now);
         }
         if let Some(places) = self.rules.begin_check(&self.flow) {

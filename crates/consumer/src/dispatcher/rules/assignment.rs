@@ -8,7 +8,7 @@ use super::workers::{Offer, Worker};
 use super::{Beat, Dispatch, Run, Task, WorkerAddress};
 use crate::owner::rules::{Flow, Item, Place, Time, Work};
 
-/// An event whose handler may take longer is stored first. While it runs, it would hold back the position.
+/// An event that a worker may keep for longer is stored first. In the stream, it would hold back the position.
 const SLOW: Duration = Duration::from_secs(30);
 /// How long an event waits in memory for a worker with its type, as in a restart.
 const RESTART: Beat = 3;
@@ -64,7 +64,7 @@ impl<M> Dispatch<M> {
         // Without any worker, the stream is the better place to wait.
         let has_waited = self.beat - self.last_departure >= RESTART || flow.is_full();
         let is_unserved = offers.is_empty() && has_waited && self.workers.running().next().is_some();
-        if !is_dropped && !is_unserved && offers.iter().all(|offer| offer.timeout <= SLOW) {
+        if !is_dropped && !is_unserved && offers.iter().all(|offer| offer.timeout.max(offer.max_silence) <= SLOW) {
             return false;
         }
         let (mut index, mut has_any) = (0, false);

@@ -29,6 +29,9 @@ use crate::owner::rules::{Failure, Flow, Place, Time};
 
 /// At how many workers the failures of an event are remembered.
 const REMEMBERED_WORKERS: usize = 16;
+/// The dispatcher cannot see why a worker is silent, so its log and the dead letter name both causes.
+pub(crate) const CAUSES_OF_SILENCE: &str = "the worker's process has ended, or was blocked, as by a handler that keeps \
+    Python's GIL; the worker's option max_silence allows a longer silence";
 
 /// How a task has ended, as far as the dispatcher can tell without the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +42,7 @@ pub(crate) enum Answer {
     Failed(Failure, String),
     /// Its handler has not run, and nothing is wrong with its worker. For example, the task got lost on its way.
     Returned,
-    /// Its worker does not send requests any more: it has died, or is frozen.
+    /// Its worker does not send requests any more: it has died, or is blocked for longer than it may be.
     Silence,
 }
 
@@ -164,15 +167,17 @@ impl<M> Dispatch<M> {
         let has_other_worker = self.workers.offers(&first.kind).iter().any(|offer| offer.address != *worker);
         let history = self.failure_histories.entry(key.clone()).or_default();
         let (mut failure, reason) = match answer {
-            Answer::Failed(failure, reason) => (*failure, reason.as_str()),
-            Answer::Done => (Failure::Event, "the worker answered done, but its transaction was not committed"),
+            Answer::Failed(failure, reason) => (*failure, reason.clone()),
+            Answer::Done => {
+                (Failure::Event, "the worker answered done, but its transaction was not committed".to_owned())
+            }
             // A returned task does not come here.
             Answer::Silence | Answer::Returned => {
                 let was_suspect = replace(&mut history.is_suspect, true);
                 if was_suspect {
-                    (Failure::Event, "its worker ended or froze, and so did one before")
+                    (Failure::Event, format!("its worker became silent, and so did one before: {CAUSES_OF_SILENCE}"))
                 } else {
-                    (Failure::Worker, "")
+                    (Failure::Worker, String::new())
                 }
             }
         };
@@ -185,7 +190,7 @@ impl<M> Dispatch<M> {
             // The event becomes a dead letter. If an operator retries it, it begins without a history.
             self.failure_histories.remove(key);
         }
-        flow.failed(key, failure, reason.to_owned(), now);
+        flow.failed(key, failure, reason, now);
     }
 }
 

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use waljet_event::matches_pattern;
 
-use super::Beat;
+use super::{Beat, Request};
 use crate::owner::rules::Time;
+use crate::protocol::DEFAULT_SILENCE;
 
-/// A worker sends a request every 2 s. After so many beats without one, it gets no tasks.
+/// A worker sends a request at least once in so many beats.
+pub(super) const HEARTBEAT: Beat = 2;
+/// After so many beats without a request, it gets no tasks.
 const ABSENT: Beat = 3;
-/// After so many, its tasks go to others.
-pub(super) const SILENT: Beat = 6;
+/// After so many, it does not count as a worker. Its tasks go to others, unless it has asked for a longer silence.
+const SILENT: Beat = DEFAULT_SILENCE.as_secs();
 /// A worker may be broken after so many failures in a row.
 const AILING: u32 = 3;
 /// A worker's speed is measured over this time.
@@ -44,14 +47,19 @@ pub(super) struct Offer {
     pub(super) handler: usize,
     pub(super) timeout: Duration,
     pub(super) batch: usize,
+    pub(super) max_silence: Duration,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Worker {
     handlers: Vec<Handler>,
     concurrency: usize,
+    /// For how long it keeps its tasks without a request.
+    max_silence: Duration,
     /// The beat of its last request.
     pub(super) heard: Beat,
+    /// It has been silent for more than [`SILENT`], and is remembered only because it may keep its tasks for longer.
+    is_away: bool,
     /// Nobody listens at its address.
     pub(super) is_unreachable: bool,
     /// Its unanswered tasks.
@@ -84,6 +92,27 @@ impl Worker {
         self.concurrency == 0
     }
 
+    /// Returns whether its handlers count when the dispatcher asks who could take an event.
+    pub(super) fn is_running(&self) -> bool {
+        !self.is_stopping() && !self.is_away
+    }
+
+    /// Returns by how many beats it may be silent for longer than other workers.
+    pub(super) fn extra_silence(&self) -> Beat {
+        (self.max_silence.as_millis().div_ceil(1000) as Beat).saturating_sub(SILENT)
+    }
+
+    /// Returns whether it has been silent for so long that it loses its tasks.
+    pub(super) fn is_given_up(&self, beat: Beat) -> bool {
+        beat - self.heard > SILENT + self.extra_silence()
+    }
+
+    /// Gives it the usual time to connect after an outage of the broker.
+    pub(super) fn excuse(&mut self, beat: Beat) {
+        // A long silence does not begin anew. Short outages could otherwise leave tasks with a dead worker for ever.
+        self.heard = if self.is_away { self.heard.max(beat.saturating_sub(self.extra_silence())) } else { beat };
+    }
+
     /// Returns how busy it is, in thousandths of its concurrency. `None` if it can take no task.
     pub(super) fn load(&self, beat: Beat, now: Time) -> Option<usize> {
         let ahead = (self.finished_in(period(now)).1 / AHEAD).min(MOST_AHEAD * self.concurrency);
@@ -111,7 +140,7 @@ fn period(now: Time) -> u128 {
     now.as_millis() / PERIOD.as_millis()
 }
 
-/// All workers that are not silent.
+/// All workers that send requests, and the silent ones that still have tasks.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     pub(super) all: BTreeMap<WorkerAddress, Worker>,
@@ -120,36 +149,43 @@ pub(super) struct Workers {
 
 impl Workers {
     /// Records what a request says about its worker. Returns whether it has a type that no other one has.
-    pub(super) fn hear(
-        &mut self,
-        address: &WorkerAddress,
-        concurrency: usize,
-        handlers: Vec<Handler>,
-        beat: Beat,
-    ) -> bool {
-        let is_same = self
-            .all
-            .get(address)
-            .is_some_and(|worker| worker.handlers == handlers && worker.is_stopping() == (concurrency == 0));
+    pub(super) fn hear(&mut self, address: &WorkerAddress, request: &Request, beat: Beat) -> bool {
+        let &Request { concurrency, max_silence, ref handlers, .. } = request;
+        let is_same = self.all.get(address).is_some_and(|worker| {
+            worker.handlers == *handlers
+                && worker.max_silence == max_silence
+                && worker.is_running() == (concurrency > 0)
+        });
         let is_new = |pattern: &String| !self.patterns().any(|known| known == pattern);
         let adds_a_type = !is_same && concurrency > 0 && handlers.iter().flat_map(|handler| &handler.types).any(is_new);
+        let worker = self.all.entry(address.clone()).or_default();
         if !is_same {
+            (worker.handlers, worker.max_silence) = (handlers.clone(), max_silence);
             self.offers.clear();
         }
-        let worker = self.all.entry(address.clone()).or_default();
-        (worker.handlers, worker.concurrency, worker.heard, worker.is_unreachable) =
-            (handlers, concurrency, beat, false);
+        (worker.concurrency, worker.heard) = (concurrency, beat);
+        (worker.is_away, worker.is_unreachable) = (false, false);
         adds_a_type
     }
 
-    pub(super) fn remove(&mut self, address: &str) {
-        self.all.remove(address);
-        self.offers.clear();
+    /// Stops counting on silent workers, and forgets those without tasks. Returns whether any has just become silent.
+    pub(super) fn notice_silence(&mut self, beat: Beat) -> bool {
+        let mut has_any_left = false;
+        self.all.retain(|_, worker| {
+            if !worker.is_away && beat - worker.heard > SILENT {
+                (worker.is_away, has_any_left) = (true, true);
+            }
+            !worker.is_away || worker.tasks > 0
+        });
+        if has_any_left {
+            self.offers.clear();
+        }
+        has_any_left
     }
 
-    /// Returns those that do not stop.
+    /// Returns those that neither stop nor are silent.
     pub(super) fn running(&self) -> impl Iterator<Item = (&WorkerAddress, &Worker)> {
-        self.all.iter().filter(|(_, worker)| !worker.is_stopping())
+        self.all.iter().filter(|(_, worker)| worker.is_running())
     }
 
     /// Returns whether a handler of one of them takes several events at once.
@@ -170,7 +206,7 @@ impl Workers {
         let offer = |(address, worker): (&WorkerAddress, &Worker)| {
             let handler = worker.handler(kind)?;
             let Handler { timeout, batch, .. } = *worker.handlers.get(handler)?;
-            Some(Offer { address: address.clone(), handler, timeout, batch })
+            Some(Offer { address: address.clone(), handler, timeout, batch, max_silence: worker.max_silence })
         };
         let offers: Arc<[Offer]> = self.running().filter_map(offer).collect();
         if self.offers.len() >= REMEMBERED_KINDS {
