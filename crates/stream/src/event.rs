@@ -38,6 +38,7 @@ pub struct Event {
     subject: String,
     headers: PackedHeaders,
     payload: Bytes,
+    attempt: u32,
 }
 
 impl Event {
@@ -113,9 +114,23 @@ impl Event {
         &self.payload
     }
 
-    /// Reads the payload as JSON. Fails if it is not JSON, or not of this type.
+    /// Reads the payload as JSON. Fails if it is not JSON, or not of this type; the error then names the field.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
-        serde_json::from_slice(&self.payload)
+        serde_json::from_slice(&self.payload).map_err(|error| {
+            // Keeping track of the path takes time, so only a payload that does not fit is read again.
+            let again =
+                serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&self.payload));
+            match again {
+                Err(with_path) if error.is_data() => serde::de::Error::custom(with_path),
+                _ => error,
+            }
+        })
+    }
+
+    /// Returns which attempt of the consumer this is, from 1. Failures that are not the event's fault do not count.
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.attempt
     }
 
     /// Returns the run of `waljet replay` that made this copy; `None` for the event itself.
@@ -139,7 +154,13 @@ impl Event {
     /// Takes an event whose id is known. The values of the headers are [encoded](headers::encoded).
     #[must_use]
     pub fn from_parts(id: Arc<str>, subject: String, headers: PackedHeaders, payload: Bytes) -> Self {
-        Self { id, subject, headers, payload }
+        Self { id, subject, headers, payload, attempt: 1 }
+    }
+
+    /// Says which attempt of a consumer this is.
+    #[must_use]
+    pub fn with_attempt(self, attempt: u32) -> Self {
+        Self { attempt, ..self }
     }
 
     /// Copies a small payload. It is a part of the connection's buffer, all of which would stay in memory with it.
@@ -207,6 +228,13 @@ mod tests {
         assert_eq!(tenant(&[("Waljet-Tenant-Id", ""), ("Tenant-Id", "globex")]), None);
         assert_eq!(tenant(&[("Tenant-Id", "globex")]).as_deref(), Some("globex"));
         assert_eq!(tenant(&[]), None);
+    }
+
+    #[test]
+    fn the_error_about_a_payload_that_does_not_fit_names_the_field() {
+        let error = event(&[]).json::<std::collections::HashMap<String, i32>>().unwrap_err();
+        assert!(error.to_string().starts_with("total: invalid type: floating point"), "{error}");
+        assert!(error.is_data() && error.line() == 1);
     }
 
     #[test]
