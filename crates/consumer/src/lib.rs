@@ -73,9 +73,7 @@
 //! All processes then work at once, with the same handlers and guarantees, and the consumer keeps its position. After a
 //! gap, `waljet consumers accept-gap` continues.
 //!
-//! A worker's handler cannot commit: `tx` is only borrowed, and the database refuses a `COMMIT` in SQL. After that or a
-//! `ROLLBACK`, the handler has failed. Return the error then, and write nothing more: the drivers would run further
-//! statements outside of any transaction.
+//! A worker can have [several handlers](Consumer::another_handler), each for other types.
 //!
 //! # Batches
 //!
@@ -102,6 +100,10 @@
 //! ```
 //!
 //! A handler also fails if it panics, [takes too long](Consumer::timeout), or ignores a statement that has failed.
+//!
+//! A handler cannot commit: `tx` is only borrowed, and the database refuses a `COMMIT` in SQL. After that or a
+//! `ROLLBACK`, the handler has failed, and the database refuses its further writes. Behind a pooler such as PgBouncer
+//! it cannot refuse them, so return the error at once.
 //!
 //! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once.
 //!

@@ -15,12 +15,26 @@ use futures_util::future::BoxFuture;
 /// failover, a transaction that the server has ended, transactions that are in each other's way, the server's
 /// resources, and a shutdown.
 const TEMPORARY: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
+/// An error of a handler may name itself as its cause, so only so many are read.
+const MOST_CAUSES: usize = 32;
 
 /// The connections to your database: a `sqlx::PgPool`, or a `Database` for tokio-postgres.
 pub trait Pool: Send + Sync + 'static {
     /// Returns a connection that the pool does not count or use any more.
     #[doc(hidden)]
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>>;
+
+    /// Returns how many connections it opens at most, if it has a limit.
+    #[doc(hidden)]
+    fn capacity(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns whether so many are in use.
+    #[doc(hidden)]
+    fn is_exhausted(&self) -> bool {
+        false
+    }
 }
 
 /// An open transaction of sqlx or tokio-postgres.
@@ -79,8 +93,7 @@ impl SqlError {
 
     /// Takes an error of a driver.
     pub(crate) fn of(cause: impl Error + Send + Sync + 'static) -> Self {
-        let state = causes(&cause).find_map(state);
-        Self { state, is_temporary: is_temporary(&cause), cause: cause.into() }
+        Self { state: first_state(&cause), is_temporary: is_temporary(&cause), cause: cause.into() }
     }
 }
 
@@ -110,14 +123,14 @@ pub(crate) fn is_temporary_state(state: &str) -> bool {
     TEMPORARY.iter().any(|begin| state.starts_with(begin))
 }
 
-/// Returns whether the database has refused a value.
-pub(crate) fn is_about_data(error: &(dyn Error + 'static)) -> bool {
-    causes(error).filter_map(state).any(|state| state.starts_with("22"))
+/// Returns the SQLSTATE of an error, or of one of its causes.
+pub(crate) fn first_state(error: &(dyn Error + 'static)) -> Option<String> {
+    causes(error).find_map(state)
 }
 
 /// Returns an error and its causes.
 pub(crate) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
+    std::iter::successors(Some(error), |&error| error.source()).take(MOST_CAUSES)
 }
 
 /// Returns the error and its causes in one line.

@@ -37,7 +37,7 @@ async fn beside(
     }
 }
 
-/// What goes wrong at the first attempts of three events.
+/// What goes wrong at the first attempts of some events.
 #[derive(Default)]
 struct Mistakes(Mutex<HashMap<String, u32>>);
 
@@ -50,6 +50,10 @@ impl Mistakes {
             ("1-2", 1) => ("SELECT pg_sleep(3600)", false),
             // If these counted, the event would be a dead letter.
             ("2-2", 1..=3) => ("DO $$ BEGIN RAISE serialization_failure; END $$", false),
+            // The handler ends its own transaction: before its work is complete, for good, or to go on without one.
+            ("3-2", 1) => ("INSERT INTO effect (aggregate, number) VALUES ('3', 0); COMMIT; SELECT 1 / 0", false),
+            ("3-3", 1) => ("ROLLBACK", false),
+            ("3-4", 1) => ("ROLLBACK; INSERT INTO effect (aggregate, number) VALUES ('3', 0)", false),
             _ => ("SELECT", false),
         }
     }

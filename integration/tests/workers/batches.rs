@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use sqlx::PgPool;
@@ -177,6 +178,8 @@ async fn own_transactions_have_the_inbox_too_and_wrong_settings_are_refused() ->
     for (ended, expected) in [
         (owner().await?.run_batches(5, async |_, _| anyhow::Ok(())).await, "worker_for"),
         (owner().await?.inbox().events().await.map(drop), "worker_for"),
+        (worker(&shop, pool.clone()).await?.max_silence(Duration::ZERO).events().await.map(drop), "6s to an hour"),
+        (worker(&shop, pool.clone()).await?.another_handler("a.b").inbox().events().await.map(drop), "first handler"),
         (worker(&shop, pool.clone()).await?.run_batches(0, async |_, _| anyhow::Ok(())).await, "is 0, expected 1 to"),
         (worker(&shop, pool.clone()).await?.run_batches(1001, async |_, _| anyhow::Ok(())).await, "1 to 1000"),
     ] {

@@ -15,6 +15,11 @@ fn mistake(event: &Event, is_broken: &AtomicBool) -> String {
     event.aggregate_id().filter(|_| is_broken.load(Relaxed)).unwrap_or("SELECT".into()).into()
 }
 
+/// A handler that has ended its transaction writes once more.
+fn writes_again(mistake: &str) -> bool {
+    mistake.starts_with("COMMIT") || mistake.starts_with("ROLLBACK")
+}
+
 async fn nothing_is_committed_before_the_repair(
     shop: &Shop,
     is_broken: &AtomicBool,
@@ -50,7 +55,12 @@ async fn a_handler_that_ends_its_transaction_fails_with_tokio_postgres() -> Resu
     let worker = connect(shop.rig.nats.url(), Database::new(&url(&shop.rig, "billing"), NoTls)?).await?;
     let working = worker.named("billing").worker_for("order.*").lanes(2).attempts(1).run(async |tx, event| {
         tx.execute(EFFECT, &[&event.aggregate_id(), &event.json::<i32>()?]).await?;
-        anyhow::Ok(_ = tx.batch_execute(&mistake(event, &is_broken)).await)
+        let mistake = mistake(event, &is_broken);
+        _ = tx.batch_execute(&mistake).await;
+        if writes_again(&mistake) {
+            tx.execute(EFFECT, &[&mistake, &0]).await?;
+        }
+        anyhow::Ok(())
     });
     nothing_is_committed_before_the_repair(&shop, &is_broken, Box::pin(working)).await
 }
@@ -61,7 +71,12 @@ async fn a_handler_that_ends_its_transaction_fails_with_sqlx() -> Result<()> {
     let worker = connect(shop.rig.nats.url(), sqlx::PgPool::connect(&url(&shop.rig, "billing")).await?).await?;
     let working = worker.named("billing").worker_for("order.*").lanes(2).attempts(1).run(async |tx, event| {
         sqlx::query(EFFECT).bind(event.aggregate_id()).bind(event.json::<i32>()?).execute(&mut **tx).await?;
-        anyhow::Ok(_ = tx.execute(&*mistake(event, &is_broken)).await)
+        let mistake = mistake(event, &is_broken);
+        _ = tx.execute(&*mistake).await;
+        if writes_again(&mistake) {
+            sqlx::query(EFFECT).bind(mistake).bind(0).execute(&mut **tx).await?;
+        }
+        anyhow::Ok(())
     });
     nothing_is_committed_before_the_repair(&shop, &is_broken, Box::pin(working)).await
 }

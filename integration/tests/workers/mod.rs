@@ -5,6 +5,7 @@ mod commands;
 mod declarations;
 mod guard;
 mod hints;
+mod limits;
 mod of_the_crate;
 mod protocol;
 mod puppet;

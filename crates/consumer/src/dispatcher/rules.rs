@@ -43,8 +43,9 @@ pub(crate) type Beat = u64;
 const MOST_KEPT_ROWS: usize = 10_000;
 /// The database takes the number of a task as an `integer`.
 const MOST_TASKS: u64 = 2_000_000_000;
-/// What a task may take beyond its handler's time and as long a wait for a connection.
-const MARGIN: Beat = 10;
+/// What a task may take beyond twice its handler's time. A worker may wait 10 s for a claim, and a handler without a
+/// transaction needs two of them.
+const MARGIN: Beat = 25;
 
 /// What a worker says.
 #[derive(Debug)]

@@ -1,35 +1,43 @@
 //! How a consumer is set up.
 
+mod check;
+
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
 
+use super::claim::ClaimLog;
+use super::delivery::Delivery;
 use super::events::Events;
 use super::nats::Nats;
 use super::process::Handlers;
-use super::worker::{Declarer, TaskOptions, Worker};
+use super::worker::declaration::Declarer;
+use super::worker::team::{Member, Team};
+use super::worker::{Options, Worker};
 use super::{hints, local};
-use crate::error::{Error, SETTINGS};
+use crate::error::Error;
 use crate::owner::database::Abandoned;
 use crate::owner::keeper::Keeper;
 use crate::owner::rules::{Limits, Retries};
-use crate::owner::service::{Service, Start};
-use crate::protocol::MOST;
+use crate::owner::service::{Service, Start, stopped};
+use crate::protocol::Handler;
 use crate::sql::Pool;
 
+/// How many events are processed at the same time unless the service says otherwise.
+const DEFAULT_LANES: usize = 16;
 /// The most events that are processed at the same time. Each needs a connection to the database.
 const MOST_LANES: usize = 1000;
-/// The longest time limit of a handler.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(86_400);
-/// The longest name of a consumer, in bytes.
-const LONGEST_NAME: usize = 200;
+
+/// The task that fills the queue of events.
+type Engine = JoinHandle<Result<(), Fault>>;
 
 /// Connects to the server that has the stream. `pool` leads to the database in which the events have their effects.
 ///
@@ -37,24 +45,7 @@ const LONGEST_NAME: usize = 200;
 ///
 /// The server cannot be reached, or refuses the login.
 pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<Consumer<P>, Error> {
-    let requests = nats.into().connect().await?;
-    let retries = Retries::default();
-    Ok(Consumer {
-        requests,
-        pool,
-        timeout: retries.in_memory,
-        name: String::new(),
-        stream: None,
-        subjects: Vec::new(),
-        types: Vec::new(),
-        batch: None,
-        has_inbox: false,
-        limits: Limits::new(16, retries),
-        only_new: false,
-        replays: Vec::new(),
-        accepted: Vec::new(),
-        stop: None,
-    })
+    Ok(Consumer::new(nats.into().connect().await?, pool))
 }
 
 /// A consumer that is being set up. It begins with [`run`](Self::run), [`run_batches`](Self::run_batches),
@@ -70,6 +61,9 @@ pub struct Consumer<P> {
     types: Vec<String>,
     batch: Option<usize>,
     has_inbox: bool,
+    max_silence: Option<Duration>,
+    team: Team,
+    claims: Arc<ClaimLog>,
     limits: Limits,
     only_new: bool,
     replays: Vec<String>,
@@ -84,6 +78,29 @@ impl<P> fmt::Debug for Consumer<P> {
 }
 
 impl<P: Pool + Clone> Consumer<P> {
+    fn new(requests: Requests, pool: P) -> Self {
+        let retries = Retries::default();
+        Self {
+            requests,
+            pool,
+            timeout: retries.in_memory,
+            name: String::new(),
+            stream: None,
+            subjects: Vec::new(),
+            types: Vec::new(),
+            batch: None,
+            has_inbox: false,
+            max_silence: None,
+            team: Team::new(),
+            claims: Arc::new(ClaimLog::new(Instant::now())),
+            limits: Limits::new(DEFAULT_LANES, retries),
+            only_new: false,
+            replays: Vec::new(),
+            accepted: Vec::new(),
+            stop: None,
+        }
+    }
+
     /// Names the consumer. Its position in the stream is kept in the database under this name. Of all processes with
     /// the same name, one works and the others stand by.
     pub fn named(mut self, name: impl Into<String>) -> Self {
@@ -108,11 +125,48 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
+    /// Returns a further handler of this [worker](Self::worker_for), for events of another type.
+    ///
+    /// It has its own types and [`timeout`](Self::timeout), and begins with its own `run`, `run_batches`, `call` or
+    /// `events`. All other settings are those of the first handler, and all handlers share its lanes. The worker starts
+    /// when all have begun, and stops if one is dropped.
+    ///
+    /// ```no_run
+    /// # async fn send_mail(key: &str) -> anyhow::Result<()> { Ok(()) }
+    /// # async fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) -> anyhow::Result<()> {
+    /// let orders = consumer.named("shop").worker_for("order.*");
+    /// let users = orders.another_handler("user.created").timeout(std::time::Duration::from_secs(5));
+    /// tokio::try_join!(
+    ///     orders.run(async |tx, event| {
+    ///         let insert = sqlx::query("INSERT INTO invoice (event_id) VALUES ($1)");
+    ///         insert.bind(event.id()).execute(&mut **tx).await.map(drop)
+    ///     }),
+    ///     users.call(async |event| send_mail(event.original_id()).await, async |_, _, ()| anyhow::Ok(())),
+    /// )?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// If several handlers match an event, one without a `*` in its types gets it. Among equals, the first handler
+    /// does, and then the one that has begun earlier.
+    pub fn another_handler(&self, event_type: impl Into<String>) -> Self {
+        let (team, claims) = (self.team.invite(), self.claims.clone());
+        Self { team, claims, timeout: self.timeout, ..Self::new(self.requests.clone(), self.pool.clone()) }
+            .worker_for(event_type)
+    }
+
+    /// Sets for how long a [worker](Self::worker_for) keeps its events while its process is blocked or frozen: from
+    /// 6 s, which is the default, to an hour. The events of a worker that has died wait just as long.
+    ///
+    /// It needs the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with an error.
+    pub fn max_silence(mut self, time: Duration) -> Self {
+        self.max_silence = Some(time);
+        self
+    }
+
     /// Lets a [worker](Self::worker_for) also store the [original id](crate::Event::original_id) of each event, with
     /// its effect. An event whose id is known does not reach the handler, so it has no second effect after a catch-up,
     /// a replay or a rewind. The SQL function `waljet.forget` deletes old ids.
-    ///
-    /// With [`call`](Self::call), this protects only what is stored: the provider is called before the id is checked.
     pub fn inbox(mut self) -> Self {
         self.has_inbox = true;
         self
@@ -147,8 +201,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets how long a handler of `run` or `call` may take, 30 s unless set. Then it is cancelled, and the event is
-    /// stored and tried again later.
+    /// Sets how long a handler of `run` or `call` may take, 30 s unless set. Then it is cancelled, its connection
+    /// is closed, and the event is stored and tried again later.
     pub fn timeout(mut self, time: Duration) -> Self {
         self.timeout = time;
         self
@@ -193,7 +247,7 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 
     pub(crate) fn handlers(&self) -> Handlers<P> {
-        Handlers::new(self.pool.clone(), self.timeout)
+        Handlers::new(self.pool.clone(), self.timeout, self.claims.clone())
     }
 
     /// Returns the events, for services that open their own transactions.
@@ -226,22 +280,21 @@ impl<P: Pool + Clone> Consumer<P> {
     ///
     /// # Errors
     ///
-    /// A setting is missing, there is no such stream, or the database refuses what the crate needs.
+    /// A setting is missing, there is no such stream, or the database refuses what the crate needs. A worker waits here
+    /// for a database that is unavailable.
     pub async fn events(self) -> Result<Events, Error> {
         self.check()?;
-        let (deliveries, receiver) = mpsc::channel(self.limits.lanes);
-        let stop = listen(self.stop);
-        if !self.types.is_empty() {
-            let (name, types, only_new, attempts) =
-                (self.name, self.types, self.only_new, self.limits.retries.attempts);
-            let declarer = Declarer { pool: Arc::new(self.pool), name, types, only_new, attempts };
-            let options =
-                TaskOptions { limit: self.timeout, batch: self.batch.unwrap_or(1), has_inbox: self.has_inbox };
-            let worker = Worker::declare(self.requests.client().clone(), declarer, options).await?;
-            let engine = tokio::spawn(worker.run(deliveries, stop).map(Ok));
-            return Ok(Events { deliveries: receiver, engine: Some(engine) });
+        // A further handler does not know the worker's lanes. Room in a queue takes no memory until it is used.
+        let lanes = if self.team.is_first() { self.limits.lanes } else { MOST_LANES };
+        if let Some(pool) = self.pool.capacity().filter(|pool| self.team.is_first() && *pool < lanes) {
+            let hint = "each lane needs a connection: make the pool larger, or `.lanes(…)` smaller";
+            tracing::warn!(pool, lanes, hint, "the pool has fewer connections than the consumer's concurrency");
         }
-        let mut subjects = self.subjects;
+        let (deliveries, receiver) = mpsc::channel(lanes);
+        if !self.types.is_empty() {
+            return Ok(Events { deliveries: receiver, engine: self.start_worker(deliveries).await? });
+        }
+        let (stop, mut subjects) = (listen(self.stop), self.subjects);
         if subjects.is_empty() {
             subjects.push(">".to_owned());
         }
@@ -264,30 +317,26 @@ impl<P: Pool + Clone> Consumer<P> {
         Ok(Events { deliveries: receiver, engine: Some(tokio::spawn(local::run(service, deliveries))) })
     }
 
-    fn check(&self) -> Result<(), Fault> {
-        let name = self.name.len();
-        let names_stream = !self.subjects.is_empty() || self.stream.is_some();
-        let reads_stream = names_stream || !self.replays.is_empty() || !self.accepted.is_empty();
-        let wrong = if name == 0 || name > LONGEST_NAME || self.name.contains('\0') {
-            format!("the consumer's name has {name} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`")
-        } else if reads_stream && !self.types.is_empty() {
-            "a worker does not read the stream, expected none of `subject`, `stream`, `replay`, `accept_gap`".to_owned()
-        } else if self.types.is_empty() && (self.batch.is_some() || self.has_inbox) {
-            "only a worker has `run_batches` and `inbox`, expected for example `.worker_for(\"order.*\")`".to_owned()
-        } else if let Some(size) = self.batch.filter(|size| !(1..=MOST).contains(size)) {
-            format!("the size of `run_batches` is {size}, expected 1 to {MOST}")
-        } else if !names_stream && self.types.is_empty() {
-            "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
-        } else if !(1..=MOST_LANES).contains(&self.limits.lanes) {
-            format!("`lanes` is {}, expected 1 to {MOST_LANES}", self.limits.lanes)
-        } else if self.timeout.is_zero() || self.timeout > LONGEST_TIMEOUT {
-            format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
-        } else if self.limits.retries.attempts == 0 {
-            "`attempts` is 0, expected at least 1".to_owned()
-        } else {
-            return Ok(());
+    /// Returns the task that runs the worker. There is none for a further handler, or if the service has stopped.
+    async fn start_worker(self, deliveries: mpsc::Sender<Delivery>) -> Result<Option<Engine>, Fault> {
+        let timeout_ms = Some((self.timeout.as_millis() as u64).max(1));
+        let handler = Handler { types: self.types, timeout_ms, batch: Some(self.batch.unwrap_or(1)) };
+        let Some(members) = self.team.join(Member { handler, deliveries }).await? else { return Ok(None) };
+        let declarer = Declarer {
+            pool: Arc::new(self.pool),
+            name: self.name,
+            types: members.iter().flat_map(|member| member.handler.types.clone()).collect(),
+            only_new: self.only_new,
+            attempts: self.limits.retries.attempts,
         };
-        Err(Fault::new(SETTINGS, wrong))
+        let (concurrency, has_inbox, max_silence) = (self.limits.lanes, self.has_inbox, self.max_silence);
+        let options = Options { members, concurrency, has_inbox, max_silence };
+        let mut stop = listen(self.stop);
+        let worker = tokio::select! {
+            worker = Worker::declare(self.requests.client().clone(), declarer, options) => worker?,
+            () = stopped(&mut stop) => return Ok(None),
+        };
+        Ok(Some(tokio::spawn(worker.run(stop))))
     }
 }
 

@@ -6,10 +6,9 @@
 //!
 //! | step | from this process, as the owner | from a dispatcher, as a task |
 //! | --- | --- | --- |
-//! | [`Delivery::statement_after_begin`] | nothing | `waljet.claim`, with a guard against the handler's `COMMIT` |
-//! | [`Delivery::admit`] | `waljet.begin_event` | leaves out the events that the inbox knows |
+//! | [`Delivery::statement_after_begin`] | nothing | the [`Guard`] and `waljet.claim` |
+//! | [`Delivery::admit`] | the guard and `waljet.begin_event` | leaves out the events that the inbox knows |
 //! | the handler runs | | |
-//! | [`Delivery::statement_before_commit`] | finds an ignored error of SQL | the same, and removes the guard |
 //! | the delivery is dropped | the outcome goes to the engine | the outcome goes to the dispatcher |
 //!
 //! A service that opens its own transactions calls [`Delivery::begin`] instead of the first two steps, and has no
@@ -26,10 +25,12 @@ use tokio::sync::mpsc;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
-use super::failure;
-use super::task::{ALLOW_COMMIT, Task};
+use super::claim::{ALREADY_DONE, TICKET_IS_OUTDATED};
+use super::failure::Failed;
+use super::guard::{Guard, REFUSE_COMMIT};
+use super::task::Task;
 use crate::error::{DATABASE, Error, TAKEN_OVER};
-use crate::owner::database::{Claim, begin};
+use crate::owner::database::{Claim, begin, begin_statement};
 use crate::owner::ownership::Ownership;
 use crate::owner::rules::{Failure, Place, Work};
 use crate::protocol::{self, Answer};
@@ -37,9 +38,6 @@ use crate::sql::{SqlError, Transaction, error_text};
 
 /// The longest reason that a worker sends, in characters.
 const LONGEST_REASON: usize = 1000;
-/// The SQLSTATEs with which `waljet.claim` refuses a ticket.
-const ALREADY_DONE: &str = "WJ001";
-const TICKET_IS_OUTDATED: &str = "WJ002";
 
 /// What became of an event.
 #[derive(Debug)]
@@ -83,7 +81,11 @@ impl Delivery {
         ownership: Arc<Ownership>,
         outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
     ) -> Self {
-        Self::new(Source::Owner { event: work.message, key: work.key, place: work.place, ownership, outcomes })
+        let mut event = work.message;
+        if work.attempt > 1 {
+            event = Arc::new(Arc::unwrap_or_clone(event).with_attempt(work.attempt));
+        }
+        Self::new(Source::Owner { event, key: work.key, place: work.place, ownership, outcomes })
     }
 
     pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<Answer>) -> Self {
@@ -118,21 +120,10 @@ impl Delivery {
     }
 
     /// Returns what follows `BEGIN` in the same round trip, if the crate opens the transaction: a worker's claim.
-    pub(crate) fn statement_after_begin(&self) -> String {
+    pub(crate) fn statement_after_begin(&self, guard: Guard) -> String {
         match &self.source {
             Source::Owner { .. } => String::new(),
-            Source::Dispatcher { task, .. } => task.claim(true),
-        }
-    }
-
-    /// Returns the last statement of a transaction that the crate has opened.
-    ///
-    /// If the handler has ignored a failed statement, `COMMIT` alone would roll back and report success. Any other
-    /// statement fails then, so even an empty `SELECT` shows the error.
-    pub(crate) fn statement_before_commit(&self) -> &'static str {
-        match self.source {
-            Source::Owner { .. } => "SELECT",
-            Source::Dispatcher { .. } => ALLOW_COMMIT,
+            Source::Dispatcher { task, .. } => [guard.before_claim(), &task.claim(true)].concat(),
         }
     }
 
@@ -140,10 +131,19 @@ impl Delivery {
     ///
     /// An owner claims its event here. A worker has claimed its task already, and only asks its inbox.
     ///
-    /// With a limit, the server ends a statement or a pause of the transaction that takes longer.
-    pub(crate) async fn admit(&mut self, tx: &mut dyn Transaction, limit: Option<Duration>) -> Result<bool, Error> {
+    /// A transaction that the crate has opened has a guard and a limit. The server ends a statement or a pause of the
+    /// transaction that takes longer.
+    pub(crate) async fn admit(
+        &mut self,
+        tx: &mut dyn Transaction,
+        terms: Option<(Guard, Duration)>,
+    ) -> Result<bool, Error> {
         let claim = match &mut self.source {
-            Source::Owner { place, ownership, .. } => begin(tx, ownership.owned, *place, limit).await,
+            Source::Owner { place, ownership, .. } => {
+                let guard = terms.map(|(guard, _)| [guard.before_claim(), REFUSE_COMMIT].concat()).unwrap_or_default();
+                let claim = begin_statement(ownership.owned, *place, terms.map(|(_, limit)| limit));
+                begin(tx, &format!("{guard}{claim}")).await
+            }
             Source::Dispatcher { task, .. } => {
                 task.admit(tx).await.map(|is_new| if is_new { Claim::New } else { Claim::Done })
             }
@@ -161,7 +161,8 @@ impl Delivery {
                 Err(Fault::new(TAKEN_OVER, "another process has become the owner of this consumer").into())
             }
             Err(cause) => {
-                self.outcome = Some(Outcome::Failed(failure::of(&cause), error_text(&cause)));
+                let failure = if cause.is_temporary { Failure::Server } else { Failure::Event };
+                self.outcome = Some(Outcome::Failed(failure, error_text(&cause)));
                 Err(Fault::new(DATABASE, "could not claim the event").cause(cause).into())
             }
         }
@@ -180,8 +181,8 @@ impl Delivery {
     ///
     /// Errors of the database's connection do not count as attempts.
     pub fn failed(self, error: impl Into<Box<dyn StdError + Send + Sync>>) {
-        let error = error.into();
-        self.report(failure::of(&*error), error_text(&*error));
+        let Failed { failure, reason, .. } = Failed::of(error);
+        self.report(failure, reason);
     }
 
     /// Reports a failure whose kind is known.

@@ -1,10 +1,12 @@
 //! Whose fault an error is: the event's, or the database's.
 
+use std::any::Any;
 use std::error::Error;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::owner::rules::Failure;
-use crate::sql::{causes, is_temporary};
+use crate::sql::{causes, error_text, first_state, is_temporary};
 
 /// Says that an event can never be processed: it becomes a dead letter at once.
 ///
@@ -52,8 +54,54 @@ impl fmt::Display for Reason {
 
 impl Error for Reason {}
 
+/// Why there is no effect.
+#[derive(Debug)]
+pub(crate) struct Failed {
+    pub(super) failure: Failure,
+    pub(super) reason: String,
+    /// The SQLSTATE, if the database has answered.
+    pub(super) state: Option<String>,
+    /// Whether a time limit has passed. A statement may then still run, so the connection is of no further use.
+    pub(super) has_hung: bool,
+}
+
+impl Failed {
+    pub(super) fn new(failure: Failure, reason: impl Into<String>) -> Self {
+        Self { failure, reason: reason.into(), state: None, has_hung: false }
+    }
+
+    pub(super) fn hung(failure: Failure, reason: impl Into<String>) -> Self {
+        Self { has_hung: true, ..Self::new(failure, reason) }
+    }
+
+    /// Takes any error. Converting, printing and dropping it runs code of the service, whose panic must not end the
+    /// work on other events.
+    pub(super) fn of(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        let examined = catch_unwind(AssertUnwindSafe(|| {
+            let error = error.into();
+            let reason = catch_unwind(AssertUnwindSafe(|| error_text(&*error)));
+            let reason = reason.unwrap_or_else(|_| "the handler's error panicked when it was printed".to_owned());
+            Self { state: first_state(&*error), ..Self::new(whose(&*error), reason) }
+        }));
+        examined.unwrap_or_else(Self::panicked)
+    }
+
+    /// Takes the value with which a handler has panicked.
+    pub(super) fn panicked(value: Box<dyn Any + Send>) -> Self {
+        let text = value.downcast_ref::<String>().map(String::as_str).or_else(|| value.downcast_ref().copied());
+        let reason = format!("the handler panicked: {}", text.unwrap_or("its value is no text"));
+        // Even dropping the value may panic.
+        drop(catch_unwind(AssertUnwindSafe(|| drop(value))));
+        Self::new(Failure::Event, reason)
+    }
+
+    pub(super) fn has_state(&self, state: &str) -> bool {
+        self.state.as_deref() == Some(state)
+    }
+}
+
 /// Returns whose fault a handler's error is.
-pub(crate) fn of(error: &(dyn Error + 'static)) -> Failure {
+fn whose(error: &(dyn Error + 'static)) -> Failure {
     if causes(error).any(|cause| cause.is::<Reason>()) {
         Failure::Rejected
     } else if is_temporary(error) {
@@ -68,20 +116,50 @@ mod tests {
     use anyhow::Context;
 
     use super::*;
-    use crate::sql::error_text;
 
     #[test]
     fn a_rejected_event_is_recognized_however_the_error_is_wrapped() {
         let rejected = || anyhow::Error::from(Rejected::new("no currency"));
         for error in [rejected(), Err::<(), _>(rejected()).context("bill").unwrap_err()] {
-            let error: Box<dyn Error + Send + Sync> = error.into();
-            assert_eq!(of(&*error), Failure::Rejected);
-            assert!(
-                error_text(&*error).ends_with("the event can never be processed: no currency"),
-                "{}",
-                error_text(&*error)
-            );
+            let Failed { failure, reason, .. } = Failed::of(error);
+            assert_eq!(failure, Failure::Rejected);
+            assert!(reason.ends_with("the event can never be processed: no currency"), "{reason}");
         }
-        assert_eq!(of(&std::io::Error::other("the provider is unavailable")), Failure::Event);
+        assert_eq!(Failed::of(std::io::Error::other("the provider is unavailable")).failure, Failure::Event);
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum Odd {
+        PanicsInDisplay,
+        PanicsInDrop,
+        IsItsOwnCause,
+    }
+
+    impl fmt::Display for Odd {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            assert_ne!(*self, Self::PanicsInDisplay);
+            f.write_str("odd")
+        }
+    }
+
+    impl Error for Odd {
+        fn source(&self) -> Option<&(dyn Error + 'static)> {
+            matches!(self, Self::IsItsOwnCause).then_some(self)
+        }
+    }
+
+    impl Drop for Odd {
+        fn drop(&mut self) {
+            assert!(!matches!(self, Self::PanicsInDrop), "odd");
+        }
+    }
+
+    #[test]
+    fn no_error_and_no_panic_of_a_handler_can_stop_its_report() {
+        let reason = |failed: Failed| (failed.failure == Failure::Event).then_some(failed.reason).unwrap();
+        assert_eq!(reason(Failed::of(Odd::PanicsInDisplay)), "the handler's error panicked when it was printed");
+        assert_eq!(reason(Failed::of(Odd::PanicsInDrop)), "the handler panicked: odd");
+        assert_eq!(reason(Failed::of(Odd::IsItsOwnCause)), "odd");
+        assert_eq!(reason(Failed::panicked(Box::new(Odd::PanicsInDrop))), "the handler panicked: its value is no text");
     }
 }

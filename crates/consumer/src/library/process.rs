@@ -1,22 +1,24 @@
 //! What `run` and `call` do with every driver: time limits, panics, and whose fault a failure is.
 
 use std::error::Error as StdError;
-use std::panic::AssertUnwindSafe;
-use std::sync::{Mutex, PoisonError};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use waljet_stream::Event;
 
+use super::claim::{ClaimLog, Tries};
 use super::delivery::Delivery;
 use super::events::Events;
-use super::failure;
+use super::failure::Failed;
+use super::guard::Guard;
 use crate::error::Error;
 use crate::owner::rules::Failure;
-use crate::sql::{SqlError, Transaction, error_text, is_about_data};
+use crate::sql::{Connection, Pool, Transaction};
 
 /// The server's limit is this much longer than the handler's, so that the handler's is the one that is reported.
 const SERVER_MARGIN: Duration = Duration::from_secs(1);
@@ -25,19 +27,36 @@ const SERVER_MARGIN: Duration = Duration::from_secs(1);
 const ANSWER_MARGIN: Duration = Duration::from_secs(15);
 /// How long a connection whose transaction has ended stays ready for the next one, before it returns to its pool.
 const LINGER: Duration = Duration::from_millis(20);
+/// The error of sqlx's pool is found by its text, because `anyhow` hides the type of the outermost error.
+const POOL_TIMED_OUT: &str = "pool timed out";
+/// The SQLSTATEs by which a handler's mistakes show.
+const READ_ONLY: &str = "25006";
+const TRANSACTION_IS_ABORTED: &str = "25P02";
+const GUARD_IS_GONE: &str = "34000";
 
-/// What the handlers of a consumer share.
+/// How a transaction ends in which nothing has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Commit,
+    /// It was only a trial of the claim.
+    RollBack,
+}
+
+/// What the calls of one handler share.
 pub(crate) struct Handlers<P> {
-    pub(crate) pool: P,
+    pub(super) pool: P,
     /// How long one of them may take.
     limit: Duration,
+    /// The first connection decides it for all.
+    guard: OnceLock<Guard>,
+    claims: Arc<ClaimLog>,
     /// Who waits in [`Self::next`], or has done so.
     lingering: Mutex<Vec<oneshot::Sender<Delivery>>>,
 }
 
-impl<P> Handlers<P> {
-    pub(crate) fn new(pool: P, limit: Duration) -> Self {
-        Self { pool, limit, lingering: Mutex::default() }
+impl<P: Pool> Handlers<P> {
+    pub(super) fn new(pool: P, limit: Duration, claims: Arc<ClaimLog>) -> Self {
+        Self { pool, limit, guard: OnceLock::new(), claims, lingering: Mutex::default() }
     }
 
     /// Gives each event to `process`, many at once, until the consumer ends.
@@ -78,48 +97,54 @@ impl<P> Handlers<P> {
         Some(delivery)
     }
 
-    /// Waits for a connection, or for the opening of a transaction. No failure of this is the event's fault.
-    pub(crate) async fn connect<T, E>(&self, connecting: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
+    /// Chooses the guard, unless an earlier connection has done so.
+    pub(super) async fn prepare(&self, connection: &mut dyn Connection, tries: &Tries) -> Result<(), Failed> {
+        if self.guard.get().is_none() {
+            let guard = tries.within(Guard::choose(connection)).await?;
+            self.guard.get_or_init(|| guard);
+        }
+        Ok(())
+    }
+
+    pub(super) fn guard(&self) -> Guard {
+        self.guard.get().copied().unwrap_or_default()
+    }
+
+    /// Completes the claim. Returns false if all events were processed before.
+    pub(super) async fn admit(
+        &self,
+        tx: &mut dyn Transaction,
+        delivery: &mut Delivery,
+        tries: &Tries,
+    ) -> Result<bool, Failed> {
+        match tries.within(delivery.admit(tx, Some((self.guard(), self.limit + SERVER_MARGIN)))).await {
+            Ok(is_new) => {
+                log(|| self.claims.succeeded(Instant::now()));
+                Ok(is_new)
+            }
+            // The inbox has refused the id.
+            Err(failed) if failed.state.as_ref().is_some_and(|state| state.starts_with("22")) => {
+                Err(Failed { failure: Failure::Event, ..failed })
+            }
+            Err(failed) => Err(failed),
+        }
+    }
+
+    /// Has an effect outside the database.
+    pub(super) async fn call<T, F, E>(&self, effect: &F, delivery: &Delivery) -> Result<T, Failed>
     where
-        E: StdError + Send + Sync + 'static,
+        F: AsyncFn(&Event) -> Result<T, E>,
+        E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        self.request(connecting).await.map_err(|failed| Failed(Failure::Server, failed.1))
-    }
-
-    /// Waits for an answer of the database. If the answer to a commit is lost, the next attempt finds the event
-    /// processed.
-    pub(crate) async fn request<T, E>(&self, answer: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
-    where
-        E: StdError + Send + Sync + 'static,
-    {
-        self.in_time(answer).await?.map_err(Failed::of)
-    }
-
-    async fn in_time<T>(&self, answer: impl Future<Output = T>) -> Result<T, Failed> {
-        timeout(self.limit + ANSWER_MARGIN, answer).await.map_err(|_| Failed::of(SqlError::no_answer()))
-    }
-
-    /// Returns false if all events were processed before. Only an id that the inbox refuses is an event's fault.
-    pub(crate) async fn admit(&self, tx: &mut dyn Transaction, delivery: &mut Delivery) -> Result<bool, Failed> {
-        self.in_time(delivery.admit(tx, Some(self.limit + SERVER_MARGIN))).await?.map_err(|error| {
-            Failed(if is_about_data(&error) { Failure::Event } else { Failure::Server }, error_text(&error))
-        })
-    }
-
-    /// Runs statements that begin with [`Delivery::statement_before_commit`], and explains what the handler has done if
-    /// that fails.
-    pub(crate) async fn close(&self, tx: &mut dyn Transaction, statements: &str) -> Result<(), Failed> {
-        let Err(error) = self.in_time(tx.rows(statements, &[])).await? else { return Ok(()) };
-        let mistake = match error.state.as_deref() {
-            Some("25P02") => "the handler has ignored an error of SQL; return it, or use a savepoint",
-            Some("34000") => "the handler has ended its transaction; remove its COMMIT or ROLLBACK",
-            _ => return Err(Failed::of(error)),
-        };
-        Err(Failed(Failure::Event, format!("{mistake}: {}", error_text(&error))))
+        // A process that was frozen must not repeat what its successor has done.
+        if !delivery.is_owned() {
+            return Err(Failed::new(Failure::Server, "this process may not be the owner any more"));
+        }
+        self.handle(async { effect(delivery).await }, delivery).await
     }
 
     /// Runs a handler until it returns, panics, or has used up its time.
-    pub(crate) async fn handle<T, E>(
+    pub(super) async fn handle<T, E>(
         &self,
         handler: impl Future<Output = Result<T, E>>,
         delivery: &Delivery,
@@ -127,64 +152,109 @@ impl<P> Handlers<P> {
     where
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        match timeout(self.limit, AssertUnwindSafe(handler).catch_unwind()).await {
+        // The block also catches the panic of a value that is dropped when the handler is cancelled.
+        match AssertUnwindSafe(async { timeout(self.limit, handler).await }).catch_unwind().await {
             Ok(Ok(returned)) => returned.map_err(Failed::of),
-            Ok(Err(_)) => Err(Failed(Failure::Event, "the handler panicked".to_owned())),
             // The heartbeats have stopped, too: the database or this whole process stood still.
-            Err(_) if !delivery.is_owned() => Err(Failed::of(SqlError::no_answer())),
-            Err(_) => {
-                let reason = format!("the handler did not finish within {:?}; `.timeout(…)` allows more", self.limit);
-                Err(Failed(Failure::TimedOut, reason))
+            Ok(Err(_)) if !delivery.is_owned() => Err(no_answer()),
+            Ok(Err(_)) => {
+                let reason = format!("the handler ran for more than {:?}; `.timeout(…)` allows more", self.limit);
+                Err(Failed::hung(Failure::TimedOut, reason))
             }
+            Err(panic) => Err(Failed::panicked(panic)),
         }
     }
 
-    /// Has an effect outside the database.
-    pub(crate) async fn call<T, F, E>(&self, effect: &F, delivery: &Delivery) -> Result<T, Failed>
-    where
-        F: AsyncFn(&Event) -> Result<T, E>,
-        E: Into<Box<dyn StdError + Send + Sync>>,
-    {
-        // A process that was frozen must not repeat what its successor has done.
-        if !delivery.is_owned() {
-            return Err(Failed(Failure::Server, "this process may not be the owner any more".to_owned()));
-        }
-        self.handle(effect(delivery), delivery).await
-    }
-}
-
-/// Why there is no effect.
-pub(crate) struct Failed(Failure, String);
-
-impl Failed {
-    fn of(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        let error = error.into();
-        Self(failure::of(&*error), error_text(&*error))
-    }
-
-    pub(crate) fn is_of_server(&self) -> bool {
-        self.0 == Failure::Server
-    }
-
-    /// The handler's error may hide that the connection is lost. The rollback shows it.
-    pub(crate) fn after_rollback(self, rollback: &Result<(), Self>) -> Self {
-        let is_lost = rollback.as_ref().is_err_and(Self::is_of_server);
-        if is_lost && self.0 != Failure::Rejected { Self(Failure::Server, self.1) } else { self }
-    }
-}
-
-/// Reports the result of an attempt.
-pub(crate) fn report(delivery: Delivery, applied: Result<(), Failed>) {
-    match applied {
-        Ok(()) => delivery.done(),
-        Err(Failed(failure, reason)) => {
-            tracing::warn!(
-                event = delivery.id(),
-                batch = delivery.batch().len(),
-                reason,
-                "the event has no effect yet"
+    /// Finds the mistakes of a handler that look like the database's faults. Call it while `tx` is still open.
+    pub(super) async fn diagnose(&self, tx: &mut dyn Transaction, failed: Failed) -> Failed {
+        let may_have_waited = failed.failure == Failure::TimedOut || failed.reason.contains(POOL_TIMED_OUT);
+        if let Some(capacity) = self.pool.capacity().filter(|_| may_have_waited && self.pool.is_exhausted()) {
+            let reason = format!(
+                "{}; the pool has {capacity} connections, and all are in use: a handler that also uses the pool needs \
+                 a second one, so use `tx`, or a pool that is larger than `lanes`",
+                failed.reason
             );
-            delivery.report(failure, reason);
+            let failure = if failed.failure == Failure::Server { Failure::Event } else { failed.failure };
+            return Failed { failure, reason, ..failed };
         }
+        // The guard refuses a write after the handler's own rollback with the same error as a standby.
+        if failed.has_state(READ_ONLY)
+            && failed.failure == Failure::Server
+            && let Err(mistake) = self.close(tx, "").await
+            && mistake.has_state(GUARD_IS_GONE)
+        {
+            return mistake;
+        }
+        failed
     }
+
+    /// Removes the guard and then runs the statement `last`. If that fails, it explains what the handler has done.
+    pub(super) async fn close(&self, tx: &mut dyn Transaction, last: &str) -> Result<(), Failed> {
+        let statements = [self.guard().before_commit(), last].concat();
+        let Err(failed) = self.request(tx.rows(&statements, &[])).await else { return Ok(()) };
+        let mistake = match failed.state.as_deref() {
+            Some(TRANSACTION_IS_ABORTED) => "the handler has ignored an error of SQL; return it, or use a savepoint",
+            Some(GUARD_IS_GONE) => "the handler has ended its transaction; remove its COMMIT or ROLLBACK",
+            _ => return Err(failed),
+        };
+        Err(Failed { reason: format!("{mistake}: {}", failed.reason), ..failed })
+    }
+
+    /// Waits for an answer of the database. If the answer to a commit is lost, the next attempt finds the event
+    /// processed.
+    pub(super) async fn request<T, E>(&self, answer: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
+    where
+        E: StdError + Send + Sync + 'static,
+    {
+        timeout(self.limit + ANSWER_MARGIN, answer).await.map_err(|_| no_answer())?.map_err(Failed::of)
+    }
+
+    /// Returns whether a connection can be used again after its transaction. Unless that was committed, it sends
+    /// `rollback` and removes the guard. If this shows that the connection is lost, it corrects `ended`.
+    pub(super) async fn restore(
+        &self,
+        connection: &mut dyn Connection,
+        rollback: &str,
+        ended: &mut Result<End, Failed>,
+    ) -> bool {
+        match ended {
+            Ok(End::Commit) => return true,
+            Err(failed) if failed.has_hung || failed.blames_connection() => return false,
+            _ => {}
+        }
+        let statements = [rollback, self.guard().after_rollback()].concat();
+        let Err(lost) = self.request(connection.rows(&statements, &[])).await else { return true };
+        match ended {
+            Ok(_) => *ended = Err(Failed { failure: Failure::Worker, ..lost }),
+            // The handler's error may hide that the connection is lost.
+            Err(failed) if failed.failure == Failure::Event && lost.failure == Failure::Server => {
+                failed.failure = Failure::Server;
+            }
+            Err(_) => {}
+        }
+        false
+    }
+
+    /// Reports the result of an attempt.
+    pub(super) fn report(&self, delivery: Delivery, ended: Result<End, Failed>) {
+        let Err(failed) = ended else { return delivery.done() };
+        log(|| {
+            let (event, batch, reason) = (delivery.id(), delivery.batch().len(), &failed.reason);
+            if failed.failure != Failure::Worker {
+                tracing::warn!(event, batch, reason, "the event has no effect yet");
+            } else if failed.blames_connection() {
+                self.claims.failed(&failed, Instant::now());
+            }
+        });
+        delivery.report(failed.failure, failed.reason);
+    }
+}
+
+fn no_answer() -> Failed {
+    Failed::hung(Failure::Server, "the database did not answer in time")
+}
+
+/// Writes to the log. The subscriber is code of the service, whose panic must not end the work on other events.
+fn log(write: impl FnOnce()) {
+    drop(catch_unwind(AssertUnwindSafe(write)));
 }

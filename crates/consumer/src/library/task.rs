@@ -10,12 +10,11 @@ use waljet_stream::{Event, PackedHeaders};
 use crate::protocol;
 use crate::sql::{SqlError, Transaction};
 
-/// After a claim with the guard, each `COMMIT` fails that does not follow this statement.
-pub(crate) const ALLOW_COMMIT: &str = "CLOSE waljet_guard";
-
 /// One event or a batch, for one transaction.
 pub(crate) struct Task {
     pub(crate) id: String,
+    /// The index of its handler.
+    pub(crate) handler: usize,
     /// It is safe in SQL, and there is at least one event: [`protocol::Reply::decode`] has checked both.
     ticket: String,
     events: Vec<Event>,
@@ -35,7 +34,8 @@ impl Task {
             event(head, payload)
         };
         let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
-        Self { id: task.id, ticket: task.ticket, new: events.len(), events, inbox_name, has_reached_handler: false }
+        let protocol::Task { id, handler, ticket, .. } = task;
+        Self { id, handler, ticket, new: events.len(), events, inbox_name, has_reached_handler: false }
     }
 
     pub(crate) fn first_event(&self) -> &Event {
@@ -82,5 +82,5 @@ fn event(head: protocol::EventHead<'_>, payload: Bytes) -> Event {
         Some(run) => replayed_id(&head.id, run).into(),
         None => head.id.into(),
     };
-    Event::from_parts(id, head.subject.into(), packed, payload)
+    Event::from_parts(id, head.subject.into(), packed, payload).with_attempt(head.attempt)
 }

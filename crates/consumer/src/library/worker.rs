@@ -1,65 +1,47 @@
 //! This crate as one of the workers of `waljet dispatch`: it follows `docs/worker-protocol.md`, and has no rules.
 
+pub(super) mod declaration;
+pub(super) mod team;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Client, Subscriber};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select_all};
 use futures_util::{FutureExt, StreamExt};
-use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, process_name};
 
+use self::declaration::Declarer;
+use self::team::Member;
 use super::delivery::Delivery;
 use super::task::Task;
-use crate::error::{BROKER, DATABASE};
+use crate::error::{BROKER, SETTINGS};
 use crate::owner::service::stopped;
 use crate::owner::session::ready;
-use crate::protocol::{Answer, Handler, Outcome, Reply, Request};
-use crate::sql::{Pool, SqlError, error_text};
+use crate::protocol::{Answer, DEFAULT_SILENCE, Outcome, Reply, Request};
+use crate::sql::SqlError;
 use crate::ticks::ticks;
 
 /// The longest pause between two requests.
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// Without a reply for so long, the consumer is declared again. Also the limit for doing so.
+/// Without a reply for so long, the consumer is declared again.
 const UNANSWERED: Duration = Duration::from_secs(5);
 /// A task that has waited for longer is returned.
 const QUEUED: Duration = Duration::from_secs(1);
-
-/// What a worker tells its database.
-#[derive(Clone)]
-pub(crate) struct Declarer {
-    pub(crate) pool: Arc<dyn Pool>,
-    pub(crate) name: String,
-    pub(crate) types: Vec<String>,
-    pub(crate) only_new: bool,
-    pub(crate) attempts: u32,
-}
-
-impl Declarer {
-    /// Returns the subject for requests.
-    async fn declare(self) -> Result<String, SqlError> {
-        let statement =
-            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer)";
-        let (start, attempts) = (if self.only_new { "new" } else { "first" }, self.attempts.min(i32::MAX as u32));
-        let parameters = [self.name, json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
-        let declared = async { self.pool.dedicated().await?.rows(statement, &parameters).await };
-        let rows = timeout(UNANSWERED, declared).await.map_err(|_| SqlError::no_answer())??;
-        rows.first().ok_or_else(SqlError::unexpected)?.get(0)
-    }
-}
+/// The first revision of the protocol in which a dispatcher reads `max_silence_ms`.
+const REVISION_WITH_SILENCE: u32 = 2;
 
 /// How a worker runs its tasks.
-#[derive(Clone, Copy)]
-pub(crate) struct TaskOptions {
-    /// How long a handler may take.
-    pub(crate) limit: Duration,
-    /// The most events of a task.
-    pub(crate) batch: usize,
+pub(crate) struct Options {
+    pub(crate) members: Vec<Member>,
+    /// How many tasks run at once; 0 while the worker stops. The queue of each member has room for as many.
+    pub(crate) concurrency: usize,
     pub(crate) has_inbox: bool,
+    pub(crate) max_silence: Option<Duration>,
 }
 
 /// Asks for tasks, and gives them to the handlers of this process.
@@ -70,7 +52,7 @@ pub(crate) struct Worker {
     replies: Subscriber,
     declarer: Declarer,
     subject: String,
-    handler: Handler,
+    options: Options,
     name: String,
     /// The consumer's name, if it keeps the ids of its events in the database: see `Consumer::inbox`.
     inbox_name: Option<Arc<str>>,
@@ -78,50 +60,53 @@ pub(crate) struct Worker {
     queue: VecDeque<(Task, Instant)>,
     running: BTreeSet<String>,
     answers: Vec<Answer>,
+    /// When the last request was sent.
+    asked: Instant,
     /// When the last reply has come; `None` if it has asked to declare again.
     heard: Option<Instant>,
+    /// Why the worker stops by itself.
+    fault: Option<Fault>,
 }
 
 impl Worker {
-    /// Declares the consumer. Tries only once, so that a service learns at its start what is wrong.
-    pub(crate) async fn declare(client: Client, declarer: Declarer, options: TaskOptions) -> Result<Self, Fault> {
-        let subject = declarer.clone().declare().await.map_err(|cause| {
-            Fault::new(DATABASE, format!("could not declare consumer {:?}", declarer.name))
-                .hint("check the database's URL, and prepare it with: waljet init --consumer --grant-to ROLE")
-                .cause(cause)
-        })?;
+    /// Declares the consumer, and waits for the database if that is necessary.
+    pub(crate) async fn declare(client: Client, declarer: Declarer, options: Options) -> Result<Self, Fault> {
+        let subject = declarer.declare_first().await?;
         let reply_subject = client.new_inbox();
         let replies = client.subscribe(reply_subject.clone()).await;
-        let timeout_ms = Some((options.limit.as_millis() as u64).max(1));
         Ok(Self {
             replies: replies.map_err(|cause| {
                 Fault::new(BROKER, "could not subscribe to the replies of the dispatcher").cause(cause)
             })?,
-            handler: Handler { types: declarer.types.clone(), timeout_ms, batch: Some(options.batch) },
             inbox_name: options.has_inbox.then(|| declarer.name.as_str().into()),
             client,
             reply_subject,
             declarer,
             subject,
+            options,
             name: process_name(),
             queue: VecDeque::new(),
             running: BTreeSet::new(),
             answers: Vec::new(),
+            asked: Instant::now(),
             heard: Some(Instant::now()),
+            fault: None,
         })
     }
 
-    /// Runs as many tasks at once as `deliveries` has room for, until the service stops.
-    pub(crate) async fn run(mut self, deliveries: mpsc::Sender<Delivery>, mut stop: watch::Receiver<bool>) {
-        let mut concurrency = deliveries.max_capacity();
-        let (answering, mut answers) = mpsc::channel(concurrency);
+    /// Runs tasks until the service stops, or drops one of the handlers.
+    pub(crate) async fn run(mut self, stop: watch::Receiver<bool>) -> Result<(), Fault> {
+        let most_answers = self.options.concurrency;
+        let (answering, mut answers) = mpsc::channel(most_answers);
+        let mut stop = self.stop_or_dropped_handler(stop);
         let mut declaring: Option<BoxFuture<'static, Result<String, SqlError>>> = None;
+        let mut has_warned = false;
         let mut heartbeat = ticks(HEARTBEAT);
-        while concurrency > 0 || !self.running.is_empty() {
-            let mut is_due = false;
+        while self.options.concurrency > 0 || !self.running.is_empty() {
+            let (concurrency, mut is_due) = (self.options.concurrency, false);
             tokio::select! {
                 Some(reply) = self.replies.next() => self.receive(&reply.payload),
-                1.. = answers.recv_many(&mut self.answers, deliveries.max_capacity()) => {
+                1.. = answers.recv_many(&mut self.answers, most_answers) => {
                     self.answers.iter().for_each(|answer| _ = self.running.remove(&answer.task));
                 }
                 _ = heartbeat.tick() => {
@@ -134,39 +119,58 @@ impl Worker {
                 declared = ready(declaring.as_mut()) => {
                     declaring = None;
                     match declared {
-                        Ok(subject) => self.subject = subject,
-                        Err(error) => tracing::warn!(error = error_text(&error), "could not declare the consumer"),
+                        Ok(subject) => (self.subject, has_warned) = (subject, false),
+                        Err(error) => self.declarer.warn_once(&error, &mut has_warned),
                     }
                 }
-                () = stopped(&mut stop), if concurrency > 0 => (concurrency, is_due) = (0, true),
-                () = deliveries.closed(), if concurrency > 0 => (concurrency, is_due) = (0, true),
+                () = &mut stop, if concurrency > 0 => self.options.concurrency = 0,
             }
-            if concurrency == 0 {
-                self.return_older_than(Duration::ZERO);
-            }
-            while self.running.len() < concurrency
-                && let Some((task, _)) = self.queue.pop_front()
-            {
-                self.running.insert(task.id.clone());
-                // There is room. If nobody takes it any more, dropping it answers.
-                let _ = deliveries.try_send(Delivery::of_worker(task, answering.clone()));
-            }
-            if is_due || !self.answers.is_empty() {
-                self.request(concurrency).await;
+            self.start_tasks(&answering);
+            if is_due || concurrency != self.options.concurrency || !self.answers.is_empty() {
+                self.request().await;
             }
         }
         let _ = timeout(HEARTBEAT, self.client.flush()).await;
+        self.fault.map_or(Ok(()), Err)
+    }
+
+    fn stop_or_dropped_handler(&self, mut stop: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
+        let queues = self.options.members.iter().map(|member| member.deliveries.clone());
+        let dropped = queues.map(|queue| async move { queue.closed().await }.boxed());
+        select_all(dropped.chain([async move { stopped(&mut stop).await }.boxed()])).map(drop).boxed()
     }
 
     fn receive(&mut self, body: &Bytes) {
         let Some((reply, mut payloads)) = Reply::decode(body) else { return };
         self.heard = (!reply.declare).then(Instant::now);
         if let Some(error) = reply.error {
-            tracing::error!(code = %crate::error::SETTINGS, error, "the dispatcher has refused a request");
+            tracing::error!(code = %SETTINGS, error, "the dispatcher has refused a request");
+        }
+        if self.options.max_silence.is_some() && reply.revision < REVISION_WITH_SILENCE {
+            let message = "the dispatcher ignores `max_silence`, expected waljet 0.3.0 or later";
+            self.fault = Some(Fault::new(SETTINGS, message).hint("upgrade the dispatcher, or remove the option"));
+            self.options.concurrency = 0;
         }
         let now = Instant::now();
         for task in reply.tasks {
             self.queue.push_back((Task::new(task, &mut payloads, self.inbox_name.clone()), now));
+        }
+    }
+
+    fn start_tasks(&mut self, answering: &mpsc::Sender<Answer>) {
+        if self.options.concurrency == 0 {
+            self.return_older_than(Duration::ZERO);
+        }
+        while self.running.len() < self.options.concurrency
+            && let Some((task, _)) = self.queue.pop_front()
+        {
+            self.running.insert(task.id.clone());
+            let member = self.options.members.get(task.handler);
+            // There is room. If no handler takes the delivery, dropping it answers.
+            let delivery = Delivery::of_worker(task, answering.clone());
+            if let Some(member) = member {
+                let _ = member.deliveries.try_send(delivery);
+            }
         }
     }
 
@@ -177,12 +181,18 @@ impl Worker {
         self.answers.extend(self.queue.drain(..old).map(answer));
     }
 
-    async fn request(&mut self, concurrency: usize) {
+    async fn request(&mut self) {
+        let silence = std::mem::replace(&mut self.asked, Instant::now()).elapsed();
+        if silence > self.options.max_silence.unwrap_or(DEFAULT_SILENCE) {
+            let hint = "the process was frozen, or a handler has blocked the runtime; move such code into \
+                `spawn_blocking`, or allow a longer silence with `.max_silence(…)`";
+            tracing::warn!(?silence, hint, "sent no request for so long that the dispatcher gives the tasks to others");
+        }
         let request = Request {
             worker: self.name.as_str().into(),
-            concurrency,
-            max_silence_ms: None,
-            handlers: vec![self.handler.clone()],
+            concurrency: self.options.concurrency,
+            max_silence_ms: self.options.max_silence.map(|silence| silence.as_millis() as u64),
+            handlers: self.options.members.iter().map(|member| member.handler.clone()).collect(),
             working: self.running.iter().chain(self.queue.iter().map(|(task, _)| &task.id)).cloned().collect(),
             answers: std::mem::take(&mut self.answers),
         };

@@ -10,7 +10,8 @@ pub(crate) mod watchdog;
 mod workers;
 
 pub(crate) use self::ownership::{
-    Abandoned, Claim, LOCK_NOT_AVAILABLE, Listing, Owned, STAND_BY, Takeover, add, begin, look, prepare, take_over,
+    Abandoned, Claim, LOCK_NOT_AVAILABLE, Listing, Owned, STAND_BY, Takeover, add, begin, begin_statement, look,
+    prepare, take_over,
 };
 pub(crate) use self::tickets::Issuer;
 pub(crate) use self::waiting::{DUE_AT_ONCE, WAKE};

@@ -9,9 +9,12 @@ use sqlx::{Connection as _, Executor, PgConnection, PgPool, Postgres, Row as _, 
 use waljet_stream::Event;
 
 use crate::error::Error;
+use crate::library::body::{Apply, Body, Store, Trial};
+use crate::library::claim::Tries;
 use crate::library::consumer::Consumer;
 use crate::library::delivery::Delivery;
-use crate::library::process::{Failed, Handlers, report};
+use crate::library::failure::Failed;
+use crate::library::process::{End, Handlers};
 use crate::sql::{self, Connection, Pool, Row, SqlError};
 
 /// With sqlx.
@@ -73,7 +76,8 @@ impl Consumer<PgPool> {
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
     /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one
-    /// transaction with the record that the event was processed.
+    /// transaction with the record that the event was processed. `effect` runs only after a trial has shown that this
+    /// record can be written, so it is not repeated while the database is unavailable.
     ///
     /// ```no_run
     /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
@@ -100,11 +104,8 @@ impl Consumer<PgPool> {
     {
         let (handlers, effect, store) = (&self.handlers(), &effect, &store);
         let process = |mut delivery| async move {
-            let applied = match handlers.call(effect, &delivery).await {
-                Ok(answer) => store_answer(handlers, store, answer, &mut delivery).await,
-                Err(failed) => Err(failed),
-            };
-            report(delivery, applied);
+            let ended = call_and_store(handlers, effect, store, &mut delivery).await;
+            handlers.report(delivery, ended);
         };
         handlers.each(self.events().await?, process).await
     }
@@ -120,78 +121,100 @@ async fn apply<T: ?Sized, F, E>(
     F: AsyncFn(&mut Transaction<'_, Postgres>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let applied = async {
-        let mut borrowed = Borrowed::acquire(handlers).await?;
-        let mut tx = handlers.connect(borrowed.begin(&delivery)).await?;
-        let handled = match handlers.admit(&mut tx, &mut delivery).await {
-            Ok(true) => handlers.handle(handler(&mut tx, input(&delivery)), &delivery).await,
-            admitted => admitted.map(drop),
-        };
-        end(handlers, tx, &delivery, handled).await
-    };
-    let applied = applied.await;
-    report(delivery, applied);
+    let ended = transact(handlers, &mut delivery, Apply { handler, input }).await;
+    handlers.report(delivery, ended);
 }
 
-async fn store_answer<T, G, H>(
+/// Tries the claim, calls the provider, and stores its answer.
+async fn call_and_store<T, F, E, G, H>(
     handlers: &Handlers<PgPool>,
+    effect: &F,
     store: &G,
-    answer: T,
     delivery: &mut Delivery,
-) -> Result<(), Failed>
+) -> Result<End, Failed>
 where
+    F: AsyncFn(&Event) -> Result<T, E>,
+    E: Into<Box<dyn StdError + Send + Sync>>,
     G: AsyncFn(&mut Transaction<'_, Postgres>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut borrowed = Borrowed::acquire(handlers).await?;
-    let mut tx = handlers.connect(borrowed.begin(delivery)).await?;
-    let handled = match handlers.admit(&mut tx, delivery).await {
-        Ok(true) => handlers.handle(store(&mut tx, delivery, answer), delivery).await,
-        admitted => admitted.map(drop),
-    };
-    end(handlers, tx, delivery, handled).await
+    // The trial commits only if the event was processed before.
+    if transact(handlers, delivery, Trial).await? == End::Commit {
+        return Ok(End::Commit);
+    }
+    let answer = handlers.call(effect, delivery).await?;
+    transact(handlers, delivery, Store { store, answer }).await
 }
 
+/// Claims the events, runs `body` unless all were processed before, and ends the transaction.
+async fn transact(
+    handlers: &Handlers<PgPool>,
+    delivery: &mut Delivery,
+    body: impl for<'t> Body<Transaction<'t, Postgres>>,
+) -> Result<End, Failed> {
+    let mut tries = Tries::new();
+    loop {
+        let mut borrowed = Borrowed(None);
+        let connection = &mut **borrowed.0.insert(tries.within(handlers.pool.acquire()).await?);
+        // A `Transaction` that is dropped queues its own rollback. If `begin_with` fails, there is none.
+        let (mut ended, rollback) = match open(handlers, connection, delivery, &tries).await {
+            Ok((mut tx, is_new)) => {
+                let handled = if is_new { body.run(handlers, &mut tx, delivery).await } else { Ok(End::Commit) };
+                (end(handlers, tx, handled).await, "")
+            }
+            Err(failed) if tries.allows_another(&failed) => continue,
+            Err(failed) => (Err(failed), "ROLLBACK; "),
+        };
+        if handlers.restore(connection, rollback, &mut ended).await {
+            borrowed.give_back();
+        }
+        return ended;
+    }
+}
+
+/// Begins a transaction, and claims the events. Returns whether any is new.
+async fn open<'c>(
+    handlers: &Handlers<PgPool>,
+    connection: &'c mut PgConnection,
+    delivery: &mut Delivery,
+    tries: &Tries,
+) -> Result<(Transaction<'c, Postgres>, bool), Failed> {
+    handlers.prepare(connection, tries).await?;
+    let statements = format!("BEGIN; {}", delivery.statement_after_begin(handlers.guard()));
+    let mut tx = tries.within(connection.begin_with(statements)).await?;
+    let is_new = handlers.admit(&mut tx, delivery, tries).await?;
+    Ok((tx, is_new))
+}
+
+/// Commits if all is well.
 async fn end(
     handlers: &Handlers<PgPool>,
     mut tx: Transaction<'_, Postgres>,
-    delivery: &Delivery,
-    mut handled: Result<(), Failed>,
-) -> Result<(), Failed> {
-    if handled.is_ok() {
-        handled = handlers.close(&mut tx, delivery.statement_before_commit()).await;
-    }
+    handled: Result<End, Failed>,
+) -> Result<End, Failed> {
     match handled {
-        Ok(()) => handlers.request(tx.commit()).await,
-        Err(failed) => Err(failed.after_rollback(&handlers.request(tx.rollback()).await)),
+        Ok(End::Commit) => {
+            handlers.close(&mut tx, "").await?;
+            handlers.request(tx.commit()).await.map(|()| End::Commit)
+        }
+        Ok(End::RollBack) => Ok(End::RollBack),
+        Err(failed) => Err(handlers.diagnose(&mut tx, failed).await),
     }
 }
 
-/// A connection of the service's pool, which never returns there with an open transaction.
-struct Borrowed {
-    connection: PoolConnection<Postgres>,
-    /// If the statements of `begin_with` fail or are cancelled after their `BEGIN`, sqlx does not roll back.
-    is_in_doubt: bool,
-}
+/// A connection of the service's pool. Unless it is given back, dropping it closes its socket and frees its place at
+/// once. The pool would wait for the end of its statement, and keep it even with an open transaction.
+struct Borrowed(Option<PoolConnection<Postgres>>);
 
 impl Borrowed {
-    async fn acquire(handlers: &Handlers<PgPool>) -> Result<Self, Failed> {
-        Ok(Self { connection: handlers.connect(handlers.pool.acquire()).await?, is_in_doubt: false })
-    }
-
-    async fn begin(&mut self, delivery: &Delivery) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
-        self.is_in_doubt = true;
-        let tx = self.connection.begin_with(format!("BEGIN; {}", delivery.statement_after_begin())).await?;
-        self.is_in_doubt = false;
-        Ok(tx)
+    fn give_back(mut self) {
+        drop(self.0.take());
     }
 }
 
 impl Drop for Borrowed {
     fn drop(&mut self) {
-        if self.is_in_doubt {
-            self.connection.close_on_drop();
-        }
+        drop(self.0.take().map(PoolConnection::detach));
     }
 }
 
@@ -199,6 +222,14 @@ impl Pool for PgPool {
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
         // It comes from the pool, so that the pool's `after_connect` has run.
         Box::pin(async { Ok(Box::new(self.acquire().await.map_err(SqlError::of)?.detach()) as _) })
+    }
+
+    fn capacity(&self) -> Option<usize> {
+        Some(self.options().get_max_connections() as usize)
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.num_idle() == 0 && self.size() >= self.options().get_max_connections()
     }
 }
 

@@ -9,11 +9,14 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, SimpleQueryMessage, Transaction};
 use waljet_stream::Event;
 
-use self::pool::Database;
+use self::pool::{Database, Pooled};
 use crate::error::Error;
+use crate::library::body::{Apply, Body, Store, Trial};
+use crate::library::claim::Tries;
 use crate::library::consumer::Consumer;
 use crate::library::delivery::Delivery;
-use crate::library::process::{Failed, Handlers, report};
+use crate::library::failure::Failed;
+use crate::library::process::{End, Handlers};
 use crate::sql::{self, Connection, Pool, Row, SqlError};
 
 /// With tokio-postgres.
@@ -75,7 +78,8 @@ impl Consumer<Database> {
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
     /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one
-    /// transaction with the record that the event was processed.
+    /// transaction with the record that the event was processed. `effect` runs only after a trial has shown that this
+    /// record can be written, so it is not repeated while the database is unavailable.
     ///
     /// ```no_run
     /// # async fn charge(key: &str, cents: i64) -> anyhow::Result<String> { Ok(String::new()) }
@@ -102,20 +106,14 @@ impl Consumer<Database> {
     {
         let (handlers, effect, store) = (&self.handlers(), &effect, &store);
         let process = |mut delivery| async move {
-            let applied = match handlers.call(effect, &delivery).await {
-                Ok(answer) => store_answer(handlers, store, answer, &mut delivery).await,
-                Err(failed) => Err(failed),
-            };
-            report(delivery, applied);
+            let ended = call_and_store(handlers, effect, store, &mut delivery).await;
+            handlers.report(delivery, ended);
         };
         handlers.each(self.events().await?, process).await
     }
 }
 
-/// Processes an event, and on the same connection those that follow it closely. `input` returns what the handler gets.
-///
-/// The driver makes a `Transaction` only with a round trip of its own. So one value serves for all of these
-/// transactions, and each later `BEGIN` is sent together with its claim.
+/// `input` returns what the handler gets.
 async fn apply<T: ?Sized, F, E>(
     handlers: &Handlers<Database>,
     handler: &F,
@@ -125,85 +123,149 @@ async fn apply<T: ?Sized, F, E>(
     F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut client = match handlers.connect(handlers.pool.client()).await {
-        Ok(client) => client,
-        Err(failed) => return report(delivery, Err(failed)),
-    };
-    let mut tx = match handlers.connect(client.transaction()).await {
-        Ok(tx) => tx,
-        Err(failed) => return report(delivery, Err(failed)),
-    };
-    let mut begin = "";
-    let is_reusable = loop {
-        let handled = match open(handlers, &mut tx, begin, &mut delivery).await {
-            Ok(true) => handlers.handle(handler(&mut tx, input(&delivery)), &delivery).await,
-            admitted => admitted.map(drop),
-        };
-        let ended = end(handlers, &mut tx, &delivery, handled).await;
-        let (has_failed, is_reusable) = (ended.is_err(), is_reusable(&ended));
-        report(delivery, ended);
-        if has_failed {
-            break is_reusable;
+    let mut tries = Tries::new();
+    while let Some((last, failed)) = apply_on_one_connection(handlers, handler, input, delivery, &mut tries).await {
+        if !tries.allows_another(&failed) {
+            return handlers.report(last, Err(failed));
         }
-        let Some(next) = handlers.next().await else { break true };
-        (delivery, begin) = (next, "BEGIN; ");
-    };
-    forget(tx);
-    if is_reusable {
-        handlers.pool.give_back(client);
+        delivery = last;
     }
 }
 
-async fn store_answer<T, G, H>(
+/// Processes an event, and on the same connection those that follow it closely. Returns the first one that fails.
+///
+/// The driver makes a `Transaction` only with a round trip of its own. So one value serves for all of these
+/// transactions, and each later `BEGIN` is sent together with its claim.
+async fn apply_on_one_connection<T: ?Sized, F, E>(
     handlers: &Handlers<Database>,
-    store: &G,
-    answer: T,
-    delivery: &mut Delivery,
-) -> Result<(), Failed>
+    handler: &F,
+    input: fn(&Delivery) -> &T,
+    mut delivery: Delivery,
+    tries: &mut Tries,
+) -> Option<(Delivery, Failed)>
 where
+    F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
+    E: Into<Box<dyn StdError + Send + Sync>>,
+{
+    let mut connection = None;
+    let mut tx = match connect(handlers, &mut connection, tries).await {
+        Ok(tx) => tx,
+        Err(failed) => return Some((delivery, failed)),
+    };
+    let mut begin = "";
+    let (failed, is_reusable) = loop {
+        let handled = match claim(handlers, &mut tx, begin, &mut delivery, tries).await {
+            Ok(true) => Apply { handler, input }.run(handlers, &mut tx, &delivery).await,
+            claimed => claimed.map(|_| End::Commit),
+        };
+        match end(handlers, &mut tx, handled).await {
+            (Ok(_), _) => delivery.done(),
+            (Err(failed), is_reusable) => break (Some((delivery, failed)), is_reusable),
+        }
+        let Some(next) = handlers.next().await else { break (None, true) };
+        (delivery, begin, *tries) = (next, "BEGIN; ", Tries::new());
+    };
+    forget(tx);
+    handlers.pool.give_back(connection.filter(|_| is_reusable));
+    failed
+}
+
+/// Tries the claim, calls the provider, and stores its answer.
+async fn call_and_store<T, F, E, G, H>(
+    handlers: &Handlers<Database>,
+    effect: &F,
+    store: &G,
+    delivery: &mut Delivery,
+) -> Result<End, Failed>
+where
+    F: AsyncFn(&Event) -> Result<T, E>,
+    E: Into<Box<dyn StdError + Send + Sync>>,
     G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut client = handlers.connect(handlers.pool.client()).await?;
-    let mut tx = handlers.connect(client.transaction()).await?;
-    let handled = match open(handlers, &mut tx, "", delivery).await {
-        Ok(true) => handlers.handle(store(&mut tx, delivery, answer), delivery).await,
-        admitted => admitted.map(drop),
-    };
-    let ended = end(handlers, &mut tx, delivery, handled).await;
-    forget(tx);
-    if is_reusable(&ended) {
-        handlers.pool.give_back(client);
+    // The trial commits only if the event was processed before.
+    if transact(handlers, delivery, Trial).await? == End::Commit {
+        return Ok(End::Commit);
     }
-    ended
+    let answer = handlers.call(effect, delivery).await?;
+    transact(handlers, delivery, Store { store, answer }).await
+}
+
+/// Claims the events, runs `body` unless all were processed before, and ends the transaction.
+async fn transact(
+    handlers: &Handlers<Database>,
+    delivery: &mut Delivery,
+    body: impl for<'t> Body<Transaction<'t>>,
+) -> Result<End, Failed> {
+    let mut tries = Tries::new();
+    loop {
+        let mut connection = None;
+        let mut tx = match connect(handlers, &mut connection, &tries).await {
+            Ok(tx) => tx,
+            Err(failed) if tries.allows_another(&failed) => continue,
+            Err(failed) => return Err(failed),
+        };
+        let handled = match claim(handlers, &mut tx, "", delivery, &tries).await {
+            Ok(true) => body.run(handlers, &mut tx, delivery).await,
+            Err(failed) if tries.allows_another(&failed) => continue,
+            claimed => claimed.map(|_| End::Commit),
+        };
+        let (ended, is_reusable) = end(handlers, &mut tx, handled).await;
+        forget(tx);
+        handlers.pool.give_back(connection.filter(|_| is_reusable));
+        return ended;
+    }
+}
+
+/// Puts a connection into `place`, and begins a transaction on it.
+async fn connect<'c>(
+    handlers: &Handlers<Database>,
+    place: &'c mut Option<Pooled>,
+    tries: &Tries,
+) -> Result<Transaction<'c>, Failed> {
+    let connection = place.insert(tries.within(handlers.pool.connection()).await?);
+    handlers.prepare(connection, tries).await?;
+    tries.within(connection.client.transaction()).await.inspect_err(|failed| distrust_idle(handlers, failed))
 }
 
 /// Claims the events after the statement `begin`, if there is one. Returns false if all were processed before.
-async fn open(
+async fn claim(
     handlers: &Handlers<Database>,
     tx: &mut Transaction<'_>,
     begin: &str,
     delivery: &mut Delivery,
+    tries: &Tries,
 ) -> Result<bool, Failed> {
-    let statements = format!("{begin}{}", delivery.statement_after_begin());
-    if !statements.is_empty() {
-        handlers.connect(tx.batch_execute(&statements)).await?;
-    }
-    handlers.admit(tx, delivery).await
+    let statements = format!("{begin}{}", delivery.statement_after_begin(handlers.guard()));
+    let claimed = async {
+        if !statements.is_empty() {
+            tries.within(tx.batch_execute(&statements)).await?;
+        }
+        handlers.admit(tx, delivery, tries).await
+    };
+    claimed.await.inspect_err(|failed| distrust_idle(handlers, failed))
 }
 
-/// Commits or rolls back, without the driver's knowledge.
+/// If a connection hangs or leads to a former primary, the idle ones most likely do so, too.
+fn distrust_idle(handlers: &Handlers<Database>, failed: &Failed) {
+    if failed.blames_connection() {
+        handlers.pool.close_idle();
+    }
+}
+
+/// Commits or rolls back, without the driver's knowledge. Also returns whether the connection can be used again.
 async fn end(
     handlers: &Handlers<Database>,
     tx: &mut Transaction<'_>,
-    delivery: &Delivery,
-    mut handled: Result<(), Failed>,
-) -> Result<(), Failed> {
-    if handled.is_ok() {
-        handled = handlers.close(tx, &format!("{}; COMMIT", delivery.statement_before_commit())).await;
-    }
-    let Err(failed) = handled else { return Ok(()) };
-    Err(failed.after_rollback(&handlers.request(tx.batch_execute("ROLLBACK")).await))
+    handled: Result<End, Failed>,
+) -> (Result<End, Failed>, bool) {
+    let mut ended = match handled {
+        Ok(End::Commit) => handlers.close(tx, "COMMIT").await.map(|()| End::Commit),
+        Ok(End::RollBack) => Ok(End::RollBack),
+        Err(failed) => Err(handlers.diagnose(tx, failed).await),
+    };
+    let is_reusable = handlers.restore(tx, "ROLLBACK; ", &mut ended).await;
+    (ended, is_reusable)
 }
 
 /// Lets go of a transaction that has ended. Dropping it would send a `ROLLBACK`. It owns no memory.
@@ -211,21 +273,15 @@ fn forget(tx: Transaction<'_>) {
     std::mem::forget(tx);
 }
 
-/// A connection is kept unless the database has failed: it may not answer any more, or lead to a server that has become
-/// a standby.
-fn is_reusable(ended: &Result<(), Failed>) -> bool {
-    !ended.as_ref().is_err_and(Failed::is_of_server)
-}
-
 impl Pool for Database {
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
-        Box::pin(async { Ok(Box::new(self.client().await.map_err(SqlError::of)?) as _) })
+        Box::pin(async { Ok(Box::new(self.connection().await.map_err(SqlError::of)?) as _) })
     }
 }
 
-impl Connection for Client {
+impl Connection for Pooled {
     fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>> {
-        Box::pin(async { rows(self, sql, parameters).await.map_err(SqlError::of) })
+        Box::pin(async { rows(&self.client, sql, parameters).await.map_err(SqlError::of) })
     }
 }
 

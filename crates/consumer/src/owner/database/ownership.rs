@@ -65,21 +65,20 @@ pub(crate) enum Claim {
     TakenOver,
 }
 
-/// Claims an event, as the first statement of the transaction that has its effect.
-pub(crate) async fn begin(
-    tx: &mut dyn Transaction,
-    owned: Owned,
-    place: Place,
-    limit: Option<Duration>,
-) -> Result<Claim, SqlError> {
+/// Returns the statement that claims an event, at the beginning of the transaction that has its effect.
+pub(crate) fn begin_statement(owned: Owned, place: Place, limit: Option<Duration>) -> String {
     let event = match place {
         Place::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
         Place::Stored(number) => format!("{number}, NULL"),
     };
     let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
     // All values are numbers. Without parameters, every driver needs one round trip only.
-    let statement = format!("SELECT waljet.begin_event({}, {}, {event}, {limit})", owned.consumer, owned.epoch);
-    Ok(match first(tx.rows(&statement, &[]).await?)?.get::<i32>(0)? {
+    format!("SELECT waljet.begin_event({}, {}, {event}, {limit})", owned.consumer, owned.epoch)
+}
+
+/// Runs statements that end with a [`begin_statement`], and of which no other one returns rows.
+pub(crate) async fn begin(tx: &mut dyn Transaction, statements: &str) -> Result<Claim, SqlError> {
+    Ok(match first(tx.rows(statements, &[]).await?)?.get::<i32>(0)? {
         1 => Claim::New,
         0 => Claim::Done,
         _ => Claim::TakenOver,

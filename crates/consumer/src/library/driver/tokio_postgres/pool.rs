@@ -2,10 +2,11 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::task::AbortHandle;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Client, Config, Socket};
 use waljet_fault::Fault;
@@ -17,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server that answers nothing for about this long is given up.
 const SILENCE: Duration = Duration::from_secs(15);
 
-type Connecting = BoxFuture<'static, Result<Client, tokio_postgres::Error>>;
+type Connecting = BoxFuture<'static, Result<Pooled, tokio_postgres::Error>>;
 
 /// The PostgreSQL database in which events have their effects, for tokio-postgres.
 ///
@@ -38,7 +39,19 @@ pub struct Database(Arc<Shared>);
 
 struct Shared {
     connect: Box<dyn Fn() -> Connecting + Send + Sync>,
-    idle: Mutex<Vec<Client>>,
+    idle: Mutex<Vec<Pooled>>,
+}
+
+/// A connection whose socket is closed when it is dropped. The driver alone would wait for all open answers first.
+pub(crate) struct Pooled {
+    pub(crate) client: Client,
+    socket: AbortHandle,
+}
+
+impl Drop for Pooled {
+    fn drop(&mut self) {
+        self.socket.abort();
+    }
 }
 
 impl Database {
@@ -58,7 +71,7 @@ impl Database {
         Ok(Self::with_config(config, tls))
     }
 
-    /// Takes the driver's own settings. Time-outs that are not set get a value.
+    /// Takes the driver's own settings. Time-outs and an application name that are not set get a value.
     pub fn with_config<T>(mut config: Config, tls: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -72,38 +85,48 @@ impl Database {
         if config.get_tcp_user_timeout().is_none() {
             config.tcp_user_timeout(SILENCE);
         }
+        // The guard tells by it whether there is a pooler.
+        if config.get_application_name().is_none() {
+            config.application_name("waljet-consumer");
+        }
         config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
         let connect = move || -> Connecting {
             let (config, tls) = (config.clone(), tls.clone());
             Box::pin(async move {
                 let (client, connection) = config.connect(tls).await?;
                 // Its errors are those of the client's next request, too.
-                tokio::spawn(
-                    async move { connection.await.map_err(|error| tracing::debug!(%error, "connection ended")) },
-                );
-                Ok(client)
+                let socket = tokio::spawn(async move {
+                    connection.await.map_err(|error| tracing::debug!(%error, "connection ended"))
+                });
+                Ok(Pooled { client, socket: socket.abort_handle() })
             })
         };
         Self(Arc::new(Shared { connect: Box::new(connect), idle: Mutex::default() }))
     }
 
     /// Returns a connection that is not in use, or a new one.
-    pub(crate) async fn client(&self) -> Result<Client, tokio_postgres::Error> {
+    pub(crate) async fn connection(&self) -> Result<Pooled, tokio_postgres::Error> {
         loop {
-            let idle = self.0.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            let idle = self.idle().pop();
             match idle {
-                Some(client) if client.is_closed() => {}
-                Some(client) => return Ok(client),
+                Some(connection) if connection.client.is_closed() => {}
+                Some(connection) => return Ok(connection),
                 None => return (self.0.connect)().await,
             }
         }
     }
 
     /// Takes a connection back, to be used again.
-    pub(crate) fn give_back(&self, client: Client) {
-        if !client.is_closed() {
-            self.0.idle.lock().unwrap_or_else(PoisonError::into_inner).push(client);
-        }
+    pub(crate) fn give_back(&self, connection: Option<Pooled>) {
+        self.idle().extend(connection);
+    }
+
+    pub(crate) fn close_idle(&self) {
+        self.idle().clear();
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Pooled>> {
+        self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,0 +1,62 @@
+//! What happens between the claim and the end of a transaction, with either driver.
+//!
+//! These are types and not closures, because the compiler cannot prove that an async closure which captures a reference
+//! is `Send`. A service could then not spawn its consumer.
+
+use std::error::Error as StdError;
+
+use waljet_stream::Event;
+
+use super::delivery::Delivery;
+use super::failure::Failed;
+use super::process::{End, Handlers};
+use crate::sql::Pool;
+
+/// The work in a transaction of the type `Tx`. It does not run if all events were processed before.
+pub(super) trait Body<Tx> {
+    async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed>;
+}
+
+/// Runs the handler of `run` or `run_batches`.
+pub(super) struct Apply<'a, F, T: ?Sized> {
+    pub(super) handler: &'a F,
+    /// Returns what the handler gets.
+    pub(super) input: fn(&Delivery) -> &T,
+}
+
+impl<Tx, F, T: ?Sized, E> Body<Tx> for Apply<'_, F, T>
+where
+    F: AsyncFn(&mut Tx, &T) -> Result<(), E>,
+    E: Into<Box<dyn StdError + Send + Sync>>,
+{
+    async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed> {
+        let Self { handler, input } = self;
+        handlers.handle(async { handler(tx, input(delivery)).await }, delivery).await.map(|()| End::Commit)
+    }
+}
+
+/// Only tries the claim, before `call` has an effect outside the database.
+pub(super) struct Trial;
+
+impl<Tx> Body<Tx> for Trial {
+    async fn run<P: Pool>(self, _: &Handlers<P>, _: &mut Tx, _: &Delivery) -> Result<End, Failed> {
+        Ok(End::RollBack)
+    }
+}
+
+/// Stores the answer of that effect.
+pub(super) struct Store<'a, G, T> {
+    pub(super) store: &'a G,
+    pub(super) answer: T,
+}
+
+impl<Tx, G, T, E> Body<Tx> for Store<'_, G, T>
+where
+    G: AsyncFn(&mut Tx, &Event, T) -> Result<(), E>,
+    E: Into<Box<dyn StdError + Send + Sync>>,
+{
+    async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed> {
+        let Self { store, answer } = self;
+        handlers.handle(async { store(tx, delivery, answer).await }, delivery).await.map(|()| End::Commit)
+    }
+}

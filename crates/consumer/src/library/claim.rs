@@ -1,0 +1,139 @@
+//! How long and how often a claim is tried, and what the log says while claims fail.
+
+use std::error::Error as StdError;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::failure::Failed;
+use crate::owner::rules::Failure;
+
+/// The time for getting a connection and claiming, whatever a handler may take. Also the time for the declaration.
+pub(super) const LIMIT: Duration = Duration::from_secs(10);
+/// The SQLSTATEs with which `waljet.claim` refuses a ticket.
+pub(super) const ALREADY_DONE: &str = "WJ001";
+pub(super) const TICKET_IS_OUTDATED: &str = "WJ002";
+/// Claims fail for a moment at each takeover and restart. After this time, somebody should know.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+
+/// The tries to claim one task. A connection may be broken or lead to a former primary, so a second one is tried.
+pub(super) struct Tries {
+    deadline: Instant,
+    is_second: bool,
+}
+
+impl Tries {
+    pub(super) fn new() -> Self {
+        Self { deadline: Instant::now() + LIMIT, is_second: false }
+    }
+
+    /// Waits for a step on the way to the claim. Its failure is never the event's fault.
+    pub(super) async fn within<T, E>(&self, step: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
+    where
+        E: StdError + Send + Sync + 'static,
+    {
+        match timeout_at(self.deadline, step).await {
+            Ok(result) => result.map_err(|error| Failed { failure: Failure::Worker, ..Failed::of(error) }),
+            Err(_) => Err(Failed::hung(Failure::Worker, format!("got no connection and no claim within {LIMIT:?}"))),
+        }
+    }
+
+    /// Returns whether the claim is tried on another connection after this failure.
+    pub(super) fn allows_another(&mut self, failed: &Failed) -> bool {
+        failed.blames_connection() && !failed.has_hung && !std::mem::replace(&mut self.is_second, true)
+    }
+}
+
+impl Failed {
+    /// Returns whether a claim has failed that another connection might have got.
+    pub(super) fn blames_connection(&self) -> bool {
+        self.failure == Failure::Worker && !self.has_state(ALREADY_DONE)
+    }
+}
+
+/// Logs when claims begin to fail, and when they work again. A line for each event would flood the log in an outage.
+pub(crate) struct ClaimLog(Mutex<State>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// With the time of the last success.
+    Working(Instant),
+    FailingSince(Instant),
+    Warned,
+}
+
+impl ClaimLog {
+    pub(super) fn new(now: Instant) -> Self {
+        Self(Mutex::new(State::Working(now)))
+    }
+
+    pub(super) fn failed(&self, failed: &Failed, now: Instant) {
+        let mut state = self.state();
+        let since = match *state {
+            // A claim that has hung has been failing since it began, unless another one has succeeded meanwhile.
+            State::Working(success) if failed.has_hung => now - LIMIT.min(now - success),
+            State::Working(_) => now,
+            State::FailingSince(since) => since,
+            State::Warned => return,
+        };
+        if now - since < WARN_AFTER {
+            *state = State::FailingSince(since);
+            return;
+        }
+        *state = State::Warned;
+        let hint = if failed.has_state(TICKET_IS_OUTDATED) {
+            "the connection may lead to a standby or another database; it has to lead to the dispatcher's primary"
+        } else {
+            "check the database, its pooler, and whether the pool has a free connection"
+        };
+        tracing::warn!(reason = failed.reason, hint, "cannot claim events; they wait, and that is no attempt");
+    }
+
+    pub(super) fn succeeded(&self, now: Instant) {
+        if std::mem::replace(&mut *self.state(), State::Working(now)) == State::Warned {
+            tracing::info!("can claim events again");
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(state: &str) -> Failed {
+        Failed { state: Some(state.to_owned()), ..Failed::new(Failure::Worker, "refused") }
+    }
+
+    #[test]
+    fn only_a_claim_that_another_connection_might_get_is_tried_again_and_only_once() {
+        let mut tries = Tries::new();
+        for failed in [refused(ALREADY_DONE), Failed::hung(Failure::Worker, ""), Failed::new(Failure::Server, "")] {
+            assert!(!tries.allows_another(&failed), "{failed:?}");
+        }
+        assert!(tries.allows_another(&refused(TICKET_IS_OUTDATED)));
+        assert!(!tries.allows_another(&refused(TICKET_IS_OUTDATED)));
+    }
+
+    #[test]
+    fn the_log_warns_after_five_seconds_without_a_success() {
+        let start = Instant::now();
+        let (log, at) = (ClaimLog::new(start), |second| start + Duration::from_secs(second));
+        let warns_at = |second, failed: &Failed| {
+            log.failed(failed, at(second));
+            *log.state() == State::Warned
+        };
+        let (refused, hung) = (&refused(TICKET_IS_OUTDATED), &Failed::hung(Failure::Worker, ""));
+        assert!(!warns_at(0, refused) && !warns_at(4, refused));
+        log.succeeded(at(5));
+        assert!(!warns_at(6, refused) && !warns_at(10, refused) && warns_at(11, refused));
+        log.succeeded(at(20));
+        assert!(!warns_at(21, hung));
+        log.succeeded(at(30));
+        assert!(warns_at(40, hung));
+    }
+}

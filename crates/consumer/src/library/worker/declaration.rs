@@ -1,0 +1,82 @@
+//! What a worker tells its database: the consumer's name and its types.
+
+use std::sync::Arc;
+
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+use waljet_fault::Fault;
+
+use super::HEARTBEAT;
+use crate::error::DATABASE;
+use crate::library::claim::LIMIT;
+use crate::sql::{Pool, SqlError, error_text};
+
+/// All that `waljet.add_consumer` needs.
+#[derive(Clone)]
+pub(crate) struct Declarer {
+    pub(crate) pool: Arc<dyn Pool>,
+    pub(crate) name: String,
+    pub(crate) types: Vec<String>,
+    pub(crate) only_new: bool,
+    pub(crate) attempts: u32,
+}
+
+impl Declarer {
+    /// Declares the consumer at the worker's start. It waits for a database that is unavailable, but ends at a mistake
+    /// of set-up, so that a deployment shows it.
+    pub(super) async fn declare_first(&self) -> Result<String, Fault> {
+        let mut has_warned = false;
+        loop {
+            let error = match self.clone().declare().await {
+                Ok(subject) => return Ok(subject),
+                Err(error) => error,
+            };
+            if let Some(hint) = hint_at_mistake(&error) {
+                return Err(Fault::new(DATABASE, self.explain(&error)).hint(hint));
+            }
+            self.warn_once(&error, &mut has_warned);
+            sleep(HEARTBEAT).await;
+        }
+    }
+
+    /// Returns the subject for requests.
+    pub(super) async fn declare(self) -> Result<String, SqlError> {
+        let statement =
+            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer)";
+        let (start, attempts) = (if self.only_new { "new" } else { "first" }, self.attempts.min(i32::MAX as u32));
+        let parameters = [self.name, json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
+        let declared = async {
+            let mut connection = self.pool.dedicated().await?;
+            // Outside of a transaction, a pooler may give the steps of one statement to different sessions.
+            connection.rows("BEGIN", &[]).await?;
+            let rows = connection.rows(statement, &parameters).await?;
+            connection.rows("COMMIT", &[]).await?;
+            rows.first().ok_or_else(SqlError::unexpected)?.get(0)
+        };
+        timeout(LIMIT, declared).await.map_err(|_| SqlError::no_answer())?
+    }
+
+    /// Logs the first failure of a series.
+    pub(super) fn warn_once(&self, error: &SqlError, has_warned: &mut bool) {
+        if !std::mem::replace(has_warned, true) {
+            tracing::warn!("{}; trying again", self.explain(error));
+        }
+    }
+
+    fn explain(&self, error: &SqlError) -> String {
+        format!("{}: could not call waljet.add_consumer: {}", self.name, error_text(error))
+    }
+}
+
+/// Returns what to change, if waiting would not help.
+fn hint_at_mistake(error: &SqlError) -> Option<&'static str> {
+    match error.state.as_deref() {
+        Some("3D000") => Some("check the name of the database in its URL, or create the database"),
+        Some("28000" | "28P01") => Some("check the role and the password in the database's URL, and pg_hba.conf"),
+        Some("3F000" | "42883" | "42501") => Some("prepare the database with: waljet init --consumer --grant-to ROLE"),
+        Some("22023") => Some("check the consumer's name, its types and `attempts`"),
+        // The driver itself has refused to connect, as it does if a password is missing.
+        None if !error.is_temporary => Some("check the database's URL"),
+        _ => None,
+    }
+}

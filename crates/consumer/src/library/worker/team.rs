@@ -1,0 +1,98 @@
+//! How the handlers of one worker find each other.
+//!
+//! Each handler is a [`Consumer`](crate::Consumer) with a future of its own, so its closure keeps its type, and needs
+//! no box. When a further handler begins, it sends its queue to the first one, which runs the worker for all.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use waljet_fault::Fault;
+
+use crate::error::SETTINGS;
+use crate::library::delivery::Delivery;
+use crate::protocol::{Handler, MOST};
+
+/// How long the first handler waits for the others to begin.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A handler that has begun: what it asks for, and where its tasks go.
+pub(crate) struct Member {
+    pub(crate) handler: Handler,
+    pub(crate) deliveries: mpsc::Sender<Delivery>,
+}
+
+/// A handler's link to the others, until it begins.
+pub(crate) struct Team {
+    joining: mpsc::Sender<Member>,
+    /// Only the first handler has it.
+    joined: Option<mpsc::Receiver<Member>>,
+}
+
+impl Team {
+    pub(crate) fn new() -> Self {
+        let (joining, joined) = mpsc::channel(MOST);
+        Self { joining, joined: Some(joined) }
+    }
+
+    /// Returns the link for a further handler.
+    pub(crate) fn invite(&self) -> Self {
+        Self { joining: self.joining.clone(), joined: None }
+    }
+
+    pub(crate) fn is_first(&self) -> bool {
+        self.joined.is_some()
+    }
+
+    /// Returns whether there are further handlers.
+    pub(crate) fn has_others(&self) -> bool {
+        self.joining.strong_count() > 1 || self.joined.as_ref().is_none_or(|joined| !joined.is_empty())
+    }
+
+    /// Adds a handler. For the first one, it waits for the others, and returns all in the order in which they match.
+    ///
+    /// They have to be declared together: only the types of a consumer's first declaration get older events.
+    pub(crate) async fn join(self, member: Member) -> Result<Option<Vec<Member>>, Fault> {
+        let Self { joining, joined } = self;
+        let Some(mut joined) = joined else {
+            // If the first handler has ended, this closes the member's queue, and so ends the member, too.
+            drop(joining.send(member).await);
+            return Ok(None);
+        };
+        drop(joining);
+        let mut members = vec![member];
+        let missing = |_| {
+            Fault::new(SETTINGS, "a handler from `another_handler` has not begun, expected all to run at the same time")
+                .hint("await them together, as with `tokio::try_join!`")
+        };
+        while let Some(member) = timeout(PATIENCE, joined.recv()).await.map_err(missing)? {
+            members.push(member);
+        }
+        members.sort_by_key(|member| member.handler.types.iter().any(|pattern| pattern.contains('*')));
+        Ok(Some(members))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(pattern: &str) -> Member {
+        let handler = Handler { types: vec![pattern.to_owned()], timeout_ms: None, batch: None };
+        Member { handler, deliveries: mpsc::channel(1).0 }
+    }
+
+    #[tokio::test]
+    async fn the_first_handler_gets_all_that_begin_and_exact_types_match_first() {
+        let first = Team::new();
+        let (second, third, dropped) = (first.invite(), first.invite(), first.invite());
+        let others = async {
+            assert!(second.join(member("user.*")).await.unwrap().is_none());
+            assert!(third.join(member("order.paid")).await.unwrap().is_none());
+            drop(dropped);
+        };
+        let (members, ()) = tokio::join!(first.join(member("order.*")), others);
+        let types: Vec<_> = members.unwrap().unwrap().into_iter().flat_map(|member| member.handler.types).collect();
+        assert_eq!(types, ["order.paid", "order.*", "user.*"]);
+    }
+}

@@ -1,0 +1,71 @@
+//! A worker of the crate whose pool is too small, or whose dispatcher is too old.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::StreamExt;
+use serde_json::{Value, json};
+use sqlx::postgres::PgPoolOptions;
+use tokio::time::timeout;
+use tokio_postgres::NoTls;
+use waljet_consumer::error::SETTINGS;
+use waljet_consumer::{Database, connect};
+use waljet_integration::{LIMIT, newest};
+
+use super::shop::{Shop, url};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handler_that_waits_for_the_pool_is_told_why_and_gives_its_place_back() -> Result<()> {
+    let shop = Shop::open(newest().await?).await?;
+    let pool = PgPoolOptions::new().max_connections(1).connect(&url(&shop.rig, "billing")).await?;
+    let worker = connect(shop.rig.nats.url(), pool.clone()).await?.named("billing").worker_for("order.*");
+    let working = worker
+        .lanes(1)
+        .attempts(1)
+        .timeout(Duration::from_secs(1))
+        .run(async |_, _| sqlx::query("SELECT").execute(&pool).await.map(drop));
+    let steps = async {
+        shop.publish("created", "generate_series(1, 2)", 1).await?;
+        let told = "dead AND reason LIKE '%the pool has 1 connections%use `tx`%'";
+        shop.until(&format!("(SELECT count(*) = 2 FROM waljet.consumer_event WHERE {told})")).await?;
+        let read_only: String = sqlx::query_scalar("SHOW transaction_read_only").fetch_one(&pool).await?;
+        ensure!(read_only == "off", "the guard has stayed in the pool");
+        Ok(())
+    };
+    tokio::select! {
+        ended = Box::pin(working) => bail!("the worker ended: {ended:?}"),
+        checked = Box::pin(steps) => checked,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_with_max_silence_returns_the_tasks_of_a_dispatcher_that_ignores_it_and_ends() -> Result<()> {
+    let mut shop = Shop::open(newest().await?).await?;
+    shop.dispatcher.kill()?;
+    let old_dispatcher = async_nats::connect(shop.rig.nats.url()).await?;
+    let mut requests = old_dispatcher.subscribe("_WALJET_WORK.>").await?;
+    let worker = connect(shop.rig.nats.url(), Database::new(&url(&shop.rig, "billing"), NoTls)?).await?;
+    let mut events =
+        worker.named("billing").worker_for("order.*").max_silence(Duration::from_secs(20)).events().await?;
+    let mut next_request = async || {
+        let message = timeout(LIMIT, requests.next()).await?.context("a request")?;
+        anyhow::Ok((serde_json::from_slice::<Value>(&message.payload)?, message.reply.context("an inbox")?))
+    };
+
+    let (request, inbox) = next_request().await?;
+    assert_eq!(request["max_silence_ms"], 20_000);
+    let event = json!({ "id": "e", "type": "order.paid", "attempt": 1, "subject": "s", "headers": {}, "size": 0 });
+    let reply = json!({ "tasks": [{ "id": "t-1", "ticket": "1", "handler": 0, "events": [event] }] });
+    old_dispatcher.publish(inbox, format!("{reply}\n").into()).await?;
+
+    let error = timeout(LIMIT, events.next()).await?.err().context("the worker has taken the task")?;
+    let text = error.to_string();
+    ensure!(error.code() == SETTINGS && text.contains("`max_silence`") && text.contains("waljet 0.3.0"), "{text}");
+    loop {
+        let (request, _) = next_request().await?;
+        if request["concurrency"] == 0 {
+            assert_eq!(request["answers"], json!([{ "task": "t-1", "outcome": "returned" }]));
+            return Ok(());
+        }
+    }
+}
