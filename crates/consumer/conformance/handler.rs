@@ -1,0 +1,172 @@
+//! The handler, which does what each event tells it. `clients/conformance/README.md` lists the steps.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{env, fmt};
+
+use anyhow::{Result, bail};
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use waljet_consumer::{Event, Rejected};
+use waljet_event::headers::{COMMIT_TIME, SCHEMA_VERSION};
+
+/// A transaction of either driver.
+pub(crate) trait Sql: Send {
+    /// Runs a statement whose parameters are texts.
+    fn send<'a>(&'a mut self, statement: &'a str, values: &'a [Option<String>]) -> BoxFuture<'a, Result<()>>;
+}
+
+/// An element of the variable `WORKER_HANDLERS`.
+#[derive(Deserialize)]
+pub(crate) struct Handler {
+    pub(crate) on: String,
+    pub(crate) timeout: Option<f64>,
+    pub(crate) batch: Option<usize>,
+    pub(crate) transaction: Option<bool>,
+    #[serde(default)]
+    typed: bool,
+}
+
+/// What the payload of an event asks for.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Orders {
+    show: bool,
+    answer: bool,
+    times: Option<u32>,
+    sleep: f64,
+    /// No handler can ignore its cancellation in Rust, so both names mean the same.
+    #[serde(alias = "hang")]
+    hold: Option<PathBuf>,
+    #[serde(rename = "do")]
+    deed: String,
+}
+
+/// The payload of a typed handler.
+#[derive(Deserialize)]
+struct Typed {
+    #[serde(rename = "total")]
+    _total: i64,
+}
+
+impl Handler {
+    pub(crate) async fn run_batch(&self, tx: &mut dyn Sql, events: &[Event]) -> Result<()> {
+        for event in events {
+            self.run(tx, event, events.len()).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn run(&self, tx: &mut dyn Sql, event: &Event, batch: usize) -> Result<()> {
+        let orders = self.begin(event)?;
+        insert(tx, event, batch).await?;
+        match orders.wait(event).await {
+            "swallow" => drop(tx.send("SELECT 1/0", &[]).await),
+            end @ ("commit" | "rollback") => {
+                drop(tx.send(end, &[]).await);
+                drop(insert(tx, event, batch).await);
+            }
+            deed => return misbehave(deed),
+        }
+        Ok(())
+    }
+
+    /// The part of a handler without a transaction that would call a provider.
+    pub(crate) async fn call(&self, event: &Event) -> Result<()> {
+        misbehave(self.begin(event)?.wait(event).await)
+    }
+
+    fn begin(&self, event: &Event) -> Result<Orders> {
+        if self.typed {
+            event.json::<Typed>().map_err(|error| Rejected::new(error.to_string()))?;
+        }
+        println!("call {} {}", event.original_id(), event.attempt());
+        Ok(Orders::of(event))
+    }
+}
+
+impl Orders {
+    fn of(event: &Event) -> Self {
+        if env::var_os("WORKER_BROKEN").is_some() {
+            return Self { deed: "fail".to_owned(), ..Self::default() };
+        }
+        // Any other payload has no orders.
+        event.json().unwrap_or_default()
+    }
+
+    /// Takes as long as the event says, and returns what to do then.
+    async fn wait(&self, event: &Event) -> &str {
+        if self.times.is_some_and(|times| event.attempt() > times) {
+            return "";
+        }
+        if self.sleep > 0.0 {
+            sleep(Duration::from_secs_f64(self.sleep)).await;
+        }
+        while self.hold.as_ref().is_some_and(|gate| !gate.exists()) {
+            sleep(Duration::from_millis(20)).await;
+        }
+        &self.deed
+    }
+}
+
+/// The part of a handler without a transaction that would store the provider's answer.
+pub(crate) async fn store(tx: &mut dyn Sql, event: &Event) -> Result<()> {
+    if Orders::of(event).answer { insert(tx, event, 1).await } else { Ok(()) }
+}
+
+fn misbehave(deed: &str) -> Result<()> {
+    match deed {
+        "fail" => bail!("told to fail"),
+        "reject" => bail!(Rejected::new("told to reject")),
+        "unprintable" => bail!(Unprintable),
+        "exit" => std::process::exit(9),
+        _ => Ok(()),
+    }
+}
+
+async fn insert(tx: &mut dyn Sql, event: &Event, batch: usize) -> Result<()> {
+    let statement = "INSERT INTO effect (consumer, event_id, worker, attempt, batch, seen)
+        VALUES ($1, $2, $3, $4::integer, $5::integer, $6)";
+    let values = [
+        Some(env::var("WORKER_CONSUMER")?),
+        Some(event.original_id().to_owned()),
+        Some(env::var("WORKER_NAME")?),
+        Some(event.attempt().to_string()),
+        Some(batch.to_string()),
+        Orders::of(event).show.then(|| fields(event).to_string()),
+    ];
+    tx.send(statement, &values).await
+}
+
+/// Returns the fields of an event, with the names that they have in Python.
+fn fields(event: &Event) -> Value {
+    json!({
+        "id": event.original_id(),
+        "type": event.full_type(),
+        "aggregate_type": event.aggregate_type(),
+        "aggregate_id": event.aggregate_id(),
+        "tenant_id": event.tenant_id(),
+        "schema_version": event.header(SCHEMA_VERSION).and_then(|version| version.parse().ok()).unwrap_or(1),
+        "data": event.json::<Value>().ok(),
+        "payload": String::from_utf8_lossy(event.payload()),
+        "headers": event.sent_headers().map(|(name, _)| (name, event.header(name))).collect::<BTreeMap<_, _>>(),
+        "committed_at": event.header(COMMIT_TIME),
+        "attempt": event.attempt(),
+    })
+}
+
+/// An error that panics when it is printed.
+#[derive(Debug)]
+struct Unprintable;
+
+impl fmt::Display for Unprintable {
+    #[allow(clippy::panic, reason = "the suite asks for it")]
+    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
+        panic!("told to be unprintable")
+    }
+}
+
+impl std::error::Error for Unprintable {}
