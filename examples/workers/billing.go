@@ -23,7 +23,7 @@ func main() {
 		log.Fatal(err)
 	}
 	const concurrency = 16
-	db.SetMaxOpenConns(concurrency)
+	// lib/pq cannot interrupt a connection that hangs. With a limit for open ones, those would use it up.
 	db.SetMaxIdleConns(concurrency)
 
 	worker := Worker{

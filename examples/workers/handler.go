@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"log"
@@ -16,6 +17,9 @@ import (
 
 // ErrRejected, also wrapped, makes an event a dead letter at once. After any other error, it is tried again.
 var ErrRejected = errors.New("rejected")
+
+// claimLimit is the time for getting a connection and claiming, whatever the handler may take.
+const claimLimit = 10 * time.Second
 
 // Handler processes the events of some types. What it writes through tx takes effect once.
 type Handler struct {
@@ -29,17 +33,21 @@ func (h Handler) runTask(db *sql.DB, t task) answer {
 	// When the context ends, database/sql rolls back, and refuses further statements.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	limit := time.NewTimer(h.Timeout)
+	limit := time.NewTimer(claimLimit)
 	defer limit.Stop()
 
 	var isClaimed atomic.Bool
 	result := make(chan answer, 1)
 	go func() {
-		tx, err := claim(ctx, db, t.Ticket)
+		conn, tx, err := claim(ctx, db, t.Ticket)
+		if err != nil && !isAlreadyDone(err) {
+			conn, tx, err = claim(ctx, db, t.Ticket)
+		}
 		if err != nil {
 			result <- explain(t, "returned", err)
 			return
 		}
+		defer conn.Close()
 		// Waiting for a connection and for the claim is no part of the handler's time.
 		limit.Reset(h.Timeout)
 		isClaimed.Store(true)
@@ -51,23 +59,36 @@ func (h Handler) runTask(db *sql.DB, t task) answer {
 		return a
 	case <-limit.C:
 		if isClaimed.Load() {
-			return explain(t, "timed_out", fmt.Errorf("the handler has not returned within %v", h.Timeout))
+			return explain(t, "timed_out", fmt.Errorf("the handler ran for more than %v", h.Timeout))
 		}
-		return explain(t, "returned", fmt.Errorf("the database has not answered within %v", h.Timeout))
+		return explain(t, "returned", fmt.Errorf("the database has not answered within %v", claimLimit))
 	}
 }
 
-func claim(ctx context.Context, db *sql.DB, ticket string) (*sql.Tx, error) {
-	tx, err := db.BeginTx(ctx, nil)
+// claim discards the connection if it fails, because that connection may lead to a former primary.
+func claim(ctx context.Context, db *sql.DB, ticket string) (*sql.Conn, *sql.Tx, error) {
+	conn, err := db.Conn(ctx)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	// Without parameters, it takes one round trip.
-	if _, err := tx.ExecContext(ctx, "SELECT waljet.claim("+pq.QuoteLiteral(ticket)+", guard => true)"); err != nil {
+	tx, err := conn.BeginTx(ctx, nil)
+	if err == nil {
+		// Without parameters, it takes one round trip.
+		if _, err = tx.ExecContext(ctx, "SELECT waljet.claim("+pq.QuoteLiteral(ticket)+", guard => true)"); err == nil {
+			return conn, tx, nil
+		}
 		_ = tx.Rollback()
-		return nil, err
 	}
-	return tx, nil
+	if !isAlreadyDone(err) {
+		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+	}
+	_ = conn.Close()
+	return nil, nil, err
+}
+
+// isAlreadyDone reports whether another worker has committed the event.
+func isAlreadyDone(err error) bool {
+	return sqlState(err) == "WJ001"
 }
 
 // complete runs the handler, and ends the transaction.

@@ -18,11 +18,15 @@ import (
 
 // Each event says what its handler is to do.
 type orders struct {
-	Show     bool
-	Times    *int
-	Sleep    float64
-	Hold, Do string
+	Show           bool
+	Times          *int
+	Sleep          float64
+	Hold, Hang, Do string
 }
+
+type unprintable struct{}
+
+func (unprintable) Error() string { panic("told to be unprintable") }
 
 func handle(ctx context.Context, event Event, tx *sql.Tx) error {
 	fmt.Printf("call %s %d\n", event.ID, event.Attempt)
@@ -45,9 +49,8 @@ func handle(ctx context.Context, event Event, tx *sql.Tx) error {
 		return nil
 	}
 	time.Sleep(seconds(o.Sleep))
-	for _, err := os.Stat(o.Hold); o.Hold != "" && err != nil; _, err = os.Stat(o.Hold) {
-		time.Sleep(20 * time.Millisecond)
-	}
+	waitFor(o.Hold)
+	waitFor(o.Hang)
 	switch o.Do {
 	case "fail":
 		return errors.New("told to fail")
@@ -59,10 +62,18 @@ func handle(ctx context.Context, event Event, tx *sql.Tx) error {
 		_, _ = tx.Commit(), insert()
 	case "rollback":
 		_, _ = tx.Rollback(), insert()
+	case "unprintable":
+		return unprintable{}
 	case "exit":
 		os.Exit(9)
 	}
 	return nil
+}
+
+func waitFor(gate string) {
+	for _, err := os.Stat(gate); gate != "" && err != nil; _, err = os.Stat(gate) {
+		time.Sleep(20 * time.Millisecond)
+	}
 }
 
 func show(event Event) string {
@@ -104,7 +115,6 @@ func main() {
 		Timeout float64
 	}{&worker, 30}
 	read("WORKER_OPTIONS", &options)
-	db.SetMaxOpenConns(worker.Concurrency)
 	db.SetMaxIdleConns(worker.Concurrency)
 
 	var handlers []struct {
