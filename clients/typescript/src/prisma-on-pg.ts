@@ -47,6 +47,8 @@ export async function onPoolOf<Tx extends object>(
 ): Promise<{ database: Database<Tx>; isOutdated(): boolean } | undefined> {
   const factory = (prisma as { _engineConfig?: { adapter?: DriverAdapterFactory } })._engineConfig?.adapter;
   if (factory?.adapterName !== "@prisma/adapter-pg") return undefined;
+  // The engine in Rust takes its own time between a call and its statement, so the guard would miss that statement.
+  if ((prisma as { _engine?: { name?: string } })._engine?.name !== "ClientEngine") return undefined;
   await acceptLoans(factory);
 
   // An empty transaction shows which pool and isolation level the client has.
