@@ -20,6 +20,8 @@ interface SessionSettings<Schema extends Record<string, unknown>> {
   client: PoolClient;
   dialect: PgDialect;
   schema: RelationalSchemaConfig<ExtractTablesWithRelations<Schema>> | undefined;
+  /** Drizzle 1.0 has it in the place of `schema`. */
+  relations?: SessionSettings<Schema>["schema"];
   options: ConstructorParameters<typeof NodePgSession>[3];
 }
 
@@ -31,7 +33,7 @@ export function database<Schema extends Record<string, unknown>>(
     throw new TypeError('expected a database of "drizzle-orm/node-postgres": workers use no other driver of Drizzle');
   }
   const settingsOf = ({ _ }: NodePgDatabase<Schema>) => _.session as unknown as SessionSettings<Schema>;
-  const { dialect, schema, options } = settingsOf(db);
+  const { dialect, relations, schema = relations, options } = settingsOf(db);
   const transactionOn = (client: PoolClient): Transaction<Schema> =>
     new NodePgTransaction(dialect, new NodePgSession(client, dialect, schema, options), schema);
   // Not db.transaction: there, a connection that breaks ends the process, and a COMMIT that rolls back is a success.
