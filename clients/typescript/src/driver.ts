@@ -26,12 +26,15 @@ export interface Connection<Tx> {
 }
 
 /** Returns an adapter that guards the transaction, and replaces connections that fail or hang. */
-export function fromDriver<Tx>({ connect, ...others }: Driver<Tx>): Database<Tx> {
+export function fromDriver<Tx>(driver: Driver<Tx>): Database<Tx> {
   return {
-    ...others,
+    check: driver.check?.bind(driver),
+    poolUsage: driver.poolUsage?.bind(driver),
+    guarded: driver.guarded?.bind(driver),
+    closeIdle: driver.closeIdle?.bind(driver),
     async transaction(plan, work) {
       const signal = plan.signal ?? AbortSignal.timeout(plan.timeout);
-      return new Lease(await connect(signal), signal).transact(plan, work);
+      return new Lease(await driver.connect(signal), signal).transact(plan, work);
     },
   };
 }
