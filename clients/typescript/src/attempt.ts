@@ -174,7 +174,7 @@ export class Attempt<Tx> {
     const { timeout } = this.#handler;
     this.#limit.restart(timeout, () => {
       const hint = this.#fullPoolHint();
-      return new TimedOut(`the handler has not returned within its timeout of ${timeout} ms${hint && `; ${hint}`}`);
+      return new TimedOut(`the handler ran for more than its timeout of ${timeout} ms${hint && `; ${hint}`}`);
     });
   }
 
