@@ -117,6 +117,7 @@ pub(crate) async fn store(tx: &mut dyn Sql, event: &Event) -> Result<()> {
     if Orders::of(event).answer { insert(tx, event, 1).await } else { Ok(()) }
 }
 
+#[allow(clippy::disallowed_methods, reason = "the suite asks for a process that ends in the middle of its work")]
 fn misbehave(deed: &str) -> Result<()> {
     match deed {
         "fail" => bail!("told to fail"),
