@@ -1,7 +1,7 @@
 /** What stands between an event and its handler: the wrapper, the context and the schema. */
 
 import assert from "node:assert/strict";
-import { AsyncLocalStorage } from "node:async_hooks";
+import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Event, Rejected, type Wrapper } from "waljet";
@@ -48,7 +48,13 @@ test("each handler begins with the context in which the worker was started", asy
     tenant.disable();
     return library.close();
   });
-  await Dispatcher.with(library, { concurrency: 2 }, async (dispatcher) => {
+  // A library with callbacks calls `work` in the context of its connection, which outlives the event.
+  const connection = tenant.run("start", () => new AsyncResource("connection"));
+  const database: typeof library.database = {
+    transaction: (plan, work) =>
+      library.database.transaction(plan, (...parameters) => connection.runInAsyncScope(work, null, ...parameters)),
+  };
+  await Dispatcher.with({ url: library.url, database }, { concurrency: 2 }, async (dispatcher) => {
     const seen: unknown[] = [];
     dispatcher.worker.on("order.created", async (event) => {
       seen.push(tenant.getStore());
