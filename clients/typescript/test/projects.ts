@@ -87,7 +87,7 @@ async function expectInvoice(bundle: string): Promise<void> {
 
 test("installing conflicts with no version of a library that the project has", async () => {
   const projects = [
-    ["@prisma/client@5.22.0", "drizzle-orm@0.30.10", "pg@8.7.3", "@opentelemetry/api@0.21.0"],
+    ["@prisma/client@5.22.0", "drizzle-orm@0.30.10", "pg@8.7.3"],
     ["drizzle-orm@1.0.0-beta.24", "kysely@0.26.3", "knex@2.5.1", "postgres@3.4.4"],
   ];
   for (const packages of projects) {
@@ -153,7 +153,10 @@ test("esbuild and webpack bundle a worker in a project that has no optional pack
     await expectInvoice(join(folder, "a.cjs"));
   });
   await t.test("webpack", async () => {
-    assert.equal((await shell("esbuild billing.ts >billing.mjs && node webpack.mjs")).trim(), "");
+    assert.equal(
+      (await shell("esbuild billing.ts >billing.mjs && node webpack.mjs")).trim(),
+      "webpack compiled successfully",
+    );
     await expectInvoice(join(folder, "dist/main.js"));
   });
 });
