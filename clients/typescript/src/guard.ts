@@ -5,6 +5,7 @@
  */
 
 import { setImmediate as nextTurn } from "node:timers/promises";
+import { lateStatement } from "./late.js";
 
 /** Only a statement with one of these words is read more closely. */
 const KEYWORD = /\b(?:commit|end|abort|rollback|prepare)\b/i;
@@ -53,9 +54,7 @@ export class Guard {
 
   /** Returns the reason not to send this statement, if there is one. Use `send` if the statement has a promise. */
   refusal(sql: string): Error | undefined {
-    if (this.#isClosed) {
-      return new Error("the transaction of this event has ended: the handler has timed out, or did not await a query");
-    }
+    if (this.#isClosed) return lateStatement();
     if (endsTransaction(sql)) this.refuse();
     return this.#refusal;
   }
@@ -94,8 +93,8 @@ export class Guard {
   }
 
   /**
-   * Waits until no more statements come, and returns whether there were any. They are not refused, because nobody
-   * would catch that error, and Node would end the process.
+   * Waits until no more statements come, and returns whether there were any. They are not refused, so that the
+   * functions which have sent them can end in the usual way.
    */
   async #drain(): Promise<boolean> {
     const finishedCount = this.#sentCount - this.#running.size;

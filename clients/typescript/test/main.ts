@@ -6,6 +6,7 @@ import "./other-libraries.js";
 import "./publish.js";
 import "./testing.js";
 import "./tasks.js";
+import "./late.js";
 import "./around.js";
 import "./connections.js";
 import "./own-adapters.js";
