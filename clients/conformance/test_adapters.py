@@ -144,7 +144,7 @@ def test_reading_does_not_finish_an_event(shared: Consumer, program: Program) ->
 
 
 def test_an_error_after_the_answer_is_logged_and_is_no_attempt(shared: Consumer, program: Program) -> None:
-    needs(program, "no-transaction")
+    needs(program, "read")
     events = Event("afterwards", {"answer": True, "afterwards": True}, "mail"), Event("afterwards")
     shared.publish(*events)
     assert attempts(shared, *events) == [1, 1]

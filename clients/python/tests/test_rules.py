@@ -14,6 +14,7 @@ import psycopg
 import pydantic
 import pytest
 import sqlalchemy as sa
+import wrapt
 from rig.pages import block_of
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -69,6 +70,11 @@ def write_while_reading(event):
         tx.execute(BILL)
 
 
+def answer_while_reading(event):
+    with event.read(), event.transaction():
+        pass
+
+
 def pay_after_the_answer(event):
     with event.transaction():
         pass
@@ -84,6 +90,7 @@ def pay_after_the_answer(event):
         (break_a_deferred_constraint, True, "violates foreign key"),
         (answer_twice, False, "an event has one"),
         (write_while_reading, False, "read-only transaction"),
+        (answer_while_reading, False, "leave the block of event.read"),
         (pay_after_the_answer, False, "In a worker, the event is done"),
     ],
 )
@@ -118,7 +125,7 @@ def test_a_handler_that_ends_its_session_fails_and_the_test_can_go_on(url: str, 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("library", ["psycopg", "sqlalchemy"])
-@pytest.mark.parametrize("mistake", ["no await", "publish", "task", None])
+@pytest.mark.parametrize("mistake", ["no await", "cursor", "publish", "task", None])
 def test_a_statement_that_is_not_awaited_fails_the_attempt(url: str, library: str, mistake: str | None) -> None:
     statement, tasks = BILL if library == "psycopg" else sa.text(BILL), []
 
@@ -131,6 +138,8 @@ def test_a_statement_that_is_not_awaited_fails_the_attempt(url: str, library: st
         match mistake:
             case "no await":
                 tx.execute(statement)
+            case "cursor":
+                (tx.cursor() if library == "psycopg" else tx).execute(statement)
             case "publish":
                 waljet.publish(tx, "invoice.issued", 1)
             case "task":
@@ -151,6 +160,47 @@ def test_a_statement_that_is_not_awaited_fails_the_attempt(url: str, library: st
     asyncio.run(play())
     # The warning of a coroutine comes when it is collected.
     gc.collect()
+
+
+def test_an_answer_may_be_shielded_and_other_connections_are_not_checked(url: str) -> None:
+    tasks = []
+
+    async def publish_elsewhere(has_published: asyncio.Event) -> None:
+        async with await psycopg.AsyncConnection.connect(url) as other:
+            await waljet.publish(other, "audit.noted", 1)
+            has_published.set()
+            await asyncio.Event().wait()
+
+    async def answer(event) -> None:
+        async with event.transaction(), event.read() as reading:
+            await reading.execute("SELECT 1")
+            tasks.append(asyncio.create_task(publish_elsewhere(has_published := asyncio.Event())))
+            await has_published.wait()
+
+    async def pay(event):
+        async with event.read() as tx:
+            await tx.execute("SELECT 1")
+        await asyncio.shield(answer(event))
+
+    async def play() -> list[waljet.Event]:
+        async with await psycopg.AsyncConnection.connect(url) as tx:
+            outbox = await AsyncOutbox.create(tx)
+            await waljet.publish(tx, "order.created", 1)
+            return await outbox.deliver(worker_with(pay, transaction=False))
+
+    assert len(asyncio.run(play())) == 1
+
+
+def test_a_connection_that_a_tracer_has_wrapped_works(url: str) -> None:
+    class Traced(Database):
+        def connect(self):
+            return wrapt.ObjectProxy(super().connect())
+
+    database = Traced(url)
+    with database.transaction() as tx:
+        tx.execute(BILL)
+    asyncio.run(database.close())
+    assert committed_invoices(url) == [("1",)]
 
 
 def test_what_a_handler_has_left_behind_cannot_write_in_the_next_transaction(url: str, caplog) -> None:
@@ -175,6 +225,9 @@ def test_the_wrapper_of_the_page_sets_the_tenant_and_sees_the_original_error(tx,
     with pytest.raises(KeyError, match="acme"):
         deliver(tx, worker)
     assert "KeyError: 'acme'" in caplog.text
+    mailer = worker_with(lambda event: None, transaction=False)
+    exec(block_of("../docs/workers.md", "worker.around"), {"worker": mailer})
+    deliver(tx, mailer)
 
 
 @pytest.mark.parametrize(

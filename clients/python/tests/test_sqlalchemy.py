@@ -11,12 +11,12 @@ from alembic.operations import Operations
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from rig.pages import block_of
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 import waljet
 from waljet.sqlalchemy import Database, create_schema, outbox_table
-from waljet.testing import Outbox
+from waljet.testing import AsyncOutbox, Outbox
 
 # What waljet.claim does to the transaction. A real ticket needs a dispatcher.
 CLAIM = "DECLARE waljet_guard CURSOR WITH HOLD FOR SELECT waljet.refuse_commit()"
@@ -134,6 +134,8 @@ def change(session) -> None:
         lambda session: session.add(Invoice(order_id="new")),
         lambda session: (session.add(Invoice(order_id="new")), session.flush(), session.remove()),
         lambda session: session.execute(sa.text("insert into invoice values ('new')")),
+        lambda session: session.connection().exec_driver_sql("WITH n AS (SELECT) INSERT INTO invoice VALUES ('new')"),
+        lambda session: session.bulk_save_objects([Invoice(order_id="new")]),
         lambda session: session.delete(session.get(Invoice, "old")),
         lambda session: (kept := session.get(Invoice, "old"), change(session), session.remove(), kept),
         change,
@@ -148,6 +150,77 @@ def test_writes_that_another_session_does_not_commit_fail_the_attempt(url: str, 
     with pytest.raises(RuntimeError, match="another session than its own"):
         deliver(worker, engine)
     assert not scoped().in_transaction()
+
+
+def test_so_they_do_before_the_answer_of_a_handler_is_committed(url: str) -> None:
+    engine = engine_for(url)
+    scoped, worker = scoped_session(sessionmaker(engine)), waljet.Worker("billing", Database(engine))
+
+    @worker.on("order.*", transaction=False)
+    def pay(event):
+        with event.transaction():
+            scoped.add(Invoice(order_id="lost"))
+
+    with pytest.raises(RuntimeError, match="another session than its own") as error:
+        deliver(worker, engine)
+    assert not hasattr(error.value, "__notes__"), "the event was done"
+
+
+def test_so_they_do_in_a_task_that_the_handler_has_awaited(url: str) -> None:
+    async def play() -> None:
+        engine = create_async_engine(url.replace("://", "+psycopg://"), poolclass=sa.NullPool)
+        scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+        worker = waljet.Worker("billing", Database(scoped))
+
+        async def add(order: str) -> None:
+            scoped.add(Invoice(order_id=order))
+
+        @worker.on("order.*")
+        async def bill(event, tx):
+            await add("own")
+            await asyncio.gather(add("of another task"))
+
+        async with engine.connect() as connection:
+            outbox = await AsyncOutbox.create(connection)
+            await waljet.publish(connection, "order.created", 1)
+            with pytest.raises(RuntimeError, match="another session than its own"):
+                await outbox.deliver(worker)
+
+    asyncio.run(play())
+
+
+def test_a_session_on_the_handlers_connection_or_in_autocommit_loses_nothing(url: str) -> None:
+    engine = engine_for(url)
+    worker = waljet.Worker("billing", Database(engine))
+
+    @worker.on("order.*")
+    def bill(event, tx):
+        for name, bind in ("shared", tx.connection()), ("auto", engine.execution_options(isolation_level="AUTOCOMMIT")):
+            session = sessionmaker(bind, join_transaction_mode="rollback_only")()
+            session.add(Invoice(order_id=name))
+            session.flush()
+
+    assert deliver(worker, engine) == ["auto", "shared"]
+
+
+def test_a_unit_test_may_be_in_autocommit_mode(url: str) -> None:
+    worker = waljet.Worker("billing", Database(engine_for(url)))
+    worker.on("order.*")(lambda event, tx: (tx.add(Invoice(order_id="1")), waljet.publish(tx, "invoice.issued", 1)))
+    with engine_for(url).execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        outbox = Outbox(connection)
+        waljet.publish(connection, "order.created", 1, alone=True)
+        outbox.deliver(worker)
+    assert invoices(url) == ["1"]
+
+
+def test_a_sessionmaker_may_get_another_engine_before_the_worker_starts(url: str) -> None:
+    sessions = sessionmaker(engine_for(url + "_that_does_not_exist"))
+    database = Database(sessions)
+    sessions.configure(bind=engine_for(url))
+    database.on_worker_start()
+    with database.claim(CLAIM) as session:
+        session.add(Invoice(order_id="kept"))
+    assert invoices(url) == ["kept"]
 
 
 def test_another_session_may_read_or_commit_and_keeps_no_connection(url: str) -> None:

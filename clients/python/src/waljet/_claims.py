@@ -8,6 +8,9 @@ from ._log import log
 # Seconds. Claims also fail for a moment when another dispatcher takes over, which is no reason for a warning.
 WARN_AFTER = 5.0
 
+# Seconds without a further failure after which an earlier one says nothing about the database any more.
+FORGET_AFTER = 60.0
+
 # The ticket is from a former dispatcher, or for another database.
 FOREIGN_TICKET = "WJ002"
 WRONG_SERVER = "; the worker's connections may lead to a standby, or to another database than the dispatcher's"
@@ -19,12 +22,14 @@ class ClaimHealth:
     def __init__(self, consumer: str) -> None:
         self._consumer = consumer
         self._failing_since: float | None = None
+        self._failed_at = 0.0
         self._has_warned = False
 
     @property
     def seconds_failing(self) -> float:
-        since = self._failing_since
-        return 0 if since is None else time.monotonic() - since
+        """The time from the first to the latest of the failures in a row."""
+        since, latest = self._failing_since, self._failed_at
+        return 0 if since is None or time.monotonic() - latest > FORGET_AFTER else latest - since
 
     def succeeded(self) -> None:
         self._failing_since = None
@@ -33,8 +38,10 @@ class ClaimHealth:
             log(logging.WARNING, self._consumer, "events can be claimed again")
 
     def failed(self, reason: str, code: str | None) -> None:
-        if self._failing_since is None:
-            self._failing_since = time.monotonic()
+        now = time.monotonic()
+        previous, self._failed_at = self._failed_at, now
+        if self._failing_since is None or now - previous > FORGET_AFTER:
+            self._failing_since = now
             log(logging.INFO, self._consumer, f"could not claim an event, which will come again: {reason}")
         elif self.seconds_failing > WARN_AFTER and not self._has_warned:
             self._has_warned = True

@@ -16,7 +16,7 @@ from ._threads import Threads
 INSTALL = "run the service's migrations, or: waljet init --consumer"
 LOGIN = "correct the role and the password of the worker's database URL, or the server's pg_hba.conf"
 
-# Errors that waiting does not heal.
+# Errors that waiting does not fix.
 HINTS = {
     "3D000": "create the database, or correct its name in the worker's database URL",
     "28000": LOGIN,

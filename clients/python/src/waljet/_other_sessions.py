@@ -4,136 +4,168 @@ Code that is shared with a web application does so with `scoped_session`, or wit
 vanish, and the event would be done.
 """
 
+import asyncio
 import re
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import greenlet_spawn
 
 from ._handler import is_asynchronous
 from ._watch import current_task
 
-# The key in `Session.info` that marks the session of a worker.
-OWN = "waljet"
+# Marks a worker's session in its `info`, and that session's connection in its execution options.
+OWN = "waljet_own"
 
 LOST_WRITES = (
     "the handler has written through another session than its own, such as a scoped_session or Flask's db.session, and "
     "these writes were not committed; use the session that the handler gets, or give the scoped_session to Database()"
 )
-WRITING_SQL = re.compile(r"\s*(insert|update|delete|merge)\b", re.IGNORECASE)
+WRITING_SQL = re.compile(r"\b(insert\s+into|delete\s+from|merge\s+into|update\s.+?\sset)\b", re.IGNORECASE | re.DOTALL)
 
 
-class OtherSessions:
-    def __init__(self) -> None:
-        # A task that the handler creates inherits its context variables, but its sessions are its own matter.
-        self._owner = _thread_and_task()
-        self._begun: set[Session] = set()
-        self._used: set[Session] = set()
-        self._written: set[Session] = set()
+@dataclass(slots=True)
+class _Use:
+    """What a handler has done with one other session."""
 
-    def check(self) -> None:
-        if self._written or any(_has_changes(session) for session in self._used):
-            raise RuntimeError(LOST_WRITES)
+    thread: int = field(default_factory=threading.get_ident)
+    task: "asyncio.Task[Any] | None" = field(default_factory=current_task)
+    has_begun: bool = False
+    has_writes: bool = False
+    # It is on the handler's connection, or in autocommit mode. So what it flushes is not lost.
+    needs_no_commit: bool = False
+    shares_connection: bool = False
 
-    def left_open(self) -> list[Session]:
-        """Returns those to roll back. Each would keep a connection, and its objects would reach the next event."""
-        return [session for session in self._begun if session.in_transaction()]
+    @property
+    def is_over(self) -> bool:
+        """False for a task that the handler has created, and that still runs. It may commit its session later."""
+        return self.task is None or self.task.done() or self.task is current_task()
 
 
-_current: ContextVar[OtherSessions | None] = ContextVar("waljet.other_sessions", default=None)
+# Tasks that the handler creates inherit it, and so do the threads of `asyncio.to_thread`.
+_uses: ContextVar[dict[Session, _Use] | None] = ContextVar("waljet.other_sessions", default=None)
+
+
+def mark_as_own(session: Session, connection: sa.Connection) -> None:
+    session.info[OWN] = True
+    connection.execution_options(**{OWN: True})
 
 
 def checked(handler: Callable[..., Any]) -> Callable[..., Any]:
     """Returns a handler that fails if it leaves writes in another session. It needs a context of its own."""
 
     def run(*arguments: object) -> object:
-        _current.set(others := OtherSessions())
+        _uses.set({})
         try:
             result = handler(*arguments)
-            others.check()
+            check()
             return result
         finally:
-            for session in others.left_open():
+            for session in _left_open():
                 session.rollback()
 
     async def run_async(*arguments: object) -> object:
-        _current.set(others := OtherSessions())
+        _uses.set({})
         try:
             result = await handler(*arguments)
-            others.check()
+            check()
             return result
         finally:
-            for session in others.left_open():
+            for session in _left_open():
                 await greenlet_spawn(session.rollback)
 
     return run_async if is_asynchronous(handler) else run
 
 
+def check() -> None:
+    """Raises if the running handler has writes in another session that are not committed."""
+    for session, use in _finished_uses():
+        if use.has_writes or session.deleted or any(session.is_modified(changed) for changed in session.dirty):
+            raise RuntimeError(LOST_WRITES)
+
+
+def _left_open() -> list[Session]:
+    """Returns the sessions to roll back. Each would keep a connection, and its objects would reach the next event."""
+    thread = threading.get_ident()
+    return [
+        session
+        for session, use in _finished_uses()
+        if use.has_begun and use.thread == thread and not use.shares_connection and session.in_transaction()
+    ]
+
+
+def _finished_uses() -> list[tuple[Session, _Use]]:
+    return [(session, use) for session, use in list((_uses.get() or {}).items()) if use.is_over]
+
+
 def listen() -> None:
     """Adds the listeners to all sessions of the program. Outside of a handler they do nothing."""
     listeners: dict[str, Callable[..., None]] = {
-        "after_transaction_create": _began,
-        "do_orm_execute": _executes,
-        "transient_to_pending": _wrote,
-        "after_flush": _wrote,
-        "persistent_to_detached": _drops,
-        "after_commit": _committed,
-        "after_soft_rollback": _rolled_back,
+        "after_transaction_create": _on_transaction,
+        "after_begin": _on_connection,
+        "transient_to_pending": _on_new_object,
+        "after_flush": _on_flush,
+        "persistent_to_detached": _on_detached_object,
+        "after_commit": _on_commit,
+        "after_soft_rollback": _on_rollback,
     }
     for name, listener in listeners.items():
         if not sa.event.contains(Session, name, listener):
             sa.event.listen(Session, name, listener)
 
 
-def _thread_and_task() -> tuple[int, object]:
-    return threading.get_ident(), current_task()
-
-
-def _observer_of(session: Session) -> OtherSessions | None:
-    others = _current.get()
-    if others is None or OWN in session.info or others._owner != _thread_and_task():
+def _use_of(session: Session) -> _Use | None:
+    uses = _uses.get()
+    if uses is None or OWN in session.info:
         return None
-    others._used.add(session)
-    return others
+    return uses.get(session) or uses.setdefault(session, _Use())
 
 
-def _has_changes(session: Session) -> bool:
-    return bool(session.deleted) or any(session.is_modified(changed) for changed in session.dirty)
+def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (use := _use_of(session)):
+        use.has_begun = True
 
 
-def _began(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None and (others := _observer_of(session)):
-        others._begun.add(session)
+def _on_connection(session: Session, transaction: SessionTransaction, connection: sa.Connection) -> None:
+    if transaction.nested or not (use := _use_of(session)):
+        return
+    use.shares_connection = OWN in connection.get_execution_options()
+    use.needs_no_commit = use.shares_connection or getattr(connection.connection.dbapi_connection, "autocommit", False)
+
+    def on_statement(connection: object, cursor: object, statement: str, *_: object) -> None:
+        use.has_writes |= bool(WRITING_SQL.search(statement))
+
+    if not use.needs_no_commit:
+        sa.event.listen(connection, "after_cursor_execute", on_statement)
 
 
-def _executes(state: ORMExecuteState) -> None:
-    if others := _observer_of(state.session):
-        statement = state.statement
-        if statement.is_dml or (isinstance(statement, sa.TextClause) and WRITING_SQL.match(statement.text)):
-            others._written.add(state.session)
+def _on_new_object(session: Session, instance: object) -> None:
+    if use := _use_of(session):
+        use.has_writes = True
 
 
-def _wrote(session: Session, _: object) -> None:
-    if others := _observer_of(session):
-        others._written.add(session)
+def _on_flush(session: Session, context: object) -> None:
+    if use := _use_of(session):
+        use.has_writes = not use.needs_no_commit
 
 
-def _drops(session: Session, instance: Any) -> None:
+def _on_detached_object(session: Session, instance: object) -> None:
     """Closing a session forgets its changes. Flask does that at the end of `app.app_context()`."""
-    if (others := _observer_of(session)) and session.is_modified(instance):
-        others._written.add(session)
+    if (use := _use_of(session)) and session.is_modified(instance):
+        use.has_writes = True
 
 
-def _committed(session: Session) -> None:
-    if (others := _observer_of(session)) and not session.in_nested_transaction():
-        others._written.discard(session)
+def _on_commit(session: Session) -> None:
+    if (use := _use_of(session)) and not session.in_nested_transaction():
+        use.has_writes = False
 
 
-def _rolled_back(session: Session, transaction: SessionTransaction) -> None:
+def _on_rollback(session: Session, transaction: SessionTransaction) -> None:
     """The handler has given these writes up on purpose."""
-    if transaction.parent is None and (others := _observer_of(session)):
-        others._written.discard(session)
+    if transaction.parent is None and (use := _use_of(session)):
+        use.has_writes = False

@@ -10,7 +10,7 @@ from typing import Any, TypedDict, TypeVar, Unpack, overload
 from . import _watch
 from ._errors import PublishedAloneWarning
 from ._row import Details, Identifier, NewEvent, row
-from ._statement import AsyncTransaction, Values, execute
+from ._statement import AsyncTransaction, Values, connection_of, execute
 
 T = TypeVar("T")
 
@@ -127,7 +127,9 @@ def _insert(tx: object, sql: str, values: Values, alone: bool, result: T) -> T |
             warnings.warn_explicit(ALONE, PublishedAloneWarning, file, line, variables.get("__name__"), shown)
 
     insertion = execute(tx, sql, values, warn)
-    return _watch.current().note(_after(insertion, result)) if isinstance(insertion, Coroutine) else result
+    if not isinstance(insertion, Coroutine):
+        return result
+    return _watch.current().note(connection_of(tx), _after(insertion, result))
 
 
 async def _after(insertion: Coroutine[Any, Any, object], result: T) -> T:

@@ -1,7 +1,7 @@
 """An adapter for unit tests. Its transactions are savepoints in the test's transaction, with a worker's rules."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from . import _statement
@@ -25,12 +25,33 @@ BEFORE_COMMIT = [
 class Savepoints(Adapter):
     def __init__(self, database: Adapter, tx: object) -> None:
         self._database, self._tx = database, tx
+        self._is_autocommit = False
 
-    def transaction(self) -> AbstractContextManager[Any]:
-        return self._database.savepoint_in_test(self._tx)
+    @contextmanager
+    def transaction(self) -> Iterator[Any]:
+        _statement.execute(self._tx, "SELECT 1", if_alone=self._note_autocommit)
+        needs_begin, self._is_autocommit = self._is_autocommit, False
+        if needs_begin:
+            self.execute(self._tx, "BEGIN")
+        try:
+            with self._database.savepoint_in_test(self._tx) as tx:
+                yield tx
+        finally:
+            if needs_begin:
+                self.execute(self._tx, "COMMIT")
 
-    def transaction_async(self) -> AbstractAsyncContextManager[Any]:
-        return self._database.savepoint_in_test_async(self._tx)
+    @asynccontextmanager
+    async def transaction_async(self) -> AsyncIterator[Any]:
+        await _statement.execute_async(self._tx, "SELECT 1", if_alone=self._note_autocommit)
+        needs_begin, self._is_autocommit = self._is_autocommit, False
+        if needs_begin:
+            await self.execute_async(self._tx, "BEGIN")
+        try:
+            async with self._database.savepoint_in_test_async(self._tx) as tx:
+                yield tx
+        finally:
+            if needs_begin:
+                await self.execute_async(self._tx, "COMMIT")
 
     def execute(self, tx: Any, sql: str) -> None:
         _statement.execute(tx, sql)
@@ -58,3 +79,7 @@ class Savepoints(Adapter):
 
     async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
         return await self._database.in_thread_of_handler(function)
+
+    def _note_autocommit(self) -> None:
+        """A savepoint needs a transaction around it. Django's `atomic` begins one by itself."""
+        self._is_autocommit = not hasattr(_statement.connection_of(self._tx), "atomic_blocks")

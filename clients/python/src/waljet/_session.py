@@ -76,9 +76,9 @@ class Session:
     def alive(self) -> bool:
         if time.monotonic() - self._ticked_at > max(DEAD_AFTER, self._settings.max_silence):
             return False
-        # Handlers that hang may hold connections of the user's pool that the adapter does not know.
-        is_starved = self._consumer.claims.seconds_failing > DEAD_AFTER and self._runner.has_hanging_handlers
-        return self._stopping or (self._runner.concurrency > 0 and not is_starved)
+        # Handlers that hang can take all places, or connections of the user's pool that the adapter does not know.
+        can_work = self._runner.concurrency > 0 and self._consumer.claims.seconds_failing <= DEAD_AFTER
+        return self._stopping or can_work or not self._runner.has_hanging_handlers
 
     def stop(self) -> None:
         """May be called from any thread."""

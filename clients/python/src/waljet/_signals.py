@@ -1,4 +1,4 @@
-"""Lets workers finish their handlers after SIGTERM or SIGINT, and otherwise leaves the process as it is without us."""
+"""Lets workers finish their handlers after SIGTERM or SIGINT. Then the process behaves as it would without waljet."""
 
 import os
 import signal

@@ -60,8 +60,8 @@ def execute(
     )
 
 
-async def execute_async(tx: Any, sql: str, values: Values | None = None) -> Rows:
-    return await cast(Awaitable[Rows], execute(tx, sql, values))
+async def execute_async(tx: Any, sql: str, values: Values | None = None, if_alone: Callback = lambda: None) -> Rows:
+    return await cast(Awaitable[Rows], execute(tx, sql, values, if_alone))
 
 
 def connection_of(tx: Any) -> Any:
@@ -104,7 +104,8 @@ async def _psycopg_async(connection: Any, sql: str, values: Values, if_alone: Ca
 def _sqlalchemy(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
     pooled = (tx.connection() if is_instance(tx, "sqlalchemy.orm", "Session") else tx).connection
     # The isolation level AUTOCOMMIT sets this.
-    if getattr(pooled.dbapi_connection, "autocommit", False):
+    is_autocommit = getattr(pooled.dbapi_connection, "autocommit", False)
+    if is_autocommit and _driver.is_outside_of_transaction(pooled.driver_connection):
         if_alone()
     result = tx.execute(sys.modules["sqlalchemy"].text(sql % {name: f":{name}" for name in values}), values)
     return result.all() if result.returns_rows else []

@@ -73,6 +73,7 @@ class Task:
         self._claim_sql = f"SELECT waljet.claim({literal(ticket)}, true)"
         self._time_left = handler.timeout
         self._has_claim = False
+        self._open_readings = 0
         self._claim_error: BaseException | None = None
         self._cause_of_cut: Exception | None = None
         self._pool_hint = ""
@@ -117,7 +118,7 @@ class Task:
         return Block(self._access, self._reading())
 
     async def _attempt_without_transaction(self) -> None:
-        # If the event cannot be claimed, it will come again. Its mail would then be sent once for each of these tries.
+        # If the event cannot be claimed, it comes again. Without this trial, a handler would send a mail each time.
         with suppress(_TrialIsOver):
             async with AsyncExitStack() as transaction:
                 await self._begin_claim(transaction)
@@ -145,9 +146,12 @@ class Task:
             raise RuntimeError("event.transaction() was opened before; an event has one, and event.read() is to read")
         self._has_claim = True
         try:
+            if self._open_readings:
+                raise RuntimeError("leave the block of event.read() before you open event.transaction()")
             async with AsyncExitStack() as transaction:
                 tx = await self._begin_claim(transaction)
                 events = await self._new_events(tx) if self._consumer.inbox else self._events
+                self._watch.follow(tx)
                 self._enter(Phase.HANDLER)
                 try:
                     yield tx, events
@@ -221,7 +225,11 @@ class Task:
             raise _Leave
         async with self._access.transaction() as tx:
             await self._access.execute(tx, READ_ONLY)
-            yield tx
+            self._open_readings += 1
+            try:
+                yield tx
+            finally:
+                self._open_readings -= 1
 
     def _enter(self, phase: Phase) -> None:
         """Only the time in the handler counts against its limit."""

@@ -20,7 +20,8 @@ Statement = TypeVar("Statement", bound=Coroutine[Any, Any, Any])
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Held:
-    driver: Any
+    # It returns None if the handler has given the connection back to its pool, where another event may have it now.
+    driver: Callable[[], Any]
     on_interrupt: Callable[[], object] | None
 
 
@@ -33,12 +34,16 @@ class Watch:
         # With it, `interrupt` cannot meet a connection that has gone back to its pool.
         self._lock = threading.Lock()
         self._held: list[_Held] = []
+        # The transaction of the claim, its statements that have not ended, and the tasks of asyncio that have used it.
+        self._tx: object = None
         self._statements: list[Coroutine[Any, Any, Any]] = []
         self._callers: set[asyncio.Task[Any]] = set()
 
     @contextmanager
-    def holding(self, driver: Any = None, on_interrupt: Callable[[], object] | None = None) -> Iterator[None]:
-        """During this block, `interrupt` cuts the driver's connection, and calls the function."""
+    def holding(
+        self, driver: Callable[[], Any] = lambda: None, on_interrupt: Callable[[], object] | None = None
+    ) -> Iterator[None]:
+        """During this block, `interrupt` cuts the connection that `driver` returns, and calls `on_interrupt`."""
         held = _Held(driver, on_interrupt)
         self._held.append(held)
         try:
@@ -53,42 +58,47 @@ class Watch:
         with self._lock:
             while self._held:
                 held = self._held.pop()
-                _driver.cut(held.driver)
+                _driver.cut(held.driver())
                 if held.on_interrupt:
                     with suppress(Exception):
                         held.on_interrupt()
 
+    def follow(self, tx: object) -> None:
+        """From now on, the statements of this transaction are noted."""
+        self._tx, self._statements, self._callers = tx, [], set()
+
     @contextmanager
-    def statements_of(self, tx: object, *methods: str) -> Iterator[None]:
-        """During this block, each coroutine of these methods is noted."""
+    def noting(self, tx: object, *methods: str) -> Iterator[None]:
+        """During this block, each coroutine of these methods of `tx` goes to `note`."""
 
         def noted(method: Callable[..., Any]) -> Callable[..., Any]:
-            return lambda *arguments, **options: self.note(method(*arguments, **options))
+            return lambda *arguments, **options: self.note(tx, method(*arguments, **options))
 
-        for name in methods:
+        # In a unit test, `event.read()` and the transaction around it are the same object.
+        names = [name for name in methods if name not in vars(tx)]
+        for name in names:
             setattr(tx, name, noted(getattr(tx, name)))
         try:
             yield
         finally:
-            for name in methods:
+            for name in names:
                 delattr(tx, name)
 
-    def note(self, statement: Statement) -> Statement:
-        """Notes a statement that the handler has to await, and the task of asyncio that it comes from."""
-        self._statements = [earlier for earlier in self._statements if _is_open(earlier)]
-        self._statements.append(statement)
-        if caller := current_task():
-            self._callers.add(caller)
+    def note(self, tx: object, statement: Statement) -> Statement:
+        """Notes a statement that the handler has to await, if it belongs to the transaction of the claim."""
+        if tx is self._tx:
+            self._statements = [earlier for earlier in self._statements if _is_open(earlier)]
+            self._statements.append(statement)
+            if caller := current_task():
+                self._callers.add(caller)
         return statement
 
     def has_unfinished_statements(self) -> bool:
         """Asked when the handler has ended. Another task that has used `tx` and still runs may send more."""
-        statements, callers = self._statements, self._callers - {current_task()}
-        self._statements, self._callers = [], set()
         return (
-            any(_driver.is_busy(held.driver) for held in self._held)
-            or any(map(_is_open, statements))
-            or not all(caller.done() for caller in callers)
+            any(_driver.is_busy(held.driver()) for held in self._held)
+            or any(map(_is_open, self._statements))
+            or not all(caller.done() for caller in self._callers - {current_task()})
         )
 
 
@@ -101,7 +111,7 @@ def begin(watch: Watch) -> None:
 
 
 def current() -> Watch:
-    """Outside of a task, this is a watch that nobody looks at."""
+    """Outside of a task, it returns a new `Watch`, which has no effect."""
     return _current.get(None) or Watch()
 
 

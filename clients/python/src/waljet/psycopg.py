@@ -1,6 +1,8 @@
 """Workers with psycopg 3. `tx` is a `psycopg.Connection`, or in an `async def` a `psycopg.AsyncConnection`."""
 
 import copy
+import functools
+import inspect
 import logging
 import os
 import re
@@ -10,6 +12,7 @@ from contextlib import (
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
+    nullcontext,
     suppress,
 )
 from typing import Any, NoReturn, TypeVar
@@ -89,8 +92,9 @@ class Database(Adapter):
     @asynccontextmanager
     async def savepoint_in_test_async(self, tx: Any) -> AsyncIterator[Any]:
         tx = connection_of(tx)
-        async with tx.transaction() if isinstance(tx, AsyncConnection) else super().savepoint_in_test_async(tx):
-            with _watch.current().statements_of(tx, "execute"):
+        is_psycopg = isinstance(tx, AsyncConnection)
+        async with tx.transaction() if is_psycopg else super().savepoint_in_test_async(tx):
+            with _noting_statements(tx) if is_psycopg else nullcontext():
                 yield tx
 
     def on_worker_start(self) -> None:
@@ -108,7 +112,7 @@ class Database(Adapter):
         except IndexError:
             connection = self._open()
         try:
-            with _watch.current().holding(connection), _noticing_loss(connection):
+            with _watch.current().holding(lambda: connection), _noticing_loss(connection):
                 try:
                     with self._discarding_after_error(connection):
                         _send(connection, _begin(connection) + first)
@@ -125,13 +129,12 @@ class Database(Adapter):
     @asynccontextmanager
     async def _transaction_async(self, first: str, last: str) -> AsyncIterator[AsyncConnection[Any]]:
         connection = self._idle_async.pop() if self._idle_async else await self._open_async()
-        watch = _watch.current()
         try:
-            with watch.holding(connection), _noticing_loss(connection):
+            with _watch.current().holding(lambda: connection), _noticing_loss(connection):
                 try:
                     with self._discarding_after_error(connection):
                         await _send_async(connection, _begin(connection) + first)
-                    with _lend(connection) as tx, watch.statements_of(tx, "execute"):
+                    with _lend(connection) as tx, _noting_statements(tx):
                         yield tx
                     await _send_async(connection, last)
                 except Exception:
@@ -168,7 +171,7 @@ class Database(Adapter):
 
     def _open(self) -> Connection[Any]:
         connection = self.connect()
-        with _watch.current().holding(connection), self._discarding_after_error(connection):
+        with _watch.current().holding(lambda: connection), self._discarding_after_error(connection):
             avoid_prepared_statements_behind_pooler(connection, self.execute(connection, BACKEND_PID))
             connection.commit()
         # This only affects transactions that psycopg begins: it does so if a handler goes on after its own rollback.
@@ -177,7 +180,7 @@ class Database(Adapter):
 
     async def _open_async(self) -> AsyncConnection[Any]:
         connection = await self.connect_async()
-        with _watch.current().holding(connection), self._discarding_after_error(connection):
+        with _watch.current().holding(lambda: connection), self._discarding_after_error(connection):
             avoid_prepared_statements_behind_pooler(connection, await self.execute_async(connection, BACKEND_PID))
             await connection.commit()
         await connection.set_read_only(True)
@@ -197,6 +200,10 @@ def _lend(connection: AnyConnection) -> Iterator[AnyConnection]:
     A task or thread that the handler has left behind may still have `tx`. With the connection itself, it would write in
     the transaction of another event.
     """
+    # Tracers such as ddtrace wrap the connection in a proxy, which cannot be copied.
+    if hasattr(connection, "__wrapped__"):
+        yield connection
+        return
     tx = copy.copy(connection)
     try:
         yield tx
@@ -212,6 +219,31 @@ def _refuse_late_statement(*arguments: object, **options: object) -> NoReturn:
     # Nobody may be waiting for the task or thread that gets the error.
     log(logging.ERROR, "psycopg", message)
     raise psycopg.InterfaceError(message)
+
+
+@contextmanager
+def _noting_statements(tx: AsyncConnection[Any]) -> Iterator[None]:
+    """So that a statement without `await` fails the attempt."""
+    factory: Any = tx.cursor_factory
+    if inspect.isclass(factory):
+        tx.cursor_factory = _noting_cursor(factory)
+    try:
+        with _watch.current().noting(tx, "execute"):
+            yield
+    finally:
+        tx.cursor_factory = factory
+
+
+@functools.cache
+def _noting_cursor(base: Any) -> Any:
+    class NotingCursor(base):  # type: ignore[misc]
+        def execute(self, *arguments: Any, **options: Any) -> Any:
+            return _watch.current().note(self.connection, super().execute(*arguments, **options))
+
+        def executemany(self, *arguments: Any, **options: Any) -> Any:
+            return _watch.current().note(self.connection, super().executemany(*arguments, **options))
+
+    return NotingCursor
 
 
 @contextmanager

@@ -44,7 +44,7 @@ class Database(Adapter):
         self._url = _with_driver(sa.make_url(source)) if isinstance(source, str | sa.URL) else None
         # By whether they are asynchronous.
         self._sources: dict[bool, _Source] = {}
-        self._pid = os.getpid()
+        self._given, self._pid = source, os.getpid()
         if not self._url:
             self._use(source)
         _other_sessions.listen()
@@ -71,7 +71,7 @@ class Database(Adapter):
             with _watched(connection.sync_connection):
                 await connection.run_sync(_prepare)
                 async with source.session_on(connection) as session, session.begin():
-                    with source.in_scope(session), _watch.current().statements_of(session, *WRITING_METHODS):
+                    with source.in_scope(session), _watch.current().noting(session, *WRITING_METHODS):
                         yield session
 
     @contextmanager
@@ -130,7 +130,7 @@ class Database(Adapter):
             source.session_on(connection, join_transaction_mode="create_savepoint") as session,
             session.begin(),
         ):
-            with source.in_scope(session), _watch.current().statements_of(session, *WRITING_METHODS):
+            with source.in_scope(session), _watch.current().noting(session, *WRITING_METHODS):
                 yield session
         # Expired objects would load themselves at the next access, which cannot be awaited.
         for loaded in list(tx) if is_session else []:
@@ -149,6 +149,9 @@ class Database(Adapter):
         return None
 
     def on_worker_start(self) -> None:
+        # A sessionmaker may have got another engine since.
+        if not self._url:
+            self._use(self._given)
         # Two processes that share a connection would mix their transactions.
         if self._pid != os.getpid():
             self._pid = os.getpid()
@@ -214,7 +217,7 @@ class _Source:
         # Without expiry, the objects of `event.read()` can be used after its block.
         given = self.sessions(bind=connection, expire_on_commit=False, **options)
         session, own = getattr(given, "sync_session", given), getattr(connection, "sync_connection", connection)
-        session.info[_other_sessions.OWN] = True
+        _other_sessions.mark_as_own(session, own)
         # With `binds`, or a `get_bind` of its own, the session would open a second connection, and commit that apart.
         if self.sessions.kw.get("binds") or type(session).get_bind is not Session.get_bind:
             get_bind = session.get_bind
@@ -275,7 +278,9 @@ def _watched(connection: sa.Connection) -> Iterator[None]:
     """Tells a lost connection from other errors. If the handler hangs, the pool gets a new connection in its place."""
     pooled = connection.connection
     try:
-        with _watch.current().holding(pooled.driver_connection, on_interrupt=pooled.detach):
+        with _watch.current().holding(
+            lambda: pooled.driver_connection if pooled.is_valid else None, on_interrupt=pooled.detach
+        ):
             yield
     except Exception as error:
         if LOST in connection.get_execution_options():
@@ -307,6 +312,7 @@ def _flush(session: Session) -> None:
     if not session.in_transaction():
         raise RuntimeError(ENDED)
     session.flush()
+    _other_sessions.check()
 
 
 def _allow_commit(session: Session) -> None:

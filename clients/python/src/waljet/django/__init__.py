@@ -18,7 +18,7 @@ from .. import _driver, _watch
 from .._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
 from .._errors import ENDED, ConnectionLost, WorkerError, describe, sqlstate
 from .._handler import is_asynchronous
-from ._asynchronous import run_in_loop
+from ._asynchronous import marking_tasks, run_in_loop
 
 __all__ = ["Database"]
 
@@ -60,7 +60,7 @@ class Database(Adapter):
             self._drivers.add(driver)
         is_lost = False
         try:
-            with _watched(connection), transaction.atomic(self._alias):
+            with _watched(connection), marking_tasks(), transaction.atomic(self._alias):
                 try:
                     yield connection
                 finally:
@@ -97,7 +97,7 @@ class Database(Adapter):
 
     @contextmanager
     def savepoint_in_test(self, tx: Any) -> Iterator[BaseDatabaseWrapper]:
-        with transaction.atomic(self._alias):
+        with marking_tasks(), transaction.atomic(self._alias):
             yield connections[self._alias]
 
     def pool_usage(self) -> PoolUsage | None:
@@ -147,7 +147,7 @@ def _watched(connection: BaseDatabaseWrapper) -> Iterator[None]:
             _resize(pool, +1)
 
     try:
-        with _watch.current().holding(connection.connection, on_interrupt=enlarge_pool):
+        with _watch.current().holding(lambda: connection.connection, on_interrupt=enlarge_pool):
             yield
     finally:
         if is_enlarged:

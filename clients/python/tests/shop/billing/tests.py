@@ -48,7 +48,18 @@ class Billing(TestCase):
         async def forgetful(event, tx):
             self.task = asyncio.create_task(OutboxEvent.objects.acount())
 
-        for handler, message in (durable, "durable atomic block"), (forgetful, "before all its statements had ended"):
+        async def impatient(event, tx):
+            async def write_in_two_steps():
+                await OutboxEvent.objects.acount()
+                has_begun.set()
+                await asyncio.Event().wait()
+
+            has_begun = asyncio.Event()
+            self.task = asyncio.create_task(write_in_two_steps())
+            await has_begun.wait()
+
+        unfinished = "before all its statements had ended"
+        for handler, message in (durable, "durable atomic block"), (forgetful, unfinished), (impatient, unfinished):
             strict, outbox = waljet.Worker("strict", Database()), Outbox(connection)
             strict.on("order.*")(handler)
             waljet.publish(connection, "order.created", 1, alone=True)
@@ -81,6 +92,28 @@ class Claims(TransactionTestCase):
         self.assertEqual(hooks, ["committed"])
 
     test_and_again_without_the_events_of_the_other_test = test_only_the_worker_commits
+
+    def test_a_task_cannot_write_after_the_rollback_of_its_transaction(self):
+        worker, outbox, has_failed = waljet.Worker("late", Database()), Outbox(connection), asyncio.Event()
+
+        async def write_late():
+            await has_failed.wait()
+            await OutboxEvent.objects.acreate(aggregate_type="late", aggregate_id="1", event_type="written")
+
+        @worker.on("order.*", transaction=False)
+        async def pay(event):
+            try:
+                async with event.transaction():
+                    task = asyncio.create_task(write_late())
+                    raise ZeroDivisionError
+            finally:
+                has_failed.set()
+                await asyncio.gather(task, return_exceptions=True)
+
+        waljet.publish(connection, "order.created", 1, alone=True)
+        with self.assertRaises(ZeroDivisionError):
+            outbox.deliver(worker)
+        self.assertEqual([event.type for event in outbox.events()], ["order.created"])
 
     def test_a_second_database_whose_idle_connection_was_closed_is_connected_again(self):
         handler = Database().adapt(lambda event, tx: Database().execute(connections["reports"], BACKEND))
