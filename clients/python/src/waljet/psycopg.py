@@ -2,7 +2,6 @@
 
 import copy
 import functools
-import inspect
 import logging
 import os
 import re
@@ -225,8 +224,7 @@ def _refuse_late_statement(*arguments: object, **options: object) -> NoReturn:
 def _noting_statements(tx: AsyncConnection[Any]) -> Iterator[None]:
     """So that a statement without `await` fails the attempt."""
     factory: Any = tx.cursor_factory
-    if inspect.isclass(factory):
-        tx.cursor_factory = _noting_cursor(factory)
+    tx.cursor_factory = _noting_cursor(factory)
     try:
         with _watch.current().noting(tx, "execute"):
             yield
@@ -236,6 +234,10 @@ def _noting_statements(tx: AsyncConnection[Any]) -> Iterator[None]:
 
 @functools.cache
 def _noting_cursor(base: Any) -> Any:
+    # A tracer may have put a function in the place of the class.
+    if not isinstance(base, type):
+        return base
+
     class NotingCursor(base):  # type: ignore[misc]
         def execute(self, *arguments: Any, **options: Any) -> Any:
             return _watch.current().note(self.connection, super().execute(*arguments, **options))
