@@ -24,6 +24,12 @@ pub trait Pool: Send + Sync + 'static {
     #[doc(hidden)]
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>>;
 
+    /// Returns the application name with which it connects, if it has one.
+    #[doc(hidden)]
+    fn own_name(&self) -> Option<String> {
+        None
+    }
+
     /// Returns how many connections it opens at most, if it has a limit.
     #[doc(hidden)]
     fn capacity(&self) -> Option<usize> {

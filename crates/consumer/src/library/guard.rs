@@ -14,13 +14,12 @@ use crate::sql::{Connection, SqlError};
 pub(super) const REFUSE_COMMIT: &str =
     "DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit'); ";
 
-/// Both drivers send these settings when they connect: the encoding, and one of the other two. A pooler opens its
-/// sessions by itself, and applies the settings of a client with `SET`, so that they have another source.
-const IS_DIRECT: &str = "SELECT (count(*) > 1 AND bool_or(name = 'client_encoding'))::text FROM pg_catalog.pg_settings
-    WHERE name IN ('client_encoding', 'application_name', 'extra_float_digits') AND source = 'client'";
+/// The settings with which the session was opened. A pooler opens its sessions by itself, and applies the settings of a
+/// client with `SET`, so that they have another source.
+const STARTUP_SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE source = 'client'";
 
 /// Which parts of the guard are used. Its methods return statements, each followed by a semicolon.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Guard {
     /// Both.
     Session,
@@ -31,9 +30,18 @@ pub(crate) enum Guard {
 
 impl Guard {
     /// Finds out whether the connection has a session of its own.
-    pub(super) async fn choose(connection: &mut dyn Connection) -> Result<Self, SqlError> {
-        let is_direct = connection.rows(IS_DIRECT, &[]).await?.first().ok_or_else(SqlError::unexpected)?.get(0)?;
-        Ok(if is_direct { Self::Session } else { Self::Transaction })
+    pub(super) async fn choose(connection: &mut dyn Connection, own_name: Option<String>) -> Result<Self, SqlError> {
+        let rows = connection.rows(STARTUP_SETTINGS, &[]).await?;
+        let settings = rows.iter().map(|row| Ok((row.get(0)?, row.get(1)?))).collect::<Result<Vec<_>, SqlError>>()?;
+        Ok(Self::for_session(&settings, own_name.as_deref()))
+    }
+
+    /// sqlx is known by `extra_float_digits`. Any application name would not do, since some poolers send their own.
+    fn for_session(settings: &[(String, String)], own_name: Option<&str>) -> Self {
+        let is_ours = |(name, value): &(String, String)| {
+            name == "extra_float_digits" || (name == "application_name" && Some(value.as_str()) == own_name)
+        };
+        if settings.iter().any(is_ours) { Self::Session } else { Self::Transaction }
     }
 
     /// Returns what stands between `BEGIN` and the claim.
@@ -62,5 +70,23 @@ impl Guard {
             Self::Session => "SET default_transaction_read_only = off; ",
             Self::Transaction => "",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_that_a_pooler_has_opened_is_never_made_read_only() {
+        let guard = |name: &str, value: &str| {
+            let settings =
+                [("client_encoding", "UTF8"), (name, value)].map(|(name, value)| (name.into(), value.into()));
+            Guard::for_session(&settings, Some("billing"))
+        };
+        assert_eq!(guard("extra_float_digits", "2"), Guard::Session);
+        assert_eq!(guard("application_name", "billing"), Guard::Session);
+        assert_eq!(guard("application_name", "PgDog"), Guard::Transaction);
+        assert_eq!(guard("DateStyle", "ISO"), Guard::Transaction);
     }
 }

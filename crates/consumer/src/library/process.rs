@@ -100,7 +100,7 @@ impl<P: Pool> Handlers<P> {
     /// Chooses the guard, unless an earlier connection has done so.
     pub(super) async fn prepare(&self, connection: &mut dyn Connection, tries: &Tries) -> Result<(), Failed> {
         if self.guard.get().is_none() {
-            let guard = tries.within(Guard::choose(connection)).await?;
+            let guard = tries.within(Guard::choose(connection, self.pool.own_name())).await?;
             self.guard.get_or_init(|| guard);
         }
         Ok(())

@@ -224,6 +224,10 @@ impl Pool for PgPool {
         Box::pin(async { Ok(Box::new(self.acquire().await.map_err(SqlError::of)?.detach()) as _) })
     }
 
+    fn own_name(&self) -> Option<String> {
+        self.connect_options().get_application_name().map(str::to_owned)
+    }
+
     fn capacity(&self) -> Option<usize> {
         Some(self.options().get_max_connections() as usize)
     }

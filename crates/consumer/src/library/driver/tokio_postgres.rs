@@ -277,11 +277,21 @@ impl Pool for Database {
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
         Box::pin(async { Ok(Box::new(self.connection().await.map_err(SqlError::of)?) as _) })
     }
+
+    fn own_name(&self) -> Option<String> {
+        Some(self.application_name().to_owned())
+    }
+}
+
+impl Connection for Client {
+    fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>> {
+        Box::pin(async { rows(self, sql, parameters).await.map_err(SqlError::of) })
+    }
 }
 
 impl Connection for Pooled {
     fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>> {
-        Box::pin(async { rows(&self.client, sql, parameters).await.map_err(SqlError::of) })
+        self.client.rows(sql, parameters)
     }
 }
 

@@ -40,6 +40,7 @@ pub struct Database(Arc<Shared>);
 struct Shared {
     connect: Box<dyn Fn() -> Connecting + Send + Sync>,
     idle: Mutex<Vec<Pooled>>,
+    application_name: String,
 }
 
 /// A connection whose socket is closed when it is dropped. The driver alone would wait for all open answers first.
@@ -86,9 +87,8 @@ impl Database {
             config.tcp_user_timeout(SILENCE);
         }
         // The guard tells by it whether there is a pooler.
-        if config.get_application_name().is_none() {
-            config.application_name("waljet-consumer");
-        }
+        let application_name = config.get_application_name().unwrap_or("waljet-consumer").to_owned();
+        config.application_name(&application_name);
         config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
         let connect = move || -> Connecting {
             let (config, tls) = (config.clone(), tls.clone());
@@ -101,7 +101,11 @@ impl Database {
                 Ok(Pooled { client, socket: socket.abort_handle() })
             })
         };
-        Self(Arc::new(Shared { connect: Box::new(connect), idle: Mutex::default() }))
+        Self(Arc::new(Shared { connect: Box::new(connect), idle: Mutex::default(), application_name }))
+    }
+
+    pub(crate) fn application_name(&self) -> &str {
+        &self.0.application_name
     }
 
     /// Returns a connection that is not in use, or a new one.
