@@ -50,11 +50,15 @@ function isPgPool(pool: unknown): pool is Pool {
 /** Returns a copy of `db` that behaves as a transaction. Knex's own way to one would send BEGIN and COMMIT. */
 function transactionOn(db: Knex, acquireConnection: () => Promise<PoolClient>, refuse: () => void): Knex.Transaction {
   const tx = db.withUserParams(db.userParams);
+  // Knex runs the savepoints of one parent in turn. Otherwise, rolling one back would undo the writes of another.
+  const parent = { transactor: tx, isCompleted: () => false, _lastChild: Promise.resolve() };
+  const begin = tx.client.transaction.bind(tx.client);
+  const transaction = (work: unknown, config: unknown) => begin(work, config, parent);
   // With `transacting`, Knex makes a savepoint of `tx.transaction`.
-  Object.assign(tx.client, { transacting: true, acquireConnection, async releaseConnection() {} });
+  Object.assign(tx.client, { transacting: true, transaction, acquireConnection, async releaseConnection() {} });
   const members = {
     isTransaction: true,
-    isCompleted: () => false,
+    isCompleted: parent.isCompleted,
     savepoint: tx.transaction.bind(tx),
     commit: refuse,
     rollback: refuse,

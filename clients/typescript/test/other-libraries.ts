@@ -169,6 +169,22 @@ test("Knex", async (t) => {
   });
 });
 
+test("Knex: savepoints that begin at once do not undo each other", async (t) => {
+  const url = await newDatabase(INVOICE);
+  const db = knex({ client: "pg", connection: url });
+  t.after(() => db.destroy());
+  await withKnex.database(db).transaction(PLAN, async (tx) => {
+    const kept = tx.transaction(async (inner) => {
+      await inner("invoice").insert({ event_id: "kept", order_id: "1" });
+      await inner.raw("SELECT");
+      await inner.raw("SELECT");
+    });
+    const undone = tx.savepoint((inner) => inner.raw("SELECT").then(() => assert.fail("as planned")));
+    await Promise.all([kept, assert.rejects(undone, /as planned/)]);
+  });
+  assert.deepEqual(await invoices(url), ["kept"]);
+});
+
 test("Postgres.js", async (t) => {
   const url = await newDatabase(OUTBOX, INVOICE);
   const db = postgres(url, { fetch_types: false, transform: postgres.camel });
