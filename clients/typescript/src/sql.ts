@@ -44,8 +44,11 @@ export interface Sender {
   isOutsideTransaction: boolean;
 }
 
-/** Each function recognises the objects of one library. The first that does decides. */
-const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, drizzle, kysely, knex, postgresJs, pg];
+/**
+ * Each function recognises the objects of one library. The first that does decides. pg comes early, because a user's
+ * own object with `query` can also have a method such as `unsafe` or `executeQuery`, with another meaning.
+ */
+const LIBRARIES: ((tx: unknown) => Sender | undefined)[] = [prisma, pg, drizzle, kysely, knex, postgresJs];
 
 export function findSender(tx: unknown): Sender | undefined {
   for (const recognise of LIBRARIES) {

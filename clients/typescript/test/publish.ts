@@ -134,3 +134,11 @@ test("publish refuses wrong arguments before it sends a statement", async () => 
   await assert.rejects(publish(tx, "a.b", 1, null, { headers }), /a statement was sent/);
   await assert.rejects(publish("order.created" as never, "a.b", 1), /expected a transaction/);
 });
+
+test("an object with a method query is used like a client of pg, whatever else it has", async () => {
+  const statements: string[] = [];
+  const query = async (statement: string) => ({ rows: [{ count: statements.push(statement) }] });
+  const others = { unsafe: () => assert.fail("unsafe"), executeQuery: () => assert.fail("executeQuery") };
+  await publish({ query, ...others }, "order.created", 1);
+  assert.equal(statements.length, 1);
+});
