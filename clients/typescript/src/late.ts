@@ -33,8 +33,14 @@ function stopListening(): void {
 function onUnhandled(error: unknown): void {
   if (reason(error).includes(LATE)) {
     process.emitWarning(`waljet has refused a statement, whose write is lost: ${LATE}`, "LateStatementWarning");
-  } else if (process.listenerCount("unhandledRejection") === 1) {
+  } else if (process.listenerCount("unhandledRejection") === 1 && endsAtUnhandledRejections()) {
     // As Node does without a listener.
     throw error;
   }
+}
+
+function endsAtUnhandledRejections(): boolean {
+  const flags = [process.env.NODE_OPTIONS, ...process.execArgv].join(" ");
+  const modes = Array.from(flags.matchAll(/--unhandled[-_]rejections[= ]([a-z-]+)/g), ([, mode]) => mode);
+  return (modes.at(-1) ?? "throw") === "throw";
 }

@@ -23,8 +23,8 @@ const PROGRAM = `
 
 test("a late statement is refused and does not end the process, but the program's own error still does", async () => {
   const url = await newDatabase(INVOICE);
-  const run = (...more: string[]) =>
-    spawnSync(process.execPath, ["--input-type=module", "--eval", PROGRAM, url, ...more], { encoding: "utf8" });
+  const run = (fault = "", ...flags: string[]) =>
+    spawnSync(process.execPath, [...flags, "--input-type=module", "--eval", PROGRAM, url, fault], { encoding: "utf8" });
   const survivor = run();
   assert.equal(survivor.status, 0, survivor.stderr);
   assert.match(survivor.stderr, /LateStatementWarning: .*did not await a query/);
@@ -32,4 +32,5 @@ test("a late statement is refused and does not end the process, but the program'
   const faulty = run("a fault of the program");
   assert.equal(faulty.status, 1);
   assert.match(faulty.stderr, /a fault of the program/);
+  assert.equal(run("a fault that Node is told to bear", "--unhandled-rejections=warn").status, 0);
 });
