@@ -57,7 +57,7 @@ export class Attempt<Tx> {
     try {
       if (!this.#handler.transaction) return await this.#runWithoutTransaction();
       await this.#commit((tx, events) => {
-        const active = events.map((event) => activate(event, this.#limit.signal));
+        const active = events.map((event) => activate(event, this.#limit));
         return this.#call(this.#handler.batch ? active : (active[0] as ActiveEvent), tx);
       });
     } finally {
@@ -126,7 +126,7 @@ export class Attempt<Tx> {
   async #transact<T>(first: string, work: Work<Tx, T>): Promise<T> {
     const limit = this.#limit;
     // Our own limits have to come first, because they know which part is late.
-    const plan = { first, timeout: 2 * (OPEN_LIMIT + this.#handler.timeout) + 1000, signal: limit.signal };
+    const plan = { first, timeout: 2 * (OPEN_LIMIT + this.#handler.timeout) + 1000, signal: limit };
     let isOpen = false;
     const limitedWork: Work<Tx, T> = async (...parameters) => {
       isOpen = true;
@@ -138,7 +138,7 @@ export class Attempt<Tx> {
       try {
         return await limit.race(this.#surroundings.database.transaction(plan, limitedWork));
       } catch (error) {
-        limit.signal.throwIfAborted();
+        limit.throwIfAborted();
         if (isOpen) throw error;
         if (isLastTry || sqlstate(error) === SQLSTATE.claimedByAnother) throw new NotClaimed(error);
       }

@@ -21,7 +21,16 @@ export interface TransactionPlan {
   /** After how many milliseconds the library may give up, because the server does not answer. */
   timeout: number;
   /** Aborts when the worker gives the transaction up. The adapter should then destroy the connection. */
-  signal?: AbortSignal | undefined;
+  signal?: GiveUpSignal | undefined;
+}
+
+/** The part of an `AbortSignal` that adapters need. A real one for each event would cost too much time. */
+export interface GiveUpSignal {
+  readonly aborted: boolean;
+  readonly reason: unknown;
+  throwIfAborted(): void;
+  addEventListener(type: "abort", listener: () => void): void;
+  removeEventListener(type: "abort", listener: () => void): void;
 }
 
 /**

@@ -1,6 +1,6 @@
 /** The course of a transaction, for all libraries that can lend a connection. */
 
-import type { Database, TransactionPlan, Work } from "./database.js";
+import type { Database, GiveUpSignal, TransactionPlan, Work } from "./database.js";
 import { ConnectionLost, SQLSTATE, sqlstate } from "./errors.js";
 import { Guard } from "./guard.js";
 import type { Row } from "./sql.js";
@@ -8,7 +8,7 @@ import type { Row } from "./sql.js";
 /** A pool of connections. `fromDriver` makes an adapter of it. */
 export interface Driver<Tx> extends Omit<Database<Tx>, "transaction"> {
   /** Takes a connection. If `signal` aborts meanwhile, it should destroy a connection that is still being opened. */
-  connect(signal: AbortSignal): Promise<Connection<Tx>>;
+  connect(signal: GiveUpSignal): Promise<Connection<Tx>>;
 }
 
 /** A connection that is lent for one transaction. Exactly one of `release` and `destroy` is called at the end. */
@@ -42,11 +42,11 @@ export function fromDriver<Tx>(driver: Driver<Tx>): Database<Tx> {
 /** One transaction on one connection. */
 class Lease<Tx> {
   readonly #connection: Connection<Tx>;
-  readonly #signal: AbortSignal;
+  readonly #signal: GiveUpSignal;
   readonly #guard = new Guard();
   #hasEnded = false;
 
-  constructor(connection: Connection<Tx>, signal: AbortSignal) {
+  constructor(connection: Connection<Tx>, signal: GiveUpSignal) {
     this.#connection = connection;
     this.#signal = signal;
   }

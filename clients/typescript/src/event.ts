@@ -38,9 +38,20 @@ export interface EventWithoutTransaction<Tx, Data = unknown> extends ActiveEvent
   transaction(work: (tx: Tx) => unknown): Promise<void>;
 }
 
-/** Adds the signal. It is not enumerable, so that the event can still be cloned, or sent to a thread. */
-export function activate(event: Event, signal: AbortSignal): ActiveEvent {
-  return Object.defineProperty({ ...event }, "signal", { value: signal }) as ActiveEvent;
+const SOURCE = Symbol("the source of the signal");
+
+/** All events share this getter, since one for each event is several times slower. */
+const SIGNAL = {
+  get(this: { [SOURCE]: { signal: AbortSignal } }) {
+    return this[SOURCE].signal;
+  },
+};
+
+/** Adds the signal of `source`. It is not enumerable, so that the event can still be cloned, or sent to a thread. */
+export function activate(event: Event, source: { readonly signal: AbortSignal }): ActiveEvent {
+  // After a spread, adding a member is slow.
+  const copy = Object.defineProperty(Object.assign({}, event), SOURCE, { value: source });
+  return Object.defineProperty(copy, "signal", SIGNAL) as ActiveEvent;
 }
 
 export function parsePayload(payload: Buffer): unknown {

@@ -37,6 +37,7 @@ export function endsTransaction(sql: string): boolean {
 export class Guard {
   readonly #running = new Set<Promise<unknown>>();
   #sentCount = 0;
+  #finishedCount = 0;
   #refusal: Error | undefined;
   #isClosed = false;
 
@@ -45,11 +46,23 @@ export class Guard {
     const refusal = this.refusal(sql);
     if (refusal) return Promise.reject(refusal);
     const result = Promise.resolve(run());
-    const forget = () => this.#running.delete(result);
+    const forget = () => {
+      this.#running.delete(result);
+      this.#finishedCount++;
+    };
     this.#running.add(result);
     this.#sentCount++;
     result.then(forget, forget);
     return result;
+  }
+
+  /**
+   * Makes the end of the attempt wait for a cursor or a stream, so that it notices the statements which its rows cause.
+   * The stream itself is no fault: a handler that has read all that it needs does not always learn of its end.
+   */
+  waitFor(end: Promise<void>): void {
+    this.#running.add(end);
+    void end.then(() => this.#running.delete(end));
   }
 
   /** Returns the reason not to send this statement, if there is one. Use `send` if the statement has a promise. */
@@ -97,7 +110,7 @@ export class Guard {
    * functions which have sent them can end in the usual way.
    */
   async #drain(): Promise<boolean> {
-    const finishedCount = this.#sentCount - this.#running.size;
+    const finishedCount = this.#finishedCount;
     // A library needs some steps of the event loop between a call and its statement.
     await nextTurn();
     while (this.#running.size > 0) {

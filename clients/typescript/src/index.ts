@@ -1,6 +1,6 @@
 export { PublishedAloneWarning } from "./alone.js";
 export type { Wrapper } from "./around.js";
-export type { Database, PoolUsage, TransactionPlan, Work } from "./database.js";
+export type { Database, GiveUpSignal, PoolUsage, TransactionPlan, Work } from "./database.js";
 export { type Connection, type Driver, fromDriver } from "./driver.js";
 export { Rejected } from "./errors.js";
 export type { ActiveEvent, Event, EventWithoutTransaction } from "./event.js";

@@ -1,12 +1,13 @@
 /** The connections of node-postgres. The adapters for pg, Drizzle and Prisma all send their statements through them. */
 
 import type { ClientBase, Pool, PoolClient, QueryResult } from "pg";
+import type { GiveUpSignal } from "./database.js";
 import type { Connection, Driver } from "./driver.js";
 import type { Guard } from "./guard.js";
 import type { Row } from "./sql.js";
 
 /** Calls `work` with the object that a handler gets. `client` sends its statements through the guard. */
-export type UseClient<Tx> = <T>(client: PoolClient, work: (tx: Tx) => Promise<T>) => Promise<T>;
+export type UseClient<Tx> = <T>(client: PoolClient, work: (tx: Tx) => Promise<T>, guard: Guard) => Promise<T>;
 
 /** Returns the driver for a pool of pg. */
 export function pgDriver<Tx>(pool: Pool, use: UseClient<Tx>): Required<Omit<Driver<Tx>, "check" | "guarded">> {
@@ -37,13 +38,15 @@ interface ClientInternals {
 const clientsOf = (pool: Pool) => (pool as { _clients?: ClientInternals[] })._clients ?? [];
 
 /** Without `connectionTimeoutMillis`, a connection that hangs while it is being opened keeps its place for ever. */
-async function takeClient(pool: Pool, signal: AbortSignal): Promise<PoolClient> {
+async function takeClient(pool: Pool, signal: GiveUpSignal): Promise<PoolClient> {
   const countBefore = pool.totalCount;
   const taken = pool.connect();
-  // If the request has to wait for a place, we cannot know which client the pool opens for it.
-  const own = pool.totalCount > countBefore ? clientsOf(pool).slice(-1) : undefined;
+  // If the request has to wait for a place, we cannot know which client the pool opens for it. But one that is being
+  // opened during our whole wait hangs. A younger one may be the service's own, and is left to the next request.
+  const suspects =
+    pool.totalCount > countBefore ? clientsOf(pool).slice(-1) : clientsOf(pool).filter((client) => client._connecting);
   const destroyOpening = () => {
-    for (const client of own ?? clientsOf(pool)) if (client._connecting) client.connection?.stream.destroy();
+    for (const client of suspects) if (client._connecting) client.connection?.stream.destroy();
   };
   signal.addEventListener("abort", destroyOpening);
   try {
@@ -68,9 +71,9 @@ export function pgConnection<Tx>(
   return {
     async query(sql) {
       const results: QueryResult<Row> | QueryResult<Row>[] = await client.query(sql);
-      return [results].flat().at(-1)?.rows ?? [];
+      return (Array.isArray(results) ? results.at(-1) : results)?.rows ?? [];
     },
-    use: (guard, work) => use(guardedClient(client, guard), work),
+    use: (guard, work) => use(guardedClient(client, guard), work, guard),
     release() {
       giveBack(false);
       client.off("error", onError);
@@ -86,6 +89,19 @@ export function pgConnection<Tx>(
 type Callback = (error: unknown, result?: unknown) => void;
 type QueryConfig = { text?: string; submit?: unknown; callback?: Callback };
 
+/** Resolves when the client has finished with a cursor or a stream. It then calls one of these two methods. */
+function endOf(stream: object): Promise<void> {
+  return new Promise((resolve) => {
+    for (const name of ["handleReadyForQuery", "handleError"]) {
+      const method = Reflect.get(stream, name);
+      Reflect.set(stream, name, (...args: unknown[]) => {
+        resolve();
+        return Reflect.apply(method, stream, args);
+      });
+    }
+  });
+}
+
 /** Returns the client as a handler sees it. */
 export function guardedClient<Client extends ClientBase>(client: Client, guard: Guard): Client {
   const send = (...args: unknown[]): Promise<unknown> => Reflect.apply(client.query, client, args);
@@ -96,7 +112,9 @@ export function guardedClient<Client extends ClientBase>(client: Client, guard: 
       // A cursor or a stream has no promise.
       const refusal = guard.refusal(sql);
       if (refusal) throw refusal;
-      return send(statement, ...others);
+      const stream = send(statement, ...others);
+      guard.waitFor(endOf(config));
+      return stream;
     }
     const callback = typeof others.at(-1) === "function" ? (others.pop() as Callback) : config.callback;
     if (!callback) return guard.send(sql, () => send(statement, ...others));

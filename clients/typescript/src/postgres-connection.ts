@@ -1,6 +1,7 @@
 /** One connection of Postgres.js, in an instance of its own, so that ending the instance closes only this connection. */
 
 import postgres, { type ReservedSql, type Sql, type TransactionSql } from "postgres";
+import type { GiveUpSignal } from "./database.js";
 import type { Connection } from "./driver.js";
 import type { Guard } from "./guard.js";
 import { guardedSql, intercept, type Query, type Route, settled } from "./postgres-transaction.js";
@@ -36,7 +37,7 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
   }
 
   /** Opens the connection if it is new, and keeps Postgres.js from closing it until `release`. */
-  async reserve(signal: AbortSignal): Promise<void> {
+  async reserve(signal: GiveUpSignal): Promise<void> {
     this.#idle.delete(this);
     const destroy = () => this.destroy();
     signal.addEventListener("abort", destroy);

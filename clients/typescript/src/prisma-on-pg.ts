@@ -10,8 +10,8 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { Pool } from "pg";
 import type { Database } from "./database.js";
 import { fromDriver } from "./driver.js";
-import { pgDriver } from "./pg-driver.js";
-import { type Client, keepingBatches } from "./prisma-transactions.js";
+import { pgDriver, type UseClient } from "./pg-driver.js";
+import { type Client, guardedTransaction } from "./prisma-transactions.js";
 
 /** What we use of Prisma's interface for driver adapters, and of its implementation for pg. */
 interface DriverAdapter {
@@ -29,6 +29,7 @@ interface Loan {
   client: { query(statement: never): Promise<unknown> };
   /** Is called when Prisma regards its transaction as ended. */
   onReturned?(): void;
+  isReturned?: boolean;
   /** Set when Prisma has taken the client. A loan counts for one transaction, and not for others that it starts. */
   taken?: { pool: Pool; isolationLevel: string | undefined };
 }
@@ -47,16 +48,19 @@ export async function onPoolOf<Tx extends object>(
 ): Promise<{ database: Database<Tx>; isOutdated(): boolean } | undefined> {
   const factory = (prisma as { _engineConfig?: { adapter?: DriverAdapterFactory } })._engineConfig?.adapter;
   if (factory?.adapterName !== "@prisma/adapter-pg") return undefined;
-  // The engine in Rust takes its own time between a call and its statement, so the guard would miss that statement.
+  // The loan is made for the engine in JavaScript. The engine in Rust calls the adapter from threads of its own.
   if ((prisma as { _engine?: { name?: string } })._engine?.name !== "ClientEngine") return undefined;
   await acceptLoans(factory);
 
   // An empty transaction shows which pool and isolation level the client has.
   const trial: Loan = { client: NO_CLIENT };
-  await lend(prisma, trial, async () => {});
-  if (!trial.taken) return undefined;
+  const isInUse = await lend(prisma, trial, async () => !trial.isReturned);
+  if (!trial.taken || !isInUse) return undefined;
   const { pool, isolationLevel } = trial.taken;
-  const onPg = fromDriver(pgDriver<Tx>(pool, (client, work) => lend(prisma, { client }, work)));
+  // The guard also sees whole operations: an extension can delay their statements, and a late one never sends any.
+  const use: UseClient<Tx> = (client, work, guard) =>
+    lend(prisma, { client }, (tx: Tx) => work(guardedTransaction(tx, guard)));
+  const onPg = fromDriver(pgDriver(pool, use));
   const isolation = isolationLevel ? `SET TRANSACTION ISOLATION LEVEL ${isolationLevel}; ` : "";
   return {
     database: {
@@ -70,12 +74,15 @@ export async function onPoolOf<Tx extends object>(
 
 function lend<Tx extends object, T>(prisma: Client, loan: Loan, work: (tx: Tx) => Promise<T>): Promise<T> {
   let isWorking = false;
+  let worked: Promise<T> | undefined;
   const onLentClient = async (tx: Tx) => {
-    // On another connection, the handler's writes would commit without the claim.
-    if (!loan.taken && loan.client !== NO_CLIENT) throw new Error("Prisma has not used the worker's connection");
+    // On another connection, the handler's writes would commit without the claim. An extension that repeats failed
+    // transactions leads there.
+    if ((!loan.taken || loan.isReturned) && loan.client !== NO_CLIENT) throw notLent();
     isWorking = true;
     try {
-      return await work(keepingBatches(tx));
+      worked = work(tx);
+      return await worked;
     } finally {
       isWorking = false;
     }
@@ -83,11 +90,22 @@ function lend<Tx extends object, T>(prisma: Client, loan: Loan, work: (tx: Tx) =
   return new Promise((resolve, reject) => {
     // `$disconnect()` waits for our connection, and the handler's next query would wait for `$disconnect()`.
     loan.onReturned = () => {
+      loan.isReturned = true;
       if (isWorking) reject(new Error("Prisma was disconnected while a handler ran: await worker.stop() first"));
     };
     const ended = loans.run(loan, () => prisma.$transaction(onLentClient as never, NO_LIMITS));
-    (ended as Promise<T>).then(resolve, reject);
+    // The handler's own outcome comes first, whatever an extension of `$transaction` has made of it.
+    ended
+      .finally(() => worked)
+      .then(() => worked ?? Promise.reject(notLent()))
+      .then(resolve, reject);
   });
+}
+
+function notLent(): Error {
+  return new Error(
+    "Prisma has not used the worker's connection: give database() a client with Prisma's own $transaction",
+  );
 }
 
 const wrappedClasses = new WeakSet<DriverAdapter>();

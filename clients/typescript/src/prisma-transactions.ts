@@ -72,7 +72,7 @@ export function guardedTransaction<Tx extends object>(tx: Tx, guard: Guard): Tx 
 }
 
 /** Prisma would run `tx.$transaction([…])` on another connection, and commit it there. This runs it in a savepoint. */
-export function keepingBatches<Tx extends object>(tx: Tx): Tx {
+function keepingBatches<Tx extends object>(tx: Tx): Tx {
   return replacingMembers(tx, (name, member) => {
     if (name !== "$transaction" || typeof member !== "function") return member;
     return (work: PromiseLike<unknown>[] | ((inner: Tx) => unknown), ...options: unknown[]) => {

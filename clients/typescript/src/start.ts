@@ -2,7 +2,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ConnectionOptions, NatsConnection } from "@nats-io/transport-node";
-import type { Database, Work } from "./database.js";
+import type { Database, GiveUpSignal, Work } from "./database.js";
 import { isConnectionLost, reason, sqlstate } from "./errors.js";
 import type { Log } from "./log.js";
 import { connectNats, isLoginRefused } from "./nats.js";
@@ -78,13 +78,13 @@ export class Start<Tx> {
     return this.#inTime((signal) => this.#database.transaction({ first, timeout: OPEN_LIMIT + 1000, signal }, work));
   }
 
-  async #inTime<T>(action: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  async #inTime<T>(action: (signal: GiveUpSignal) => Promise<T>): Promise<T> {
     const limit = new TimeLimit();
     const giveUp = () => limit.expire(new Error("the worker stops"));
     this.#stop.addEventListener("abort", giveUp);
     limit.restart(OPEN_LIMIT, notOpened);
     try {
-      return await limit.race(action(limit.signal));
+      return await limit.race(action(limit));
     } finally {
       limit.clear();
       this.#stop.removeEventListener("abort", giveUp);

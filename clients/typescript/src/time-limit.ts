@@ -1,8 +1,13 @@
+import type { GiveUpSignal } from "./database.js";
+
 /** The clock of one attempt, or of one declaration. When it runs out, all that waits for the database gives up. */
-export class TimeLimit {
-  readonly #controller = new AbortController();
+export class TimeLimit implements GiveUpSignal {
+  aborted = false;
+  reason: unknown;
+  readonly #listeners = new Set<() => void>();
   readonly #expiry: Promise<never>;
   #reject: (error: unknown) => void = () => {};
+  #controller: AbortController | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isCleared = false;
 
@@ -14,8 +19,23 @@ export class TimeLimit {
     this.#expiry.catch(() => {});
   }
 
+  /** For handlers. It is made when one asks for it, since most never do. */
   get signal(): AbortSignal {
+    this.#controller ??= new AbortController();
+    if (this.aborted) this.#controller.abort(this.reason);
     return this.#controller.signal;
+  }
+
+  throwIfAborted(): void {
+    if (this.aborted) throw this.reason;
+  }
+
+  addEventListener(_type: "abort", listener: () => void): void {
+    this.#listeners.add(listener);
+  }
+
+  removeEventListener(_type: "abort", listener: () => void): void {
+    this.#listeners.delete(listener);
   }
 
   /** Starts the clock again. `late` makes the error for the case that the time runs out. */
@@ -27,13 +47,17 @@ export class TimeLimit {
 
   /** Throws if the task has its answer already, so that nothing takes effect afterwards. */
   throwIfEnded(): void {
-    this.signal.throwIfAborted();
+    this.throwIfAborted();
     if (this.#isCleared) throw new Error("the handler of this event has ended");
   }
 
   expire(error: unknown): void {
+    if (this.aborted) return;
+    this.aborted = true;
+    this.reason = error;
     this.#reject(error);
-    this.#controller.abort(error);
+    for (const listener of this.#listeners) listener();
+    this.#controller?.abort(error);
   }
 
   /** Waits for `work`, but throws when the time is over. JavaScript cannot stop it. */

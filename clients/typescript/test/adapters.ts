@@ -1,5 +1,8 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
+import { drizzle } from "drizzle-orm/node-postgres";
+import { pgTable, text } from "drizzle-orm/pg-core";
 import pg from "pg";
 import * as withDrizzle from "waljet/drizzle";
 import * as withPg from "waljet/pg";
@@ -34,7 +37,9 @@ testEach("only a handler that returns is committed", async ({ url, database, bil
 
   // The next transaction has the same connection.
   const [old] = await database.transaction(PLAN, async (tx) => [tx] as const);
-  await database.transaction(PLAN, () => assert.rejects(bill(old, "too late", "1")));
+  // Only our own refusal is kept from ending the process.
+  const isRefusal = (error: Error) => `${error} ${error.cause}`.includes("the transaction of this event has ended");
+  await database.transaction(PLAN, () => assert.rejects(bill(old, "too late", "1"), isRefusal));
 
   assert.deepEqual(await invoices(url), ["committed"]);
 });
@@ -78,6 +83,29 @@ test("pg: a handler can use callbacks, but cannot give its client away", async (
     /nor close or release it/,
   );
   assert.deepEqual(await invoices(url), ["awaited"]);
+});
+
+test("pg: a handler that does not wait for a stream, whose rows cause writes, commits nothing", async (t) => {
+  const { url, database, bill, close } = pgLibrary(await newDatabase(INVOICE));
+  t.after(close);
+  const stream = (tx: pg.PoolClient) => tx.query(new pg.Query("SELECT pg_sleep(0.05)"));
+  const left = database.transaction(PLAN, async (tx) => {
+    await bill(tx, "half", "1");
+    stream(tx).on("row", () => bill(tx, "for a row", "1"));
+  });
+  await assert.rejects(left, /still running/);
+  await database.transaction(PLAN, (tx) => bill(tx, "awaited", "1").then(() => once(stream(tx), "end")));
+  const broken = database.transaction(PLAN, (tx) => once(tx.query(new pg.Query("SELECT 1/0")), "end"));
+  await assert.rejects(broken, /division by zero/);
+  assert.deepEqual(await invoices(url), ["awaited"]);
+});
+
+test("Drizzle: handlers get the relations from where version 1.0 keeps them", async (t) => {
+  const db = drizzle(await newDatabase(INVOICE), { schema: { invoice: pgTable("invoice", { event_id: text() }) } });
+  t.after(() => db.$client.end());
+  const session = db._.session as { schema?: unknown };
+  Object.assign(session, { relations: session.schema, schema: undefined });
+  assert.deepEqual(await withDrizzle.database(db).transaction(PLAN, (tx) => tx.query.invoice.findMany()), []);
 });
 
 test("an adapter refuses the object of another library", () => {

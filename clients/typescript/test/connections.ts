@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import pg from "pg";
 import { database } from "waljet/pg";
 import { Dispatcher } from "./dispatcher.js";
@@ -68,6 +69,21 @@ test("a connection that hangs while it is being opened gives up its place", asyn
   limit.abort();
   await Promise.all([assert.rejects(opening), once(socket.resume(), "close")]);
   assert.equal(pool.totalCount, 0);
+});
+
+test("a worker that gives up waiting spares a connection that the service has just begun to open", async (t) => {
+  const pool = new pg.Pool({ connectionString: await newDatabase(), max: 1 });
+  t.after(() => pool.end());
+  const [taken, ofService, limit] = [await pool.connect(), pool.query("SELECT"), new AbortController()];
+  const waiting = database(pool).transaction(
+    { first: "SELECT", timeout: 120_000, signal: limit.signal },
+    async () => {},
+  );
+  taken.release(true);
+  await once(pool, "remove");
+  await nextTurn();
+  limit.abort();
+  await Promise.all([ofService, assert.rejects(waiting)]);
 });
 
 test("a handler that waits for a second connection of a full pool is told so", async (t) => {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { Worker } from "waljet";
 import { database } from "waljet/prisma";
@@ -100,4 +101,42 @@ test("Prisma: the service keeps its own transactions, its isolation level and $d
   );
   const levels = await adapter.transaction(PLAN, (tx) => tx.$queryRaw`SHOW transaction_isolation`);
   assert.deepEqual(levels, [{ transaction_isolation: "serializable" }]);
+});
+
+test("Prisma: an extension of $transaction cannot move the handler to another connection, or hide its error", async (t) => {
+  const { url, prisma } = await open(t);
+  type Run = () => Promise<unknown>;
+  const extensions = [
+    (run: Run) => run().catch(run),
+    (run: Run) => run().catch(() => {}),
+    (run: Run) => prisma.$transaction(async () => {}).then(run),
+  ];
+  for (const extension of extensions) {
+    const $transaction = (...args: [never]) => extension(() => prisma.$transaction(...args));
+    const adapter = database(prisma.$extends({ client: { $transaction } }) as unknown as PrismaClient);
+    let calls = 0;
+    const attempt = adapter.transaction(PLAN, async (tx) => {
+      await tx.invoice.create(invoice(`call ${++calls}`));
+      if (calls === 1) throw new Error("a conflict");
+    });
+    await assert.rejects(attempt, (error: Error) => `${error} ${error.cause}`.includes("a conflict"));
+    assert.deepEqual([calls, await invoices(url)], [1, []]);
+    const count = await adapter.transaction({ ...PLAN, first: "DELETE FROM orders" }, (tx) => tx.order.count());
+    assert.equal(count, 0, "the handler sees what the first statement has done");
+    await sql(url, "INSERT INTO orders VALUES (1, 0)");
+  }
+});
+
+test("Prisma: an operation that is not awaited fails the attempt, however late its statement comes", async (t) => {
+  const { url, prisma } = await open(t);
+  // The engine in Rust also takes its own time between a call and its statement.
+  const slow = prisma.$extends({ query: { $allOperations: ({ args, query }) => sleep(20).then(() => query(args)) } });
+  for (const name of ["ClientEngine", "LibraryEngine"]) {
+    Object.assign(Reflect.get(prisma, "_engine"), { name });
+    const adapter = database(slow);
+    const left = adapter.transaction(PLAN, async (tx) => void tx.invoice.create(invoice("left")).catch(() => {}));
+    await assert.rejects(left, /still running/);
+    assert.equal(adapter.poolUsage?.() !== undefined, name === "ClientEngine", "only this engine gets a loan");
+  }
+  assert.deepEqual(await invoices(url), []);
 });
