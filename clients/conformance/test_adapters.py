@@ -143,6 +143,15 @@ def test_reading_does_not_finish_an_event(shared: Consumer, program: Program) ->
     assert attempts(shared, event) == [2]
 
 
+def test_a_write_while_reading_is_an_attempt_and_no_outage(shared: Consumer, program: Program) -> None:
+    """A standby gives the same error, and the dispatcher would try the event for ever."""
+    needs(program, "read")
+    event = Event("writes", {"read": "write"}, "mail")
+    shared.publish(event)
+    assert "event.read()" in shared.wait_for_dead_letter(event).reason
+    assert shared.calls()[event.id] == ATTEMPTS
+
+
 def test_an_error_after_the_answer_is_logged_and_is_no_attempt(shared: Consumer, program: Program) -> None:
     needs(program, "read")
     events = Event("afterwards", {"answer": True, "afterwards": True}, "mail"), Event("afterwards")

@@ -174,9 +174,9 @@ def handle(argument: Event | list[Event], tx: Any = None) -> None:
         orders, values = begin(event), row(event, len(events))
         if tx:
             execute(tx, INSERT, values)
-        elif data_of(event).get("read"):
+        elif orders.get("read"):
             with event.read() as reading:
-                execute(reading, "SELECT 1", {})
+                execute(reading, INSERT if orders["read"] == "write" else "SELECT 1", values)
         if "sleep" in orders:
             time.sleep(orders["sleep"])
         while waits_for("hold", orders) or waits_for("hang", orders):
@@ -201,9 +201,9 @@ async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
         orders, values = begin(event), row(event, len(events))
         if tx:
             await execute(tx, INSERT, values)
-        elif data_of(event).get("read"):
+        elif orders.get("read"):
             async with event.read() as reading:
-                await execute(reading, "SELECT 1", {})
+                await execute(reading, INSERT if orders["read"] == "write" else "SELECT 1", values)
         if "sleep" in orders:
             await asyncio.sleep(orders["sleep"])
         while waits_for("hold", orders):

@@ -167,6 +167,8 @@ def test_usual_values_become_json_and_mistakes_leave_the_transaction_usable(url:
         ]:
             with pytest.raises(ValueError, match=message):
                 waljet.publish(tx, "order.created", 1, headers=headers)
+        with pytest.raises(TypeError, match=r"event 0 has the keys .*'payload'.*optionally data, headers"):
+            waljet.publish_many(tx, [{"type": "order.created", "aggregate_id": 1, "payload": {}}])
         with pytest.raises(ValueError, match="a name without quotes"):
             waljet.publish(tx, "order.created", 1, table="outbox; --")
         with pytest.raises(TypeError, match="tx is a str"):

@@ -5,7 +5,7 @@ import re
 import sys
 import warnings
 from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any, TypedDict, TypeVar, Unpack, overload
+from typing import Any, TypedDict, TypeVar, Unpack, cast, overload
 
 from . import _watch
 from ._errors import PublishedAloneWarning
@@ -31,6 +31,9 @@ MANY_ROWS = (
     f"FROM unnest({', '.join(f'CAST(%({name})s AS text[])' for name in COLUMNS)}) "
     f"WITH ORDINALITY AS event ({', '.join(COLUMNS)}, position) ORDER BY position"
 )
+
+REQUIRED_KEYS = NewEvent.__required_keys__
+KEYS = REQUIRED_KEYS | NewEvent.__optional_keys__
 
 ALONE = (
     "waljet.publish was called outside of a transaction, so its event is committed without your other writes. Call it "
@@ -96,9 +99,13 @@ def publish_many(
     publish_many(tx, [{"type": "order.created", "aggregate_id": order.id, "data": …} for order in orders])
     """
     rows = []
-    for event in events:
-        if not isinstance(event, Mapping):
-            raise TypeError(f"an event is a {type(event).__name__}; expected a dict with type, aggregate_id and data")
+    for index, event in enumerate(events):
+        if not isinstance(event, Mapping) or not REQUIRED_KEYS <= event.keys() <= KEYS:
+            found = f"has the keys {list(event)}" if isinstance(event, Mapping) else f"is a {type(event).__name__}"
+            raise TypeError(
+                f"event {index} {found}; expected a dict with type and aggregate_id, "
+                f"and optionally {', '.join(sorted(KEYS - REQUIRED_KEYS))}"
+            )
         rows.append(row(**event))
     columns = {name: [values[name] for values in rows] for name in COLUMNS}
     return _insert(tx, f"{_insert_into(table)} {MANY_ROWS}", columns, alone, [str(id) for id in columns["id"]])
@@ -129,7 +136,10 @@ def _insert(tx: object, sql: str, values: Values, alone: bool, result: T) -> T |
     insertion = execute(tx, sql, values, warn)
     if not isinstance(insertion, Coroutine):
         return result
-    return _watch.current().note(connection_of(tx), _after(insertion, result))
+    publication: Any = _after(insertion, result)
+    # Python's warning for a missing `await` shows this name.
+    publication.__qualname__ = "waljet.publish"
+    return cast(Coroutine[Any, Any, T], _watch.current().note(connection_of(tx), publication))
 
 
 async def _after(insertion: Coroutine[Any, Any, object], result: T) -> T:

@@ -29,6 +29,10 @@ AT_COMMIT = {
     "25P02": "the handler has caught an error of SQL, which ends the transaction; put a savepoint around the statement",
     "34000": ENDED,
 }
+HANDLER_HAS_COMMITTED = "WJ003"
+# The dispatcher takes this code for a standby, and counts no attempt. But a standby would have refused the claim.
+READ_ONLY_TRANSACTION = "25006"
+WRITE_HINT = "; a handler cannot write in event.read(), nor after its own rollback"
 AFTER_COMMIT = "is done, since its transaction has committed. The handler does not run again, although it then {}"
 LAST_STEP = ". Make event.transaction() the last step, and read with event.read()"
 
@@ -260,7 +264,12 @@ class Task:
         """Returns what the handler has done wrong, if the database's error does not say it."""
         if self._watch.has_committed:
             return "the event " + self._after_commit("raised this error")
-        return AT_COMMIT.get(sqlstate(error) or "") if self.phase is Phase.COMMIT else None
+        code = sqlstate(error) or ""
+        if code == HANDLER_HAS_COMMITTED:
+            return ENDED
+        if code == READ_ONLY_TRANSACTION:
+            return describe(error)[: LONGEST_REASON // 2] + WRITE_HINT
+        return AT_COMMIT.get(code) if self.phase is Phase.COMMIT else None
 
     def _failure(self, error: BaseException) -> Answer:
         if self._cause_of_cut is not None:
@@ -275,7 +284,7 @@ class Task:
         if (rejected := rejection(error)) is not None:
             return self._report("rejected", describe(rejected), logging.ERROR, error)
         answer = self._report("failed", (self.explain(error) or reason) + self._pool_hint, logging.ERROR, error)
-        return answer | {"sqlstate": code} if code else answer
+        return answer | {"sqlstate": code} if code and code != READ_ONLY_TRANSACTION else answer
 
     def _not_claimed(self, reason: str, code: str | None = None) -> Answer:
         if code != ALREADY_CLAIMED:
