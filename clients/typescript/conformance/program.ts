@@ -41,7 +41,7 @@ interface Orders {
   hold?: string;
   hang?: string;
   answer?: boolean;
-  read?: boolean;
+  read?: boolean | "write";
   afterwards?: boolean;
   context?: boolean;
   do?: "fail" | "reject" | "unprintable" | "swallow" | "commit" | "rollback" | "unawaited" | "close" | "exit";
@@ -130,7 +130,8 @@ async function handleWithoutTransaction<Tx>(
   event: EventWithoutTransaction<Tx, Ordered["data"]>,
 ): Promise<void> {
   announce(event);
-  if (event.data?.read) await event.read((tx) => execute(tx, "SELECT 1"));
+  if (event.data?.read === "write") await event.read((tx) => insert(tx, effect(event, 1)));
+  else if (event.data?.read) await event.read((tx) => execute(tx, "SELECT 1"));
   await obey(event);
   if (event.data?.answer) await event.transaction((tx) => insert(tx, effect(event, 1)));
   if (event.data?.afterwards) throw new Error("told to fail afterwards");

@@ -120,5 +120,7 @@ class Lease<Tx> {
 /** Throws the error of a worker's last statement, in plain words if the transaction had failed before. */
 export function explainAborted(error: unknown): never {
   if (sqlstate(error) !== SQLSTATE.transactionAborted) throw error;
-  throw new Error("the handler has caught the error of a statement, so the transaction was rolled back");
+  throw new Error(
+    "the handler has caught the error of a statement, so the transaction was rolled back: put a savepoint around that statement",
+  );
 }

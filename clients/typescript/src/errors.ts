@@ -57,6 +57,7 @@ export class ConnectionLost extends Error {
 export const SQLSTATE = {
   claimedByAnother: "WJ001",
   foreignTicket: "WJ002",
+  readOnly: "25006",
   transactionAborted: "25P02",
   idleForTooLong: "25P03",
 } as const;

@@ -36,6 +36,9 @@ export function toRow(event: NewEvent, traceHeaders: Record<string, string>): Ou
   }
   const aggregateId = idText("aggregateId", event.aggregateId);
   const tenant = tenantId === null ? null : idText("tenantId", tenantId);
+  for (const [name, text] of Object.entries({ type, aggregateId, tenantId: tenant ?? "" })) {
+    if (/\p{Cc}/u.test(text)) throw new TypeError(`${name} has a control character such as a line break`);
+  }
   const allHeaders = { ...traceHeaders, ...checkHeaders(headers ?? {}) };
   checkSize([type, aggregateId, tenant, ...Object.entries(allHeaders).flat()]);
   const [payload, version] = [JSON.stringify(data) ?? null, String(schemaVersion ?? 1)];

@@ -1,6 +1,7 @@
 import { channel } from "node:diagnostics_channel";
 import { warnOfPublishingAlone } from "./alone.js";
 import { COLUMNS, type EventDetails, type Id, type NewEvent, toRow } from "./new-event.js";
+import { unknownMember, warnOfUnknownOption } from "./options.js";
 import { type Queryable, query, senderOf } from "./sql.js";
 import { traceHeaders } from "./tracing.js";
 
@@ -21,6 +22,11 @@ export interface Publication {
 
 /** Gets a `Publication` for each insert. `waljet/testing` listens to it. */
 export const publications = channel("waljet:publication");
+
+const DETAILS = ["tenantId", "schemaVersion", "headers"];
+const EVENT_MEMBERS = ["type", "aggregateId", "data", ...DETAILS];
+const MANY_OPTIONS = ["alone", "table"];
+const OPTIONS = [...DETAILS, ...MANY_OPTIONS];
 
 // Without RETURNING, the service's role needs only the privilege INSERT.
 const ONE_ROW = "VALUES ($1::text::uuid, $2, $3, $4, $5::text::jsonb, $6::text::jsonb, $7, $8::text::integer)";
@@ -47,6 +53,7 @@ export async function publish(
 ): Promise<string> {
   // Nothing is awaited before the insert. If the caller forgets `await`, its COMMIT would otherwise come first.
   const [sender, table] = [senderOf(tx), quoteTable(options.table)];
+  warnOfUnknownOption("publish", options, OPTIONS);
   const row = toRow({ ...options, type, aggregateId, data }, traceHeaders());
   if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publish);
   await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${ONE_ROW}`, row);
@@ -61,7 +68,12 @@ export async function publishMany(
   options: PublishManyOptions = {},
 ): Promise<string[]> {
   const [sender, table, trace] = [senderOf(tx), quoteTable(options.table), traceHeaders()];
-  const rows = [...events].map((event) => toRow(event, trace));
+  const rows = [...events].map((event, index) => {
+    const complaint = unknownMember(`event ${index}`, event, EVENT_MEMBERS);
+    if (complaint) throw new TypeError(complaint);
+    return toRow(event, trace);
+  });
+  warnOfUnknownOption("publishMany", options, MANY_OPTIONS);
   if (rows.length === 0) return [];
   if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publishMany);
   await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${MANY_ROWS}`, [JSON.stringify(rows)]);

@@ -131,7 +131,7 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 function setupHint(error: unknown): string | undefined {
   const code = sqlstate(error);
   if (code === "3F000" || code === "42883") return "run `waljet init --consumer` for this database";
-  if (code === "42501") return "run `waljet init --consumer --grant-to ROLE` with the worker's role";
+  if (code === "42501") return "let the role of the worker call it: waljet init --consumer --grant-to ROLE";
   if (code === "22023") return "correct the worker's name, types or options";
   if (code === "3D000") return "create the database, or correct its name in the URL";
   if (code === "28000" || code === "28P01") return "check the role and the password in the URL of the database";

@@ -37,6 +37,7 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
       logErrorAfterCommit(log, task, error);
     } else {
       answer = { task: task.id, outcome: outcome(error), reason: reason(error), sqlstate: sqlstate(error) };
+      if (answer.outcome === "failed" && answer.sqlstate === SQLSTATE.readOnly) answer = asOwnFault(answer);
       if (answer.outcome === "returned") claims.failed(error);
       else logFailure(log, task, answer, error);
     }
@@ -50,6 +51,11 @@ function outcome(error: unknown): Answer["outcome"] {
   // If PostgreSQL has ended a transaction that was idle for too long, that is the handler's fault and no outage.
   if (findCause(error, "TimedOut") || sqlstate(error) === SQLSTATE.idleForTooLong) return "timed_out";
   return isConnectionLost(error) ? "interrupted" : "failed";
+}
+
+/** The dispatcher takes this code for a standby, and counts no attempt. But a standby would have refused the claim. */
+function asOwnFault(answer: Answer): Answer {
+  return { ...answer, reason: `a handler cannot write in event.read(): ${answer.reason}`, sqlstate: undefined };
 }
 
 function logFailure(log: Log, { events }: Task, answer: Answer, error: unknown): void {

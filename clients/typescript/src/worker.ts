@@ -9,6 +9,7 @@ import { type HandlerOptions, Handlers } from "./handlers.js";
 import { checkLimit } from "./limits.js";
 import { Log, type Logger } from "./log.js";
 import { connectionOptions } from "./nats.js";
+import { warnOfUnknownOption } from "./options.js";
 import { Session } from "./session.js";
 import { listenForSignals } from "./signals.js";
 import { Start } from "./start.js";
@@ -34,6 +35,9 @@ export interface WorkerOptions {
   /** The signals that stop the worker. Default: SIGTERM and SIGINT. A second one ends the process at once. */
   signals?: readonly NodeJS.Signals[] | undefined;
 }
+
+const OPTIONS = "concurrency nats attempts timeout maxSilence start inbox logger signals".split(" ");
+const HANDLER_OPTIONS = ["timeout", "schema", "batch", "transaction"];
 
 type Types = string | readonly string[];
 
@@ -61,6 +65,7 @@ export class Worker<Tx> {
       const value = options[option];
       if (value !== undefined && value !== null) checkLimit(option, value);
     }
+    warnOfUnknownOption("Worker", options, OPTIONS);
     this.#name = name;
     this.database = database;
     this.#options = options;
@@ -91,6 +96,7 @@ export class Worker<Tx> {
   ): this;
   on(types: Types, handler: (input: never, tx: never) => unknown, options: HandlerOptions = {}): this {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
+    warnOfUnknownOption("on", options, HANDLER_OPTIONS);
     const timeout = options.timeout ?? this.#options.timeout ?? 30_000;
     this.handlers.add([types].flat(), handler, { ...options, timeout });
     return this;

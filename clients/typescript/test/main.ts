@@ -4,6 +4,7 @@ import "./guard.js";
 import "./adapters.js";
 import "./other-libraries.js";
 import "./publish.js";
+import "./options.js";
 import "./testing.js";
 import "./tasks.js";
 import "./late.js";
