@@ -113,6 +113,7 @@ def test_the_django_shop(service: Service, tmp_path: Path, cleanup: contextlib.E
     shop.enter("python manage.py makemigrations --check")
 
 
+@pytest.mark.long
 def test_the_drizzle_shop(service: Service, tmp_path: Path, cleanup: contextlib.ExitStack) -> None:
     if obstacle := registered()["drizzle"].obstacle():
         pytest.skip(obstacle)

@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { publish } from "waljet/prisma";
 import { PrismaClient } from "./generated/client/client.js";
+import { heavyTest } from "./heavy.js";
 import { migrationTo } from "./prisma-engine.js";
 import { newDatabase, OUTBOX, PACKAGE, sql, tool } from "./servers.js";
 
@@ -35,7 +36,7 @@ function push(url: string, schema: string): Promise<string> {
   return tool("drizzle-kit", args);
 }
 
-test("drizzle-kit push changes nothing of ours, and creates the same table as our SQL", async () => {
+heavyTest("drizzle-kit push changes nothing of ours, and creates the same table as our SQL", async () => {
   const schema = 'export { outbox } from "waljet/drizzle";';
   const [polled, empty] = [await newDatabase(...MIGRATIONS, POLLING), await newDatabase()];
   assert.match(await push(polled, schema), /No changes detected/);

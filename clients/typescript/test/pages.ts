@@ -5,6 +5,7 @@ import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { publish } from "waljet";
+import { heavyTest } from "./heavy.js";
 import { pgLibrary } from "./libraries.js";
 import {
   freePort,
@@ -93,7 +94,7 @@ async function install(): Promise<string> {
 
 const withoutProgram = !process.env.WALJET_PROGRAM && "WALJET_PROGRAM does not name the program waljet";
 
-test("the README's worker runs from the packed archive, in two processes", { skip: withoutProgram }, async (t) => {
+heavyTest("the README's worker runs from the packed archive, in two processes", { skip: withoutProgram }, async (t) => {
   const program = await compile(await install(), blocks("README.md")[0] ?? "", { skipLibCheck: false });
   const [library, port] = [pgLibrary(await newDatabase(INVOICE)), await freePort()];
   t.after(() => library.close());

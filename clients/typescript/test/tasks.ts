@@ -156,7 +156,10 @@ testEach("a handler without a transaction reads without claiming, and is done af
       );
     await dispatcher.start();
 
-    assert.equal((await dispatcher.run("writes")).sqlstate, "25006");
+    // With the code 25006, the dispatcher would take the failure for an outage.
+    const { sqlstate, reason } = await dispatcher.run("writes");
+    assert.equal(sqlstate, undefined);
+    assert.match(reason ?? "", /cannot write in event.read\(\).*read-only transaction/);
     assert.equal((await dispatcher.run("reads")).reason, "the provider is down");
     assert.equal((await dispatcher.run("old", "reads")).outcome, "returned");
     assert.deepEqual(await dispatcher.run("late"), { task: "late", outcome: "done" });

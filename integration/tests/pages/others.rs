@@ -33,6 +33,8 @@ const NOT_RUN: &[&[&str]] = &[
     &["waljet dispatch"],
     // It is a worker. The suite in clients/conformance runs the programs of the pages.
     &["python billing.py"],
+    // The projects in clients/typescript run it.
+    &["esbuild "],
     // They need a service with the crate. The tests in `consumer_crate` run them beside one.
     &["waljet consumers ", "waljet dead-letters list --consumer ", "waljet dead-letters retry 17 --consumer "],
 ];
