@@ -11,6 +11,7 @@ mod post;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod properties;
 mod remote;
+mod report;
 mod results;
 pub(crate) mod rules;
 
@@ -26,6 +27,7 @@ use waljet_fault::Fault;
 use waljet_stream::Broker;
 
 use self::remote::RemoteWorkers;
+pub use self::report::{Failures, HandlerReport, Hindrance, Report};
 use crate::owner::database::Abandoned;
 pub use crate::owner::database::Census;
 use crate::owner::engine::Halt;
@@ -120,6 +122,8 @@ pub struct Dispatcher {
     pub client: Client,
     /// The stream.
     pub broker: Broker,
+    /// The most events that are moved into the database, so that other events can start.
+    pub max_moved_events: usize,
     /// Lets open tasks end, and then gives the consumer up.
     pub stop: watch::Receiver<bool>,
     /// Gets each change of the role.
@@ -137,7 +141,7 @@ impl Dispatcher {
     }
 
     async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
-        let Self { consumer: last_read, client, broker, mut stop, role } = self;
+        let Self { consumer: last_read, client, broker, mut stop, role, .. } = self;
         let consumer = last_read.borrow().clone();
         let mut service = Service {
             start: consumer.start(),

@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+pub use waljet_event::Rate;
 
 use crate::rules::{Limits, Ordering};
 use crate::signing::Signature;
@@ -143,60 +143,4 @@ pub enum HeaderSource {
     Value(HeaderValue),
     /// A file.
     File(PathBuf),
-}
-
-/// A number of requests in a second, a minute or an hour: `300/s`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Rate {
-    requests: u32,
-    seconds: u64,
-}
-
-const UNITS: [(&str, u64); 4] = [("s", 1), ("m", 60), ("min", 60), ("h", 3600)];
-
-impl Rate {
-    /// Returns the time between two requests, rounded up to the microseconds in which the rules count.
-    pub(crate) fn interval(self) -> Duration {
-        Duration::from_micros((self.seconds * 1_000_000).div_ceil(self.requests.into()))
-    }
-}
-
-impl FromStr for Rate {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (requests, unit) = text.split_once('/').unwrap_or((text, "s"));
-        let requests = requests.trim().parse().ok().filter(|requests| *requests > 0);
-        let rate = requests.zip(UNITS.iter().find(|(name, _)| *name == unit.trim()));
-        rate.map(|(requests, (_, seconds))| Self { requests, seconds: *seconds })
-            .ok_or("expected a rate such as 300/s, 20/m or 100/h")
-    }
-}
-
-impl TryFrom<String> for Rate {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<Rate> for String {
-    fn from(rate: Rate) -> Self {
-        let unit = UNITS.iter().find(|(_, seconds)| *seconds == rate.seconds).map_or("s", |(name, _)| name);
-        format!("{}/{unit}", rate.requests)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_rate_is_a_positive_number_with_an_optional_unit() {
-        let micros = |text: &str| text.parse::<Rate>().ok().map(|rate| rate.interval().as_micros());
-        assert_eq!(["300/s", "50", "6 / min", "3600/h"].map(micros), [3334, 20_000, 10_000_000, 1_000_000].map(Some));
-        assert_eq!(["0/s", "-1", "1/d", "", "1.5/s"].map(micros), [None; 5]);
-    }
 }

@@ -38,6 +38,7 @@ pub const CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
     "0017_workers",
     "0020_first_declaration",
     "0021_claim_names",
+    "0022_limits",
 ]};
 
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
@@ -52,6 +53,8 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     include_str!("../migrations/0020_first_declaration.up.sql"),
     "\n",
     include_str!("../migrations/0021_claim_names.up.sql"),
+    "\n",
+    include_str!("../migrations/0022_limits.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.

@@ -310,6 +310,7 @@ impl<M> Dispatch<M> {
             unserved_types: declared.filter(|pattern| !is_served(pattern)).cloned().collect(),
             succeeded: self.succeeded,
             failed: self.failed,
+            ..Census::default()
         }
     }
 }

@@ -1,8 +1,11 @@
 //! What the database knows about the workers of a consumer: what they have declared, and how many there are.
 
+use std::collections::BTreeMap;
+
 use serde_json::json;
 
 use super::Owned;
+use crate::dispatcher::{Failures, Report};
 use crate::sql::{Connection, SqlError};
 
 /// What workers have declared.
@@ -35,6 +38,10 @@ pub struct Census {
     pub succeeded: u64,
     /// The tasks that have failed since then.
     pub failed: u64,
+    /// What has gone wrong since then, by the type of the event. Of more than 200 types, the others count as `other`.
+    pub failures: BTreeMap<String, Failures>,
+    /// The limits of the handlers, and why events wait.
+    pub report: Report,
 }
 
 impl Owned {

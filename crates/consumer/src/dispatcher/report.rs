@@ -1,0 +1,63 @@
+//! What an owner tells operators about the handlers of a consumer, and about why its events wait.
+
+use serde::{Deserialize, Serialize};
+
+/// The value of `waljet.consumer_dispatch.report`. Other versions of the program read it, so members are only added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The epoch of the owner that has written it. An owner of an older version leaves the last report as it is.
+    pub epoch: i64,
+    /// The handlers of the running workers.
+    pub handlers: Vec<HandlerReport>,
+    /// Whether tenants take turns.
+    pub fair: bool,
+    /// The operator's pauses that the owner follows.
+    pub paused_types: Vec<String>,
+    /// How many runs of `waljet consumers resume` the owner has acted on.
+    pub resumes: i32,
+    /// Set while the workers return their tasks instead of running them. It is the last reason that one has given.
+    pub returning: Option<String>,
+    /// Whether events that could start stay in the stream, because the database holds as many as it may.
+    pub is_move_limit_reached: bool,
+}
+
+/// A handler, with the strictest limits that its workers have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HandlerReport {
+    /// Its types and patterns.
+    pub types: Vec<String>,
+    /// Such as `10/s`.
+    pub rate: Option<String>,
+    /// The most calls that run at once.
+    pub max_running: Option<usize>,
+    /// Whether the limits count for each tenant separately.
+    pub per_tenant: bool,
+    /// What holds its events back, if anything does.
+    pub hindrance: Option<Hindrance>,
+}
+
+/// Why the events of a handler do not start, although a worker could take them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Hindrance {
+    /// It fails for every aggregate, so it gets one event at a time.
+    Down,
+    /// It has asked for a pause with `RetryLater`, for all tenants or for some.
+    Paused,
+    /// Its transactions are in each other's way, so fewer run at once.
+    Conflicts,
+    /// Its events wait for `rate` or `max_running`. This also stands for what a later version adds.
+    #[serde(other)]
+    Limited,
+}
+
+/// What has gone wrong with the events of one type since this process became the owner.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Failures {
+    /// The tries in which the handler has failed.
+    pub failed: u64,
+    /// The events that have become dead letters.
+    pub dead_letters: u64,
+}
