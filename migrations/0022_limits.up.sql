@@ -1,6 +1,5 @@
 -- What the dispatcher keeps about limits, pauses and the time of retries. Older programs ignore these columns.
 
--- Both tables have the same columns in the same order, because programs read them with one UNION.
 ALTER TABLE waljet.consumer_event
     ADD COLUMN IF NOT EXISTS event_type bytea,
     ADD COLUMN IF NOT EXISTS published_at timestamptz,
@@ -8,6 +7,8 @@ ALTER TABLE waljet.consumer_event
     ADD COLUMN IF NOT EXISTS is_postponed boolean NOT NULL DEFAULT false,
     ADD COLUMN IF NOT EXISTS is_early boolean NOT NULL DEFAULT false,
     ADD COLUMN IF NOT EXISTS was_early_after_outage boolean NOT NULL DEFAULT false;
+-- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
+-- Older programs add rows without the following columns.
 ALTER TABLE waljet.consumer_discarded
     ADD COLUMN IF NOT EXISTS event_type bytea,
     ADD COLUMN IF NOT EXISTS published_at timestamptz,
@@ -22,6 +23,30 @@ COMMENT ON COLUMN waljet.consumer_event.retried_for IS 'How many seconds of retr
 COMMENT ON COLUMN waljet.consumer_event.is_postponed IS 'The handler has chosen the time in due, with RetryLater.';
 COMMENT ON COLUMN waljet.consumer_event.is_early IS 'The next try was brought forward, so it is no attempt.';
 COMMENT ON COLUMN waljet.consumer_event.was_early_after_outage IS 'The end of an outage has brought a try forward, which it does only once.';
+
+-- Monitoring reads the number and the age of the waiting events from this index, since there can be a million.
+CREATE INDEX IF NOT EXISTS consumer_event_age ON waljet.consumer_event (consumer, coalesce(published_at, stored_at))
+    WHERE NOT dead;
+-- Finds the few events that have failed among the many that only wait for their turn.
+CREATE INDEX IF NOT EXISTS consumer_event_failed ON waljet.consumer_event (consumer, key)
+    WHERE dead OR attempts > 0 OR is_postponed OR reason IS NOT NULL;
+
+-- The roles that watch consumers may read some columns. They get those from which the lag follows.
+DO $$
+DECLARE
+    watcher text;
+BEGIN
+    FOR watcher IN
+        SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_event'::regclass AND c.attname IN ('dead', 'attempts')
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (attempts, stored_at, published_at, is_postponed) ON waljet.consumer_event TO %s',
+            watcher);
+    END LOOP;
+END
+$$;
 
 ALTER TABLE waljet.consumer_declaration
     ADD COLUMN IF NOT EXISTS paused_types text[] NOT NULL DEFAULT '{}',

@@ -65,9 +65,26 @@ struct PartFiles {
     part: Part,
     definitions: &'static str,
     upgrades: &'static str,
-    /// An older version that behaves like today's. A role that does not own it may leave it as it is. So the migrations
-    /// of a service do not fail because an operator has installed the part with `waljet init`.
+    /// An older version with which a service works, unless it uses a newer option. A role that does not own it may leave
+    /// it as it is. So the migrations of a service do not fail because an operator has installed the part with
+    /// `waljet init`.
     sufficient: Option<usize>,
+}
+
+impl PartFiles {
+    /// Writes the statements that end a block if the part needs no upgrade, or can do without one.
+    fn return_if_sufficient(self) -> String {
+        let mut text = format!("IF installed >= {} THEN RETURN; END IF;", self.part.latest());
+        if let Some(version) = self.sufficient {
+            let _ = write!(
+                text,
+                "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version \
+                 %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
+                self.part.name
+            );
+        }
+        text
+    }
 }
 
 /// Writes the script. With `since`, it has only the migrations after that release.
@@ -88,7 +105,7 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
         if wanted && known == 0 {
             text.push_str(&install_or_upgrade(files));
         } else if wanted && known < files.part.latest() {
-            text.push_str(&migrations_after(files.part, known));
+            text.push_str(&migrations_after(files, known));
         }
     }
     Ok(text)
@@ -117,7 +134,8 @@ fn version_in(release: &str, part: Part) -> Result<usize, Failure> {
 }
 
 /// Writes one statement that brings a part from any version, or from none, to today's.
-fn install_or_upgrade(PartFiles { part, definitions, upgrades, sufficient }: PartFiles) -> String {
+fn install_or_upgrade(files: PartFiles) -> String {
+    let PartFiles { part, definitions, upgrades, .. } = files;
     let definitions = without_first_paragraph(definitions).replace(CREATE_SCHEMA, "");
     let mut sections = definitions.split(HEADING);
     let mut body = format!("\n{}\n", sections.next().unwrap_or_default().trim_end());
@@ -135,27 +153,20 @@ fn install_or_upgrade(PartFiles { part, definitions, upgrades, sufficient }: Par
     }
     let steps = without_first_paragraph(upgrades);
     let _ = write!(body, "\nIF installed > 0 THEN\n{HEADING}Only for an older database ====\n\n{steps}END IF;\n\n");
-    let mut early_return = format!("IF installed >= {} THEN RETURN; END IF;", part.latest());
-    if let Some(version) = sufficient {
-        let _ = write!(
-            early_return,
-            "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version %, \
-             which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
-            part.name
-        );
-    }
-    block(part, &early_return, &body)
+    block(part, &files.return_if_sufficient(), &body)
 }
 
 /// Writes one statement that applies the migrations of a part after version `known`.
-fn migrations_after(part: Part, known: usize) -> String {
+fn migrations_after(files: PartFiles, known: usize) -> String {
+    let part = files.part;
     let later = part.migrations().filter(|(version, _)| *version > known);
     let steps: String = later.map(|(version, sql)| only_if(&format!("installed < {version}"), sql)).collect();
     // A service that has never used the part has nothing to upgrade.
     let early_return = format!(
         "IF installed < {known} THEN RAISE WARNING 'part {} of schema waljet is not installed; to add it, run waljet \
-         schema without --since'; RETURN; END IF;",
-        part.name
+         schema without --since'; RETURN; END IF;\n{}",
+        part.name,
+        files.return_if_sufficient()
     );
     block(part, &early_return, &steps)
 }

@@ -81,7 +81,9 @@ async fn the_printed_script_does_to_a_database_of_each_version_what_the_missing_
 async fn a_role_that_does_not_own_the_schema_leaves_a_sufficient_version_and_fails_at_an_older_one() -> Result<()> {
     let rig = newest().await?;
     let (client, script) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out);
-    for (last_migration, expected) in [(20, Some(4)), (18, None)] {
+    let since = run_cli(&rig, &["schema", "--since", "0.2.0"]).await?.out;
+    let cases = [(&script, 21, Some(5)), (&script, 20, Some(4)), (&since, 20, Some(4)), (&script, 18, None)];
+    for (script, last_migration, expected) in cases {
         let mut applied = migrations()?;
         applied.retain(|migration| migration.number <= last_migration && !OF_RELAY.contains(&migration.number));
         client.batch_execute(&format!("BEGIN; {}; SET LOCAL ROLE shop", joined(&applied))).await?;

@@ -417,7 +417,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
                 FROM pg_catalog.pg_roles WHERE oid = coalesce((TABLE mark), (SELECT nspowner FROM own)))));
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
-IF installed >= 5 THEN RETURN; END IF;
+IF installed >= 6 THEN RETURN; END IF;
 IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 
@@ -491,26 +491,46 @@ CREATE TABLE waljet.consumer_done (
 );
 COMMENT ON TABLE waljet.consumer_done IS 'The events that are finished after that position.';
 
--- Events that failed, with the later ones of their aggregates.
+-- The events that wait in the database: those that have failed, those that were moved here so that they hold back no
+-- others, and the later ones of their aggregates. A row without a reason only waits for its turn.
 CREATE TABLE waljet.consumer_event (
-    number     bigint           GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    consumer   integer          NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
-    sequence   bigint,  -- NULL if the stream has given it to another message
-    key        text COLLATE "C" NOT NULL,
-    event_id   text             NOT NULL,
-    head       bytea            NOT NULL,  -- id, subject and headers, as JSON in UTF-8
-    payload    bytea            NOT NULL,
-    attempts   integer          NOT NULL DEFAULT 0,
-    due        timestamptz,
-    dead       boolean          NOT NULL DEFAULT false,
-    reason     text,
-    history    bytea            NOT NULL DEFAULT '',  -- what operators did, a line of JSON for each
-    stored_at  timestamptz      NOT NULL DEFAULT now(),
-    changed_at timestamptz      NOT NULL DEFAULT now()
+    number                 bigint           GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    consumer               integer          NOT NULL REFERENCES waljet.consumer ON DELETE CASCADE,
+    sequence               bigint,  -- NULL if the stream has given it to another message
+    key                    text COLLATE "C" NOT NULL,
+    event_id               text             NOT NULL,
+    head                   bytea            NOT NULL,  -- id, subject and headers, as JSON in UTF-8
+    payload                bytea            NOT NULL,
+    attempts               integer          NOT NULL DEFAULT 0,
+    due                    timestamptz,
+    dead                   boolean          NOT NULL DEFAULT false,
+    reason                 text,
+    history                bytea            NOT NULL DEFAULT '',  -- what operators did, a line of JSON for each
+    stored_at              timestamptz      NOT NULL DEFAULT now(),
+    changed_at             timestamptz      NOT NULL DEFAULT now(),
+
+    event_type             bytea,
+    published_at           timestamptz,
+    retried_for            float8           NOT NULL DEFAULT 0,
+    is_postponed           boolean          NOT NULL DEFAULT false,
+    is_early               boolean          NOT NULL DEFAULT false,
+    was_early_after_outage boolean          NOT NULL DEFAULT false
 );
 CREATE INDEX consumer_event_key ON waljet.consumer_event (consumer, key, number);
 CREATE INDEX consumer_event_due ON waljet.consumer_event (consumer, due) WHERE due IS NOT NULL;
+-- Monitoring reads the number and the age of the waiting events from this index, since there can be a million.
+CREATE INDEX consumer_event_age ON waljet.consumer_event (consumer, coalesce(published_at, stored_at))
+    WHERE NOT dead;
+-- Finds the few events that have failed among the many that only wait for their turn.
+CREATE INDEX consumer_event_failed ON waljet.consumer_event (consumer, key)
+    WHERE dead OR attempts > 0 OR is_postponed OR reason IS NOT NULL;
 COMMENT ON TABLE waljet.consumer_event IS 'Events that failed: tried again when they are due, or dead letters. Later ones of their aggregates wait behind them.';
+COMMENT ON COLUMN waljet.consumer_event.event_type IS 'Such as order.created, in UTF-8. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.published_at IS 'When the stream stored the event. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.retried_for IS 'How many seconds of retry_for the event has used.';
+COMMENT ON COLUMN waljet.consumer_event.is_postponed IS 'The handler has chosen the time in due, with RetryLater.';
+COMMENT ON COLUMN waljet.consumer_event.is_early IS 'The next try was brought forward, so it is no attempt.';
+COMMENT ON COLUMN waljet.consumer_event.was_early_after_outage IS 'The end of an outage has brought a try forward, which it does only once.';
 
 -- What `waljet dead-letters discard` has removed from waljet.consumer_event, without the payloads.
 CREATE TABLE waljet.consumer_discarded (
@@ -519,6 +539,13 @@ CREATE TABLE waljet.consumer_discarded (
     FOREIGN KEY (consumer) REFERENCES waljet.consumer ON DELETE CASCADE
 );
 CREATE INDEX consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
+-- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
+-- Older programs add rows without the following columns.
+ALTER TABLE waljet.consumer_discarded
+    ALTER COLUMN retried_for SET DEFAULT 0,
+    ALTER COLUMN is_postponed SET DEFAULT false,
+    ALTER COLUMN is_early SET DEFAULT false,
+    ALTER COLUMN was_early_after_outage SET DEFAULT false;
 COMMENT ON TABLE waljet.consumer_discarded IS 'Events that an operator has discarded: who did it, and why.';
 COMMENT ON COLUMN waljet.consumer_discarded.due IS 'When the row is deleted: dead_letter.keep after the discard.';
 
@@ -534,10 +561,17 @@ CREATE TABLE waljet.consumer_declaration (
     replays           text[]           NOT NULL DEFAULT '{}',
 
     first_declared_at timestamptz      NOT NULL DEFAULT statement_timestamp(),
-    stream_marks      jsonb            DEFAULT waljet.stream_marks()
+    stream_marks      jsonb            DEFAULT waljet.stream_marks(),
+
+    paused_types      text[]           NOT NULL DEFAULT '{}',
+    resumes           integer          NOT NULL DEFAULT 0,
+    resumed_type      text             NOT NULL DEFAULT '*'
 );
 COMMENT ON TABLE waljet.consumer_declaration IS 'The consumers that workers have declared with waljet.add_consumer.';
 COMMENT ON COLUMN waljet.consumer_declaration.stream_marks IS 'What the checkpoints said at the first declaration.';
+COMMENT ON COLUMN waljet.consumer_declaration.paused_types IS 'The types and patterns of waljet consumers pause. * is the whole consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consumers resume was run. The dispatcher acts when this changes.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
 
 CREATE TABLE waljet.consumer_type (
     name    text COLLATE "C" NOT NULL REFERENCES waljet.consumer_declaration ON DELETE CASCADE,
@@ -549,12 +583,19 @@ COMMENT ON TABLE waljet.consumer_type IS 'The types of events that each of them 
 
 -- Apart from the declaration, so that a dispatcher never waits for a worker that is declaring.
 CREATE TABLE waljet.consumer_dispatch (
-    consumer integer PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
-    workers  integer NOT NULL DEFAULT 0,
-    unserved text[]  NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
-    gap      text  -- the id of the gap at which the consumer has stopped
+    consumer    integer     PRIMARY KEY REFERENCES waljet.consumer ON DELETE CASCADE,
+    workers     integer     NOT NULL DEFAULT 0,
+    unserved    text[]      NOT NULL DEFAULT '{}',  -- declared types for which no worker has a handler
+    gap         text,  -- the id of the gap at which the consumer has stopped
+
+    report      jsonb,
+    handover    jsonb,
+    handover_at timestamptz
 );
 COMMENT ON TABLE waljet.consumer_dispatch IS 'What the dispatcher last knew about each of them.';
+COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers, and why events wait, for waljet status.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
 
 -- Grants decide who may use the tables. Some databases turn this on for every new table, and then only its owner sees a
 -- row.
@@ -830,7 +871,7 @@ COMMENT ON FUNCTION waljet.claim(text, boolean) IS
     'Claims the events of a ticket for this transaction, or raises an error.';
 
 CREATE OR REPLACE FUNCTION waljet.consumers_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 5, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 6, '0.1.0' $$;
 $sql$;
 
 IF installed = 0 THEN EXECUTE $sql$
@@ -975,6 +1016,67 @@ BEGIN
         (SELECT relowner::regrole FROM pg_class WHERE oid = 'waljet.consumer_declaration'::regclass));
 END
 $$;
+$sql$; END IF;
+
+IF installed < 6 THEN EXECUTE $sql$
+ALTER TABLE waljet.consumer_event
+    ADD COLUMN IF NOT EXISTS event_type bytea,
+    ADD COLUMN IF NOT EXISTS published_at timestamptz,
+    ADD COLUMN IF NOT EXISTS retried_for float8 NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS is_postponed boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_early boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS was_early_after_outage boolean NOT NULL DEFAULT false;
+-- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
+-- Older programs add rows without the following columns.
+ALTER TABLE waljet.consumer_discarded
+    ADD COLUMN IF NOT EXISTS event_type bytea,
+    ADD COLUMN IF NOT EXISTS published_at timestamptz,
+    ADD COLUMN IF NOT EXISTS retried_for float8 NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS is_postponed boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_early boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS was_early_after_outage boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN waljet.consumer_event.event_type IS 'Such as order.created, in UTF-8. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.published_at IS 'When the stream stored the event. NULL if an older program has stored the row.';
+COMMENT ON COLUMN waljet.consumer_event.retried_for IS 'How many seconds of retry_for the event has used.';
+COMMENT ON COLUMN waljet.consumer_event.is_postponed IS 'The handler has chosen the time in due, with RetryLater.';
+COMMENT ON COLUMN waljet.consumer_event.is_early IS 'The next try was brought forward, so it is no attempt.';
+COMMENT ON COLUMN waljet.consumer_event.was_early_after_outage IS 'The end of an outage has brought a try forward, which it does only once.';
+-- Monitoring reads the number and the age of the waiting events from this index, since there can be a million.
+CREATE INDEX IF NOT EXISTS consumer_event_age ON waljet.consumer_event (consumer, coalesce(published_at, stored_at))
+    WHERE NOT dead;
+-- Finds the few events that have failed among the many that only wait for their turn.
+CREATE INDEX IF NOT EXISTS consumer_event_failed ON waljet.consumer_event (consumer, key)
+    WHERE dead OR attempts > 0 OR is_postponed OR reason IS NOT NULL;
+-- The roles that watch consumers may read some columns. They get those from which the lag follows.
+DO $$
+DECLARE
+    watcher text;
+BEGIN
+    FOR watcher IN
+        SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_attribute c, aclexplode(c.attacl) a
+        WHERE c.attrelid = 'waljet.consumer_event'::regclass AND c.attname IN ('dead', 'attempts')
+            AND a.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE format('GRANT SELECT (attempts, stored_at, published_at, is_postponed) ON waljet.consumer_event TO %s',
+            watcher);
+    END LOOP;
+END
+$$;
+ALTER TABLE waljet.consumer_declaration
+    ADD COLUMN IF NOT EXISTS paused_types text[] NOT NULL DEFAULT '{}',
+    ADD COLUMN IF NOT EXISTS resumes integer NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS resumed_type text NOT NULL DEFAULT '*';
+COMMENT ON COLUMN waljet.consumer_declaration.paused_types IS 'The types and patterns of waljet consumers pause. * is the whole consumer.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumes IS 'How often waljet consumers resume was run. The dispatcher acts when this changes.';
+COMMENT ON COLUMN waljet.consumer_declaration.resumed_type IS 'The type or pattern of the last of those commands.';
+ALTER TABLE waljet.consumer_dispatch
+    ADD COLUMN IF NOT EXISTS report jsonb,
+    ADD COLUMN IF NOT EXISTS handover jsonb,
+    ADD COLUMN IF NOT EXISTS handover_at timestamptz;
+COMMENT ON COLUMN waljet.consumer_dispatch.report IS 'The limits of the handlers, and why events wait, for waljet status.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover IS 'The pauses and outages of the handlers, for the next dispatcher.';
+COMMENT ON COLUMN waljet.consumer_dispatch.handover_at IS 'The time from which the pauses in handover count.';
 $sql$; END IF;
 END IF;
 

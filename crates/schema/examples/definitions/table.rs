@@ -13,7 +13,7 @@ pub(crate) struct Table {
     items: Vec<Piece>,
     /// What follows the list, such as `WITH (fillfactor = 10)`.
     options: String,
-    /// Its indexes, and the `COMMENT ON` for it and its columns.
+    /// Its indexes, the defaults that `LIKE` leaves out, and the `COMMENT ON` for it and its columns.
     pub(crate) statements: Vec<Piece>,
 }
 
@@ -26,6 +26,9 @@ impl Table {
 
     /// Applies the actions of the statement `alter`. The items that it adds form a paragraph.
     pub(crate) fn alter(&mut self, alter: &Piece, actions: &str) {
+        if self.items.iter().any(|item| item.code.starts_with("LIKE ")) {
+            return self.set_defaults(alter, actions);
+        }
         let first_added = self.items.len();
         for action in split(actions, ',') {
             let after = |beginnings: &[&str]| beginnings.iter().find_map(|start| action.code.strip_prefix(start));
@@ -43,6 +46,23 @@ impl Table {
         }
         if let ([.., last], Some(comment)) = (&mut self.items[first_added..], &alter.beside) {
             last.beside = Some(comment.clone());
+        }
+    }
+
+    /// A table with `LIKE` gets the added columns from the table that it names, but not their defaults.
+    fn set_defaults(&mut self, alter: &Piece, actions: &str) {
+        let mut defaults = Vec::new();
+        for action in split(actions, ',') {
+            let Some(column) = action.code.strip_prefix("ADD COLUMN IF NOT EXISTS ") else {
+                panic!("this action for a table with LIKE has to be added to {}: {}", file!(), action.code)
+            };
+            if let Some((_, default)) = column.split_once(" DEFAULT ") {
+                defaults.push(format!("\n    ALTER COLUMN {} SET DEFAULT {default}", first_word(column).0));
+            }
+        }
+        if !defaults.is_empty() {
+            let code = format!("ALTER TABLE {}{}", self.name, defaults.join(","));
+            self.statements.push(Piece { code, ..alter.clone() });
         }
     }
 

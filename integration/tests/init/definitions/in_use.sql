@@ -11,7 +11,7 @@ BEGIN
         INSERT INTO waljet.consumer_position VALUES (1, 7, 0, now());
         INSERT INTO waljet.consumer_done VALUES (1, 9, 0);
         INSERT INTO waljet.consumer_event (consumer, key, event_id, head, payload) VALUES (1, 'a', 'b', '', '');
-        GRANT DELETE ON waljet.consumer_event TO billing;
+        GRANT DELETE, SELECT (consumer, dead, attempts) ON waljet.consumer_event TO billing;
     END IF;
     IF to_regclass('waljet.consumer_declaration') IS NOT NULL THEN
         PERFORM waljet.add_consumer('billing', '{order.*}');
