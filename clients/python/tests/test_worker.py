@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import gc
 import json
 import logging
 import threading
@@ -71,6 +72,14 @@ class WithoutTickets(waljet.sqlalchemy.Database):
 
     def execute(self, tx, sql: str) -> str:
         return "work.first"
+
+
+class PsycopgWithoutTickets(waljet.psycopg.Database):
+    def claim_async(self, sql: str):
+        return super().claim_async("DECLARE waljet_guard CURSOR FOR SELECT 1")
+
+    async def execute_async(self, tx, sql: str):
+        return await super().execute_async(tx, sql) if "pg_backend_pid" in sql else "work.first"
 
 
 class Dispatcher:
@@ -214,6 +223,47 @@ def test_a_handler_whose_work_did_not_happen_is_not_done(nats_url: str) -> None:
 
     asyncio.run(play())
     assert database.committed == ["fine"]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_a_handler_that_catches_the_error_of_its_transaction_fails_for_its_own_reason(nats_url: str, url: str) -> None:
+    worker, caught = waljet.Worker("w", PsycopgWithoutTickets(url), nats=nats_url), []
+
+    @worker.on("a.*", transaction=False)
+    async def handle(event):
+        try:
+            async with event.transaction() as tx:
+                tx.execute("SELECT 'without await'")
+        except Exception as error:
+            caught.append(str(error))
+        raise waljet.Rejected("its own reason")
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            await dispatcher.give("1")
+            assert await dispatcher.outcome("1") == "rejected"
+
+    asyncio.run(play())
+    gc.collect()
+    assert "await each statement" in caught[0]
+
+
+def test_an_asynchronous_claim_that_was_given_up_does_not_go_on_waiting_in_the_server(url: str) -> None:
+    async def claim() -> None:
+        async with waljet.psycopg.Database(url).claim_async("LOCK invoice"):
+            pytest.fail("the table is locked")
+
+    async def play() -> None:
+        with waljet.psycopg.Database(url).connect() as migration:
+            migration.execute("LOCK invoice")
+            task = asyncio.create_task(claim())
+            await until(lambda: migration.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+            task.cancel()
+            await until(
+                lambda: task.done() and not migration.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount
+            )
+
+    asyncio.run(play())
 
 
 def test_an_error_is_answered_also_if_the_logger_fails(nats_url: str, monkeypatch: pytest.MonkeyPatch) -> None:

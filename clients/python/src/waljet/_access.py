@@ -4,7 +4,7 @@ The steps of a task are written once, as a coroutine. For a `def`, that coroutin
 It then never has to wait for an event loop, so the handler's thread can run it to its end with `complete`.
 """
 
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -24,16 +24,13 @@ def complete(steps: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("a step for a handler with def has waited for an event loop")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Access:
     database: Adapter
     asynchronous: bool
 
     def transaction(self) -> AbstractAsyncContextManager[Any]:
         return self.database.transaction_async() if self.asynchronous else _Blocking(self.database.transaction())
-
-    def claim(self, sql: str) -> AbstractAsyncContextManager[Any]:
-        return self.database.claim_async(sql) if self.asynchronous else _Blocking(self.database.claim(sql))
 
     async def execute(self, tx: Any, sql: str) -> Any:
         return await self.database.execute_async(tx, sql) if self.asynchronous else self.database.execute(tx, sql)
@@ -64,6 +61,33 @@ class Block:
             await self.manager.__aexit__(*error)
         else:
             await self.access.database.in_thread_of_handler(lambda: self.__exit__(*error))
+
+
+@dataclass(slots=True)
+class Claim:
+    """The transaction of a claim. If it fails to begin, it gets a second try where `may_repeat` allows that."""
+
+    access: Access
+    sql: str
+    may_repeat: Callable[[Exception], bool]
+    _manager: Any = None
+
+    async def __aenter__(self) -> Any:
+        database, is_first_try = self.access.database, True
+        while True:
+            try:
+                if self.access.asynchronous:
+                    self._manager = database.claim_async(self.sql)
+                    return await self._manager.__aenter__()
+                self._manager = database.claim(self.sql)
+                return self._manager.__enter__()
+            except Exception as error:
+                if not is_first_try or not self.may_repeat(error):
+                    raise
+                is_first_try = False
+
+    async def __aexit__(self, *error: Any) -> Any:
+        return await self._manager.__aexit__(*error) if self.access.asynchronous else self._manager.__exit__(*error)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,8 @@ ALREADY_CLAIMED = "WJ001"
 
 SAVEPOINT = "SAVEPOINT waljet_handler"
 
+ESCAPED_CHARACTER = re.compile("[^A-Za-z0-9_.,*-]")
+
 
 @dataclass(frozen=True, slots=True)
 class PoolUsage:
@@ -132,4 +134,4 @@ async def _savepoint_async(tx: Any) -> AsyncIterator[Any]:
 
 def literal(text: str) -> str:
     """Quotes a string for SQL. No character is left that any driver takes for a placeholder."""
-    return "E'" + re.sub(r"[^A-Za-z0-9_.,*-]", lambda found: f"\\U{ord(found[0]):08x}", text) + "'"
+    return "E'" + ESCAPED_CHARACTER.sub(lambda found: f"\\U{ord(found[0]):08x}", text) + "'"

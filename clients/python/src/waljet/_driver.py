@@ -24,7 +24,9 @@ def is_outside_of_transaction(driver: Any) -> bool:
 
 def is_busy(driver: Any) -> bool:
     """Returns whether a statement is running. asyncpg does not say so, but refuses a second statement."""
-    return hasattr(driver, "info") and bool(driver.info.transaction_status == ACTIVE)
+    # Each event asks this. psycopg 3 has the state in `pgconn`, whereas its `info` is a new object each time.
+    state = getattr(driver, "pgconn", None) or getattr(driver, "info", None)
+    return state is not None and bool(state.transaction_status == ACTIVE)
 
 
 def was_closed_on_purpose(driver: Any) -> bool:

@@ -19,6 +19,7 @@ else:
     Data = TypeVar("Data")
 
 _UNPARSED: Any = object()
+_DECODER = json.JSONDecoder()
 
 
 class Transaction(Protocol):
@@ -69,7 +70,7 @@ class Event(Generic[Data]):
         """
         if self._data is _UNPARSED:
             try:
-                self._data = json.loads(self.payload) if self.payload else None
+                self._data = _parse(self.payload) if self.payload else None
             except (ValueError, RecursionError) as error:
                 raise Rejected(f"the payload is not JSON ({error}); event.payload has its bytes") from error
         return self._data  # type: ignore[no-any-return]
@@ -90,3 +91,15 @@ class Event(Generic[Data]):
         if self._transactions is None:
             raise RuntimeError(f"event.{method}() is for handlers with transaction=False; this one has tx")
         return self._transactions
+
+
+def _parse(payload: bytes) -> Any:
+    """Like `json.loads`, which takes twice as long for a small payload: it looks for other encodings and for spaces."""
+    try:
+        text = payload.decode()
+        value, end = _DECODER.raw_decode(text)
+        if end == len(text):
+            return value
+    except ValueError:
+        pass
+    return json.loads(payload)

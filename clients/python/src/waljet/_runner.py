@@ -46,7 +46,8 @@ class Runner:
 
     @property
     def concurrency(self) -> int:
-        return max(0, self._concurrency - max(0, len(self._abandoned) - SPARE_PLACES))
+        taken = len(self._abandoned) - SPARE_PLACES
+        return self._concurrency if taken <= 0 else max(0, self._concurrency - taken)
 
     @property
     def has_hanging_handlers(self) -> bool:

@@ -13,6 +13,9 @@ T = TypeVar("T")
 # Like the guard of waljet.claim, which a test's database need not have: COMMIT reads this cursor, and so fails.
 GUARD = f"DECLARE waljet_guard CURSOR WITH HOLD FOR SELECT CAST({literal(ENDED)} || left(random() || '', 0) AS integer)"
 
+# Without autocommit, the test's library begins its transaction at the first statement.
+FIRST_STATEMENT = "SELECT 1"
+
 BEFORE_COMMIT = [
     ALLOW_COMMIT,
     # A commit would check the deferred constraints, such as Django's foreign keys. The rollback defers them again.
@@ -25,12 +28,12 @@ BEFORE_COMMIT = [
 class Savepoints(Adapter):
     def __init__(self, database: Adapter, tx: object) -> None:
         self._database, self._tx = database, tx
-        self._is_autocommit = False
 
     @contextmanager
     def transaction(self) -> Iterator[Any]:
-        _statement.execute(self._tx, "SELECT 1", if_alone=self._note_autocommit)
-        needs_begin, self._is_autocommit = self._is_autocommit, False
+        self.execute(self._tx, FIRST_STATEMENT)
+        # A savepoint needs a transaction around it. Django's `atomic` begins one by itself.
+        needs_begin = _statement.is_alone(self._tx) and not _statement.is_django(self._tx)
         if needs_begin:
             self.execute(self._tx, "BEGIN")
         try:
@@ -42,8 +45,8 @@ class Savepoints(Adapter):
 
     @asynccontextmanager
     async def transaction_async(self) -> AsyncIterator[Any]:
-        await _statement.execute_async(self._tx, "SELECT 1", if_alone=self._note_autocommit)
-        needs_begin, self._is_autocommit = self._is_autocommit, False
+        await self.execute_async(self._tx, FIRST_STATEMENT)
+        needs_begin = await _statement.is_alone_async(self._tx)
         if needs_begin:
             await self.execute_async(self._tx, "BEGIN")
         try:
@@ -79,7 +82,3 @@ class Savepoints(Adapter):
 
     async def in_thread_of_handler(self, function: Callable[[], T]) -> T:
         return await self._database.in_thread_of_handler(function)
-
-    def _note_autocommit(self) -> None:
-        """A savepoint needs a transaction around it. Django's `atomic` begins one by itself."""
-        self._is_autocommit = not hasattr(_statement.connection_of(self._tx), "atomic_blocks")

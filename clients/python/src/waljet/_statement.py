@@ -8,7 +8,7 @@ from . import _driver
 
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Values: TypeAlias = Mapping[str, object]
-Callback: TypeAlias = Callable[[], None]
+Callback: TypeAlias = Callable[[], None] | None
 
 
 class _AsyncConnection(Protocol):
@@ -27,7 +27,7 @@ AsyncTransaction: TypeAlias = _AsyncConnection | _AsyncCursor | _Asyncpg
 
 
 def execute(
-    tx: Any, sql: str, values: Values | None = None, if_alone: Callback = lambda: None
+    tx: Any, sql: str, values: Values | None = None, if_alone: Callback = None
 ) -> Rows | Coroutine[Any, Any, Rows]:
     """Returns the rows, or a coroutine for them if `tx` is asynchronous. Parameters are written `%(name)s`.
 
@@ -38,21 +38,19 @@ def execute(
     if is_instance(tx, "psycopg", "AsyncConnection"):
         return _psycopg_async(tx, sql, values, if_alone)
     if is_instance(tx, "psycopg", "Connection"):
-        _check_autocommit(tx, if_alone)
+        _check(tx, if_alone)
         # A cursor of our own, because the connection's may have other placeholders, or make other rows.
         psycopg = sys.modules["psycopg"]
         return _fetch(psycopg.Cursor(tx, row_factory=psycopg.rows.tuple_row), sql, values)
-    if is_instance(tx, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
+    if _is_async_sqlalchemy(tx):
         return cast(Coroutine[Any, Any, Rows], tx.run_sync(_sqlalchemy, sql, values, if_alone))
     if is_instance(tx, "sqlalchemy.orm", "Session") or is_instance(tx, "sqlalchemy", "Connection"):
         return _sqlalchemy(tx, sql, values, if_alone)
     if is_instance(tx, "asyncpg", "Connection", "Pool"):
         return _asyncpg(tx, sql, values, if_alone)
-    if hasattr(tx, "atomic_blocks"):
-        return _django(tx, sql, values, if_alone)
-    # psycopg2.
+    # Django, or psycopg2.
     if hasattr(tx, "cursor") and hasattr(tx, "commit"):
-        _check_autocommit(tx, if_alone)
+        _check(tx, if_alone)
         return _fetch(tx.cursor(), sql, values)
     raise TypeError(
         f"tx is a {type(tx).__name__}; expected a connection of psycopg or asyncpg, a session or connection of "
@@ -60,8 +58,35 @@ def execute(
     )
 
 
-async def execute_async(tx: Any, sql: str, values: Values | None = None, if_alone: Callback = lambda: None) -> Rows:
-    return await cast(Awaitable[Rows], execute(tx, sql, values, if_alone))
+async def execute_async(tx: Any, sql: str, values: Values | None = None) -> Rows:
+    return await cast(Awaitable[Rows], execute(tx, sql, values))
+
+
+def is_alone(tx: Any) -> bool:
+    """Returns whether no transaction is open, so that a statement would be committed by itself."""
+    tx = connection_of(tx)
+    if is_instance(tx, "sqlalchemy.orm", "Session"):
+        tx = tx.connection()
+    if is_instance(tx, "sqlalchemy", "Connection"):
+        # The isolation level AUTOCOMMIT sets this.
+        is_autocommit = getattr(tx.connection.dbapi_connection, "autocommit", False)
+        return is_autocommit and _driver.is_outside_of_transaction(tx.connection.driver_connection)
+    if is_instance(tx, "asyncpg", "Connection", "Pool"):
+        # A pool has no transaction.
+        return not _driver.is_asyncpg(tx) or _driver.is_outside_of_transaction(tx)
+    if is_django(tx):
+        # A TestCase runs inside blocks of its own. They do not count, or no test would find a missing `atomic`.
+        return all(block._from_testcase for block in tx.atomic_blocks) if tx.atomic_blocks else tx.get_autocommit()
+    return getattr(tx, "autocommit", False) and _driver.is_outside_of_transaction(tx)
+
+
+async def is_alone_async(tx: Any) -> bool:
+    tx = connection_of(tx)
+    return await tx.run_sync(is_alone) if _is_async_sqlalchemy(tx) else is_alone(tx)
+
+
+def is_django(tx: Any) -> bool:
+    return hasattr(connection_of(tx), "atomic_blocks")
 
 
 def connection_of(tx: Any) -> Any:
@@ -82,8 +107,12 @@ def is_instance(tx: object, module: str, *classes: str) -> bool:
     return library is not None and isinstance(tx, tuple(getattr(library, name) for name in classes))
 
 
-def _check_autocommit(driver: Any, if_alone: Callback) -> None:
-    if getattr(driver, "autocommit", False) and _driver.is_outside_of_transaction(driver):
+def _is_async_sqlalchemy(tx: object) -> bool:
+    return is_instance(tx, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection")
+
+
+def _check(tx: Any, if_alone: Callback) -> None:
+    if if_alone and is_alone(tx):
         if_alone()
 
 
@@ -94,7 +123,7 @@ def _fetch(cursor: Any, sql: str, values: Values) -> Rows:
 
 
 async def _psycopg_async(connection: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
-    _check_autocommit(connection, if_alone)
+    _check(connection, if_alone)
     psycopg = sys.modules["psycopg"]
     async with psycopg.AsyncCursor(connection, row_factory=psycopg.rows.tuple_row) as cursor:
         await cursor.execute(sql, values)
@@ -102,26 +131,12 @@ async def _psycopg_async(connection: Any, sql: str, values: Values, if_alone: Ca
 
 
 def _sqlalchemy(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
-    pooled = (tx.connection() if is_instance(tx, "sqlalchemy.orm", "Session") else tx).connection
-    # The isolation level AUTOCOMMIT sets this.
-    is_autocommit = getattr(pooled.dbapi_connection, "autocommit", False)
-    if is_autocommit and _driver.is_outside_of_transaction(pooled.driver_connection):
-        if_alone()
+    _check(tx, if_alone)
     result = tx.execute(sys.modules["sqlalchemy"].text(sql % {name: f":{name}" for name in values}), values)
     return result.all() if result.returns_rows else []
 
 
 async def _asyncpg(tx: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
-    # A pool has no transaction.
-    if not _driver.is_asyncpg(tx) or _driver.is_outside_of_transaction(tx):
-        if_alone()
+    _check(tx, if_alone)
     numbered = sql % {name: f"${number}" for number, name in enumerate(values, 1)}
     return cast(Rows, await tx.fetch(numbered, *values.values()))
-
-
-def _django(connection: Any, sql: str, values: Values, if_alone: Callback) -> Rows:
-    # A TestCase runs inside blocks of its own. They do not count, or no test would find a missing `atomic`.
-    blocks = connection.atomic_blocks
-    if all(block._from_testcase for block in blocks) if blocks else connection.get_autocommit():
-        if_alone()
-    return _fetch(connection.cursor(), sql, values)

@@ -3,13 +3,14 @@
 import asyncio
 import enum
 import logging
+import math
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from . import _tracing, _watch
-from ._access import Access, Block
+from ._access import Access, Block, Claim
 from ._adapter import ALREADY_CLAIMED, Adapter, literal
 from ._claims import ClaimHealth
 from ._errors import ENDED, LONGEST_REASON, UNFINISHED, ConnectionLost, describe, rejection, sqlstate
@@ -69,7 +70,7 @@ class Task:
         self.id, self.handler = id, handler
         self.received_at = time.monotonic()
         self.phase = Phase.CLAIM
-        self.deadline = float("inf")
+        self.deadline = math.inf
         self.abandoned = False
         self._watch = _watch.Watch(consumer.loop)
         self._consumer, self._events = consumer, events
@@ -79,7 +80,6 @@ class Task:
         self._has_claim = False
         self._open_readings = 0
         self._claim_error: BaseException | None = None
-        self._cause_of_cut: Exception | None = None
         self._pool_hint = ""
 
     async def run(self) -> Answer:
@@ -124,8 +124,9 @@ class Task:
     async def _attempt_without_transaction(self) -> None:
         # If the event cannot be claimed, it comes again. Without this trial, a handler would send a mail each time.
         with suppress(_TrialIsOver):
-            async with AsyncExitStack() as transaction:
-                await self._begin_claim(transaction)
+            self._enter(Phase.CLAIM)
+            async with Claim(self._access, self._claim_sql, self._may_claim_again):
+                self._consumer.claims.succeeded()
                 raise _TrialIsOver
         for event in self._events:
             event._transactions = self
@@ -149,42 +150,44 @@ class Task:
         if self._has_claim or self._watch.has_committed:
             raise RuntimeError("event.transaction() was opened before; an event has one, and event.read() is to read")
         self._has_claim = True
+        cause_of_cut: Exception | None = None
         try:
             if self._open_readings:
                 raise RuntimeError("leave the block of event.read() before you open event.transaction()")
-            async with AsyncExitStack() as transaction:
-                tx = await self._begin_claim(transaction)
+            self._enter(Phase.CLAIM)
+            async with Claim(self._access, self._claim_sql, self._may_claim_again) as tx:
+                self._consumer.claims.succeeded()
                 events = await self._new_events(tx) if self._consumer.inbox else self._events
                 self._watch.follow(tx)
                 self._enter(Phase.HANDLER)
                 try:
                     yield tx, events
                 except Exception as error:
-                    await self._note_failure_of_handler(error)
+                    self._note_full_pool(error)
+                    # As after `asyncio.gather`, which raises the first error while its other coroutines go on.
+                    if await self._cut_off_unfinished_statements():
+                        cause_of_cut = error
                     raise
-                if await self._has_unfinished_statements():
-                    unfinished = RuntimeError(UNFINISHED)
-                    self._cut_connection_for(unfinished)
-                    raise unfinished
+                if await self._cut_off_unfinished_statements():
+                    cause_of_cut = RuntimeError(UNFINISHED)
+                    raise cause_of_cut
                 self._enter(Phase.COMMIT)
         except BaseException as error:
             self._claim_error = error
-            raise
+            if cause_of_cut is None or not isinstance(error, Exception):
+                raise
         finally:
             self._has_claim = False
+            self._watch.unfollow()
+        # The adapter has only seen that the connection was lost.
+        if cause_of_cut is not None:
+            self._claim_error = cause_of_cut
+            raise cause_of_cut
         self._watch.has_committed = True
 
-    async def _begin_claim(self, transaction: AsyncExitStack) -> object:
-        self._enter(Phase.CLAIM)
-        try:
-            tx = await transaction.enter_async_context(self._access.claim(self._claim_sql))
-        except Exception as error:
-            if self.abandoned or sqlstate(error) == ALREADY_CLAIMED:
-                raise
-            # The adapter has discarded the connection. Often it was only closed while it was idle.
-            tx = await transaction.enter_async_context(self._access.claim(self._claim_sql))
-        self._consumer.claims.succeeded()
-        return tx
+    def _may_claim_again(self, error: Exception) -> bool:
+        """The adapter has discarded the connection. Often it was only closed while it was idle."""
+        return not self.abandoned and sqlstate(error) != ALREADY_CLAIMED
 
     async def _new_events(self, tx: object) -> list[Event]:
         ids = ", ".join(literal(event.id) for event in self._events)
@@ -193,25 +196,20 @@ class Task:
         first_time = await self._access.execute(tx, sql)
         return [event for event, is_new in zip(self._events, first_time, strict=True) if is_new]
 
-    async def _note_failure_of_handler(self, error: Exception) -> None:
-        """Runs before the rollback."""
-        # It may be the pool's own time-out. After the rollback, the pool does not look full any more.
+    def _note_full_pool(self, error: Exception) -> None:
+        """The error may be the pool's own time-out. After the rollback, the pool does not look full any more."""
         if "Timeout" in type(error).__name__:
             self._pool_hint = self._hint_for_full_pool()
-        # As after `asyncio.gather`, which raises the first error while its other coroutines go on.
-        if await self._has_unfinished_statements():
-            self._cut_connection_for(error)
 
-    async def _has_unfinished_statements(self) -> bool:
+    async def _cut_off_unfinished_statements(self) -> bool:
+        """Returns whether there were any. After a rollback, one could be committed with the connection's next event."""
         if self.handler.asynchronous:
             # Lets the tasks begin that the handler has created.
             await asyncio.sleep(0)
-        return self._watch.has_unfinished_statements()
-
-    def _cut_connection_for(self, error: Exception) -> None:
-        """A statement that came after a rollback could be committed with the next event of that connection."""
-        self._cause_of_cut = error
+        if not self._watch.has_unfinished_statements():
+            return False
         self._watch.interrupt()
+        return True
 
     @asynccontextmanager
     async def _answer(self) -> AsyncIterator[object]:
@@ -242,13 +240,12 @@ class Task:
         now = time.monotonic()
         if self.phase is Phase.HANDLER:
             self._time_left = self.deadline - now
-        match phase:
-            case Phase.CLAIM:
-                self.deadline = now + DATABASE_PATIENCE
-            case Phase.HANDLER:
-                self.deadline = now + self._time_left
-            case Phase.COMMIT:
-                self.deadline = now + max(self.handler.timeout, DATABASE_PATIENCE)
+        if phase is Phase.HANDLER:
+            self.deadline = now + self._time_left
+        elif phase is Phase.COMMIT and self.handler.timeout > DATABASE_PATIENCE:
+            self.deadline = now + self.handler.timeout
+        else:
+            self.deadline = now + DATABASE_PATIENCE
         self.phase = phase
 
     def _hint_for_full_pool(self) -> str:
@@ -272,8 +269,6 @@ class Task:
         return AT_COMMIT.get(code) if self.phase is Phase.COMMIT else None
 
     def _failure(self, error: BaseException) -> Answer:
-        if self._cause_of_cut is not None:
-            error = self._cause_of_cut
         code, reason = sqlstate(error), describe(error)
         if self._watch.has_committed:
             return self._done_with_problem(f"raised {reason}", error)

@@ -46,4 +46,5 @@ def span(consumer: str, events: Sequence[Event]) -> AbstractContextManager[objec
 
 def _records_nothing() -> bool:
     """Many services have only the API, because another package depends on it."""
-    return isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    # The public `get_tracer_provider` searches the environment each time, which costs a twentieth of a small event.
+    return getattr(trace, "_TRACER_PROVIDER", True) is None

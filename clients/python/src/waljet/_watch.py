@@ -10,19 +10,12 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 from . import _driver
 
 Statement = TypeVar("Statement", bound=Coroutine[Any, Any, Any])
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Held:
-    # It returns None if the handler has given the connection back to its pool, where another event may have it now.
-    driver: Callable[[], Any]
-    on_interrupt: Callable[[], object] | None
 
 
 class Watch:
@@ -33,25 +26,17 @@ class Watch:
         """Whether the claim is committed. An adapter sets it early if more of the user's code runs after COMMIT."""
         # With it, `interrupt` cannot meet a connection that has gone back to its pool.
         self._lock = threading.Lock()
-        self._held: list[_Held] = []
+        self._held: list[Holding] = []
         # The transaction of the claim, its statements that have not ended, and the tasks of asyncio that have used it.
         self._tx: object = None
         self._statements: list[Coroutine[Any, Any, Any]] = []
         self._callers: set[asyncio.Task[Any]] = set()
 
-    @contextmanager
     def holding(
         self, driver: Callable[[], Any] = lambda: None, on_interrupt: Callable[[], object] | None = None
-    ) -> Iterator[None]:
+    ) -> "Holding":
         """During this block, `interrupt` cuts the connection that `driver` returns, and calls `on_interrupt`."""
-        held = _Held(driver, on_interrupt)
-        self._held.append(held)
-        try:
-            yield
-        finally:
-            with self._lock:
-                if held in self._held:
-                    self._held.remove(held)
+        return Holding(self, driver, on_interrupt)
 
     def interrupt(self) -> None:
         """Any thread may call it."""
@@ -65,19 +50,21 @@ class Watch:
 
     def follow(self, tx: object) -> None:
         """From now on, the statements of this transaction are noted."""
-        self._tx, self._statements, self._callers = tx, [], set()
+        self._tx = tx
+
+    def unfollow(self) -> None:
+        """The context of a caller refers to this object, and the garbage collector needs long to find such circles."""
+        self._tx = None
+        self._statements.clear()
+        self._callers.clear()
 
     @contextmanager
     def noting(self, tx: object, *methods: str) -> Iterator[None]:
         """During this block, each coroutine of these methods of `tx` goes to `note`."""
-
-        def noted(method: Callable[..., Any]) -> Callable[..., Any]:
-            return lambda *arguments, **options: self.note(tx, method(*arguments, **options))
-
         # In a unit test, `event.read()` and the transaction around it are the same object.
         names = [name for name in methods if name not in vars(tx)]
         for name in names:
-            setattr(tx, name, noted(getattr(tx, name)))
+            setattr(tx, name, partial(self._call_and_note, tx, getattr(tx, name)))
         try:
             yield
         finally:
@@ -95,11 +82,35 @@ class Watch:
 
     def has_unfinished_statements(self) -> bool:
         """Asked when the handler has ended. Another task that has used `tx` and still runs may send more."""
-        return (
-            any(_driver.is_busy(held.driver()) for held in self._held)
-            or any(map(_is_open, self._statements))
-            or not all(caller.done() for caller in self._callers - {current_task()})
-        )
+        for held in self._held:
+            if _driver.is_busy(held.driver()):
+                return True
+        if not self._statements:
+            return False
+        other_callers = self._callers - {current_task()}
+        return any(map(_is_open, self._statements)) or not all(caller.done() for caller in other_callers)
+
+    def _call_and_note(self, tx: object, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        return self.note(tx, method(*arguments, **options))
+
+
+class Holding:
+    """The block of `Watch.holding`. Each event enters one, and a class costs a fraction of a generator."""
+
+    __slots__ = ("_watch", "driver", "on_interrupt")
+
+    def __init__(self, watch: Watch, driver: Callable[[], Any], on_interrupt: Callable[[], object] | None) -> None:
+        self._watch, self.on_interrupt = watch, on_interrupt
+        self.driver = driver
+        """It returns None if the handler has given the connection back to its pool, where another event may have it."""
+
+    def __enter__(self) -> None:
+        self._watch._held.append(self)
+
+    def __exit__(self, *error: object) -> None:
+        with self._watch._lock:
+            if self in self._watch._held:
+                self._watch._held.remove(self)
 
 
 _current: ContextVar[Watch] = ContextVar("waljet.watch")

@@ -1,11 +1,8 @@
 """Workers with psycopg 3. `tx` is a `psycopg.Connection`, or in an `async def` a `psycopg.AsyncConnection`."""
 
-import copy
-import functools
-import logging
 import os
 import re
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -14,30 +11,24 @@ from contextlib import (
     nullcontext,
     suppress,
 )
-from typing import Any, NoReturn, TypeVar
+from typing import Any
 
 import psycopg
-from psycopg import AsyncConnection, Connection, generators
+from psycopg import AsyncConnection, Connection
 from psycopg.conninfo import conninfo_to_dict
-from psycopg.errors import FinishedPGconn
-from psycopg.pq import ExecStatus, TransactionStatus
-from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 
 from . import _watch
 from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter
-from ._driver import LIBPQ_DEFAULTS
-from ._errors import ConnectionLost, describe, sqlstate
-from ._log import log
+from ._driver import IDLE, LIBPQ_DEFAULTS
+from ._errors import sqlstate
+from ._psycopg_connection import AnyConnection, Loan, beginning, noting_statements, raise_if_lost, send, send_async
 from ._statement import connection_of
 
 __all__ = ["Database"]
 
-AnyConnection = TypeVar("AnyConnection", Connection[Any], AsyncConnection[Any])
-
 BACKEND_PID = "SELECT pg_backend_pid()"
 GUARDED_COMMIT = f"{ALLOW_COMMIT}; COMMIT"
-CLOSED: Any = FinishedPGconn()
 
 
 class Database(Adapter):
@@ -93,7 +84,7 @@ class Database(Adapter):
         tx = connection_of(tx)
         is_psycopg = isinstance(tx, AsyncConnection)
         async with tx.transaction() if is_psycopg else super().savepoint_in_test_async(tx):
-            with _noting_statements(tx) if is_psycopg else nullcontext():
+            with noting_statements(tx) if is_psycopg else nullcontext():
                 yield tx
 
     def on_worker_start(self) -> None:
@@ -111,16 +102,16 @@ class Database(Adapter):
         except IndexError:
             connection = self._open()
         try:
-            with _watch.current().holding(lambda: connection), _noticing_loss(connection):
+            with _watch.current().holding(lambda: connection):
                 try:
-                    with self._discarding_after_error(connection):
-                        _send(connection, _begin(connection) + first)
-                    with _lend(connection) as tx:
+                    self._begin(connection, first)
+                    with Loan(connection) as tx:
                         yield tx
-                    _send(connection, last)
-                except Exception:
+                    send(connection, last)
+                except Exception as error:
                     with suppress(psycopg.Error):
                         connection.rollback()
+                    raise_if_lost(connection, error)
                     raise
         finally:
             self._put_back(connection, self._idle)
@@ -129,34 +120,53 @@ class Database(Adapter):
     async def _transaction_async(self, first: str, last: str) -> AsyncIterator[AsyncConnection[Any]]:
         connection = self._idle_async.pop() if self._idle_async else await self._open_async()
         try:
-            with _watch.current().holding(lambda: connection), _noticing_loss(connection):
+            with _watch.current().holding(lambda: connection):
                 try:
-                    with self._discarding_after_error(connection):
-                        await _send_async(connection, _begin(connection) + first)
-                    with _lend(connection) as tx, _noting_statements(tx):
+                    await self._begin_async(connection, first)
+                    with Loan(connection) as tx, noting_statements(tx):
                         yield tx
-                    await _send_async(connection, last)
-                except Exception:
+                    await send_async(connection, last)
+                except Exception as error:
                     with suppress(psycopg.Error):
                         await connection.rollback()
+                    raise_if_lost(connection, error)
                     raise
         finally:
             self._put_back(connection, self._idle_async)
 
-    @contextmanager
-    def _discarding_after_error(self, connection: AnyConnection) -> Iterator[None]:
-        """Surrounds the beginning of a transaction."""
+    def _begin(self, connection: Connection[Any], first: str) -> None:
         try:
-            yield
+            send(connection, beginning(connection) + first)
         except BaseException as error:
-            if sqlstate(error) != ALREADY_CLAIMED:
-                connection.pgconn.finish()
-                # They were opened to the same server, and have been idle for even longer.
-                self._close_idle_connections()
+            self._discard_after(error, connection)
             raise
 
+    async def _begin_async(self, connection: AsyncConnection[Any], first: str) -> None:
+        try:
+            await send_async(connection, beginning(connection) + first)
+        except BaseException as error:
+            self._discard_after(error, connection)
+            raise
+
+    @contextmanager
+    def _preparing(self, connection: AnyConnection) -> Iterator[None]:
+        """Surrounds the first statements of a new connection."""
+        with _watch.current().holding(lambda: connection):
+            try:
+                yield
+            except BaseException as error:
+                self._discard_after(error, connection)
+                raise
+
+    def _discard_after(self, error: BaseException, connection: AnyConnection) -> None:
+        """For an error at the beginning of a transaction."""
+        if sqlstate(error) != ALREADY_CLAIMED:
+            connection.pgconn.finish()
+            # They were opened to the same server, and have been idle for even longer.
+            self._close_idle_connections()
+
     def _put_back(self, connection: AnyConnection, idle: list[AnyConnection]) -> None:
-        if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+        if connection.pgconn.transaction_status == IDLE:
             idle.append(connection)
         else:
             connection.pgconn.finish()
@@ -170,7 +180,7 @@ class Database(Adapter):
 
     def _open(self) -> Connection[Any]:
         connection = self.connect()
-        with _watch.current().holding(lambda: connection), self._discarding_after_error(connection):
+        with self._preparing(connection):
             avoid_prepared_statements_behind_pooler(connection, self.execute(connection, BACKEND_PID))
             connection.commit()
         # This only affects transactions that psycopg begins: it does so if a handler goes on after its own rollback.
@@ -179,7 +189,7 @@ class Database(Adapter):
 
     async def _open_async(self) -> AsyncConnection[Any]:
         connection = await self.connect_async()
-        with _watch.current().holding(lambda: connection), self._discarding_after_error(connection):
+        with self._preparing(connection):
             avoid_prepared_statements_behind_pooler(connection, await self.execute_async(connection, BACKEND_PID))
             await connection.commit()
         await connection.set_read_only(True)
@@ -190,92 +200,3 @@ def avoid_prepared_statements_behind_pooler(connection: Connection[Any] | AsyncC
     """A pooler tells its clients a process id of its own. The next transaction may get another backend."""
     if backend != connection.info.backend_pid:
         connection.prepare_threshold = None
-
-
-@contextmanager
-def _lend(connection: AnyConnection) -> Iterator[AnyConnection]:
-    """Gives a second object for the same connection, which is closed after the block.
-
-    A task or thread that the handler has left behind may still have `tx`. With the connection itself, it would write in
-    the transaction of another event.
-    """
-    # Tracers such as ddtrace wrap the connection in a proxy, which cannot be copied.
-    if hasattr(connection, "__wrapped__"):
-        yield connection
-        return
-    tx = copy.copy(connection)
-    try:
-        yield tx
-    finally:
-        # So that `connection.broken` is false if the handler has called `tx.close()`.
-        connection._closed = tx._closed
-        tx.pgconn = CLOSED
-        tx.cursor = _refuse_late_statement  # type: ignore[method-assign]
-
-
-def _refuse_late_statement(*arguments: object, **options: object) -> NoReturn:
-    message = "tx was used after its handler had ended; wait for each task or thread that uses tx"
-    # Nobody may be waiting for the task or thread that gets the error.
-    log(logging.ERROR, "psycopg", message)
-    raise psycopg.InterfaceError(message)
-
-
-@contextmanager
-def _noting_statements(tx: AsyncConnection[Any]) -> Iterator[None]:
-    """So that a statement without `await` fails the attempt."""
-    factory: Any = tx.cursor_factory
-    tx.cursor_factory = _noting_cursor(factory)
-    try:
-        with _watch.current().noting(tx, "execute"):
-            yield
-    finally:
-        tx.cursor_factory = factory
-
-
-@functools.cache
-def _noting_cursor(base: Any) -> Any:
-    # A tracer may have put a function in the place of the class.
-    if not isinstance(base, type):
-        return base
-
-    class NotingCursor(base):  # type: ignore[misc]
-        def execute(self, *arguments: Any, **options: Any) -> Any:
-            return _watch.current().note(self.connection, super().execute(*arguments, **options))
-
-        def executemany(self, *arguments: Any, **options: Any) -> Any:
-            return _watch.current().note(self.connection, super().executemany(*arguments, **options))
-
-    return NotingCursor
-
-
-@contextmanager
-def _noticing_loss(connection: AnyConnection) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        if connection.broken:
-            raise ConnectionLost(describe(error)) from error
-        raise
-
-
-def _begin(connection: AnyConnection) -> str:
-    level = connection.isolation_level
-    return f"BEGIN ISOLATION LEVEL {level.name.replace('_', ' ')}; " if level else "BEGIN; "
-
-
-def _send(connection: Connection[Any], sql: str) -> None:
-    """Several statements in one round trip. `execute` would send a BEGIN of its own first."""
-    with connection.lock:
-        _check(connection, [connection.pgconn.exec_(sql.encode())])
-
-
-async def _send_async(connection: AsyncConnection[Any], sql: str) -> None:
-    async with connection.lock:
-        connection.pgconn.send_query(sql.encode())
-        _check(connection, await connection.wait(generators.execute(connection.pgconn)))
-
-
-def _check(connection: AnyConnection, results: Sequence[PGresult]) -> None:
-    for result in results:
-        if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
-            raise psycopg.errors.error_from_result(result, encoding=connection.info.encoding)
