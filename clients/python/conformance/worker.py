@@ -100,6 +100,18 @@ def begin(event: Event) -> dict[str, Any]:
     return {} if event.attempt > data_of(event).get("times", event.attempt) else data_of(event)
 
 
+def call_provider(event: Event) -> None:
+    with socket.create_connection(("127.0.0.1", data_of(event)["provider"])) as provider, provider.makefile() as lines:
+        provider.sendall(f"{event.id}\n".encode())
+        match lines.readline().split():
+            case ["ok"]:
+                pass
+            case ["later" | "pause" as wish, seconds]:
+                raise waljet.RetryLater(seconds, pause=wish == "pause")
+            case _:
+                raise RuntimeError("the provider has failed")
+
+
 def row(event: Event, batch: int) -> dict[str, Any]:
     seen = TENANT.get() if data_of(event).get("context") else None
     if data_of(event).get("show"):
@@ -130,6 +142,8 @@ def misdeeds(orders: dict[str, Any], tx: Any, values: dict[str, Any]) -> list[Ca
             raise RuntimeError("told to fail")
         case "reject":
             raise waljet.Rejected("told to reject")
+        case "later" if not os.path.exists(orders.get("until", "")):
+            raise waljet.RetryLater(orders["after"], pause=orders.get("pause", False))
         case "unprintable":
             raise Unprintable
         case "exit":
@@ -172,6 +186,8 @@ def handle(argument: Event | list[Event], tx: Any = None) -> None:
     events = argument if isinstance(argument, list) else [argument]
     for event in events:
         orders, values = begin(event), row(event, len(events))
+        if "provider" in data_of(event):
+            call_provider(event)
         if tx:
             execute(tx, INSERT, values)
         elif orders.get("read"):
@@ -199,6 +215,8 @@ async def handle_async(argument: Event | list[Event], tx: Any = None) -> None:
     events = argument if isinstance(argument, list) else [argument]
     for event in events:
         orders, values = begin(event), row(event, len(events))
+        if "provider" in data_of(event):
+            await asyncio.to_thread(call_provider, event)
         if tx:
             await execute(tx, INSERT, values)
         elif orders.get("read"):

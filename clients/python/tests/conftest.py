@@ -6,7 +6,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from rig.servers import Postgres, program, temporary_folder
+from rig.servers import Nats, Postgres, program, temporary_folder
 
 import waljet
 
@@ -26,6 +26,13 @@ def postgres(folder: Path) -> Iterator[Postgres]:
         connection.execute("CREATE ROLE shop LOGIN CREATEDB")
     yield postgres
     postgres.crash()
+
+
+@pytest.fixture(scope="session")
+def nats_url(folder: Path) -> Iterator[str]:
+    server = Nats(folder, program("WALJET_NATS_SERVER"))
+    yield server.url
+    server.kill()
 
 
 @pytest.fixture

@@ -3,22 +3,19 @@
 import asyncio
 import contextvars
 import gc
-import json
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
-import nats
 import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
+from rig.dispatcher import AsyncNotes, Dispatcher, Notes, dispatching, until
 from rig.pages import block_of
 from rig.process import PATIENCE
-from rig.servers import Nats, program
 
 import waljet
 import waljet.psycopg
@@ -26,42 +23,6 @@ import waljet.sqlalchemy
 from waljet import _runner, _task
 from waljet._adapter import literal
 from waljet.testing import Outbox
-
-
-@pytest.fixture(scope="module")
-def nats_url(folder: Path) -> Iterator[str]:
-    server = Nats(folder, program("WALJET_NATS_SERVER"))
-    yield server.url
-    server.kill()
-
-
-class Notes(waljet.Adapter):
-    def __init__(self) -> None:
-        self.committed: list[str] = []
-        self.subject = "work.first"
-        self.before_claim: Callable[[], object] = lambda: None
-
-    @contextmanager
-    def transaction(self) -> Iterator[list[str]]:
-        tx: list[str] = []
-        yield tx
-        self.committed += tx
-
-    def execute(self, tx: list[str], sql: str) -> str:
-        if "waljet.claim" in sql:
-            self.before_claim()
-            tx.append(sql.split("'")[1])
-        return self.subject
-
-
-class AsyncNotes(Notes):
-    @asynccontextmanager
-    async def transaction_async(self) -> AsyncIterator[list[str]]:
-        with self.transaction() as tx:
-            yield tx
-
-    async def execute_async(self, tx: list[str], sql: str) -> str:
-        return self.execute(tx, sql)
 
 
 class WithoutTickets(waljet.sqlalchemy.Database):
@@ -80,47 +41,6 @@ class PsycopgWithoutTickets(waljet.psycopg.Database):
 
     async def execute_async(self, tx, sql: str):
         return await super().execute_async(tx, sql) if "pg_backend_pid" in sql else "work.first"
-
-
-class Dispatcher:
-    def __init__(self, client: nats.NATS) -> None:
-        self.client = client
-        self.requests: list[dict] = []
-        self.answers: dict[str, dict] = {}
-
-    async def receive(self, message) -> None:
-        self.inbox = message.reply
-        self.requests.append(json.loads(message.data) | {"subject": message.subject})
-        self.answers |= {answer["task"]: answer for answer in self.requests[-1]["answers"]}
-
-    async def give(self, *ids: str, payload: bytes = b"{}", headers: dict | None = None, **more: object) -> None:
-        """Each task's id is also its ticket, and the id of its event."""
-        nulls = dict.fromkeys(["aggregate_type", "aggregate_id", "tenant_id", "schema_version", "committed_at"])
-        event = nulls | {"type": "a.b", "attempt": 1, "headers": headers or {}, "size": len(payload)}
-        tasks = [{"id": id, "ticket": id, "handler": 0, "events": [event | {"id": id}]} for id in ids]
-        await self.client.publish(self.inbox, json.dumps({"tasks": tasks} | more).encode() + b"\n" + payload * len(ids))
-
-    async def outcome(self, id: str) -> str:
-        await until(lambda: id in self.answers)
-        return self.answers[id]["outcome"]
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
-@asynccontextmanager
-async def dispatching(worker: waljet.Worker, url: str) -> AsyncIterator[Dispatcher]:
-    async with await nats.connect(url) as client:
-        dispatcher = Dispatcher(client)
-        await client.subscribe("work.*", cb=dispatcher.receive)
-        dispatcher.run = asyncio.create_task(worker.run_async())
-        await until(lambda: dispatcher.requests)
-        yield dispatcher
-        worker.stop()
-        await dispatcher.run
 
 
 def test_a_task_that_waits_goes_back_and_stopping_finishes_the_running_one(nats_url: str) -> None:

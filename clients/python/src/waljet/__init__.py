@@ -15,6 +15,7 @@ from ._adapter import Adapter
 from ._errors import ConnectionLost, PublishedAloneWarning, Rejected, WorkerError
 from ._event import Event
 from ._publish import publish, publish_many
+from ._retry_later import RetryLater
 from ._row import NewEvent
 from ._schema import schema
 from ._worker import Worker
@@ -26,6 +27,7 @@ __all__ = [
     "NewEvent",
     "PublishedAloneWarning",
     "Rejected",
+    "RetryLater",
     "Worker",
     "WorkerError",
     "publish",

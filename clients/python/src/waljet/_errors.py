@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
+from ._retry_later import RetryLater
+
 ENDED = "the handler has ended its transaction; remove that, the worker commits when the handler returns"
 UNFINISHED = (
     "the handler has returned before all its statements had ended; await each statement, and wait for each task or "
@@ -53,6 +55,14 @@ def rejection(error: BaseException) -> Rejected | None:
     return None
 
 
+def postponement(error: BaseException) -> RetryLater | None:
+    """Returns the error if it is `RetryLater`, or the one with the longest time in a group."""
+    with suppress(BaseException):
+        wishes = [member for member in _members(error) if isinstance(member, RetryLater)]
+        return max(wishes, key=lambda wish: (wish.seconds, wish.pause), default=None)
+    return None
+
+
 def describe(error: BaseException) -> str:
     """Returns one line for an operator, which JSON and PostgreSQL can hold."""
     text = ""
@@ -60,7 +70,7 @@ def describe(error: BaseException) -> str:
         # The text of a group says only how many errors it has.
         error = next(_members(error))
         text = " ".join(str(error)[: 4 * LONGEST_REASON].replace("\0", " ").split())
-    if not issubclass(type(error), Rejected | ConnectionLost) or not text:
+    if not issubclass(type(error), Rejected | RetryLater | ConnectionLost) or not text:
         text = f"{type(error).__name__}: {text}".removesuffix(": ")
     return text[:LONGEST_REASON].encode(errors="replace").decode()
 

@@ -7,16 +7,20 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._event import Event
+from ._limits import Limits
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
     pattern: str
+    name: str
+    """All types of one call of `Worker.on`. To the dispatcher, they are one handler."""
     function: Callable[..., Any]
     asynchronous: bool
     transaction: bool
     batch: int | None
     timeout: float
+    limits: Limits
 
     def matches(self, type: str) -> bool:
         """Only for `waljet.testing`. In production the dispatcher chooses the handler."""

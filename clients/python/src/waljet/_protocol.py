@@ -8,24 +8,21 @@ from typing import Any
 
 from ._event import Event
 from ._handler import Handler
+from ._settings import DEFAULT_SILENCE, Settings
 from ._task import Answer, Consumer, Task
-
-# Seconds without a request after which the dispatcher gives a worker up, unless the worker asks for more.
-DEFAULT_SILENCE = 6.0
 
 
 class Requests:
     """Writes requests. What is the same in all of them is encoded once."""
 
-    def __init__(self, worker: str, handlers: Sequence[Handler], max_silence: float) -> None:
-        offers = [
-            {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
-            for handler in handlers
-        ]
+    def __init__(self, worker: str, handlers: Sequence[Handler], settings: Settings) -> None:
         self._encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
-        head: dict[str, object] = {"worker": worker, "handlers": offers}
-        if max_silence != DEFAULT_SILENCE:
-            head["max_silence_ms"] = round(max_silence * 1000)
+        head: dict[str, object] = {"worker": worker, "handlers": [_offer(handler) for handler in handlers]}
+        head |= settings.retries.members_of_request()
+        if settings.fair:
+            head["fair"] = True
+        if settings.max_silence != DEFAULT_SILENCE:
+            head["max_silence_ms"] = round(settings.max_silence * 1000)
         self._head = self._encode(head)[:-1] + ","
 
     def write(self, concurrency: int, working: list[str], answers: list[Answer]) -> bytes:
@@ -37,6 +34,7 @@ class Requests:
 class Reply:
     tasks: list[Task]
     declare: bool
+    recall: bool
     error: str | None
     revision: int
 
@@ -51,7 +49,14 @@ def read_reply(body: bytes, consumer: Consumer, handlers: Sequence[Handler]) -> 
             events.append(_event(event, body[offset : offset + event["size"]]))
             offset += event["size"]
         tasks.append(Task(consumer, task["id"], task["ticket"], handlers[task["handler"]], events))
-    return Reply(tasks, head.get("declare", False), head.get("error"), head.get("revision", 1))
+    return Reply(
+        tasks, head.get("declare", False), head.get("recall", False), head.get("error"), head.get("revision", 1)
+    )
+
+
+def _offer(handler: Handler) -> dict[str, object]:
+    offer = {"types": [handler.pattern], "timeout_ms": round(handler.timeout * 1000), "batch": handler.batch or 1}
+    return offer | handler.limits.given() | ({"name": handler.name} if handler.name != handler.pattern else {})
 
 
 def _event(fields: dict[str, Any], payload: bytes) -> Event:

@@ -69,7 +69,7 @@ class Runner:
             answers, self._answers = self._answers[:most], self._answers[most:]
             self._has_announced = False
             unanswered = [task.id for tasks in (self._running, self._waiting) for task in tasks]
-            return answers, unanswered + [answer["task"] for answer in self._answers]
+            return answers, unanswered + [str(answer["task"]) for answer in self._answers]
 
     def add(self, tasks: list[Task]) -> None:
         with self._lock:
@@ -83,6 +83,9 @@ class Runner:
     def stop(self) -> None:
         """Starts no more tasks. Those that run go on."""
         self._concurrency = 0
+        self.return_waiting_tasks()
+
+    def return_waiting_tasks(self) -> None:
         self._give_back(float("inf"))
 
     def check_deadlines(self, *, was_blocked: bool) -> None:
@@ -107,7 +110,7 @@ class Runner:
     def _give_back(self, received_before: float) -> None:
         with self._lock:
             while self._waiting and self._waiting[0].received_at <= received_before:
-                self._answers.append({"task": self._waiting.popleft().id, "outcome": "returned"})
+                self._answers.append(_returned(self._waiting.popleft()))
         if self._answers:
             self._on_answers()
 
@@ -148,7 +151,18 @@ class Runner:
                 return False
             self._running.remove(task)
             self._answers.append(answer)
-            if self._has_announced or len(self._answers) < len(self._waiting):
+            if "pause" in answer:
+                self._return_tasks_of(task.handler.name)
+            elif self._has_announced or len(self._answers) < len(self._waiting):
                 return False
             self._has_announced = True
             return True
+
+    def _return_tasks_of(self, handler: str) -> None:
+        """The caller has the lock."""
+        self._answers += [_returned(task) for task in self._waiting if task.handler.name == handler]
+        self._waiting = deque(task for task in self._waiting if task.handler.name != handler)
+
+
+def _returned(task: Task) -> Answer:
+    return {"task": task.id, "outcome": "returned"}

@@ -5,23 +5,21 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from collections.abc import Sequence
 
 from nats.aio.msg import Msg
 
 from . import _protocol
 from ._access import Access
-from ._adapter import Adapter
 from ._broker import Broker
 from ._claims import ClaimHealth
 from ._declaration import Declaration, hint_for
 from ._errors import WorkerError, describe
 from ._handler import Handler
 from ._log import log
+from ._revisions import Revisions
 from ._runner import Runner
+from ._settings import Settings
 from ._task import Consumer
 from ._threads import Threads
 
@@ -37,19 +35,6 @@ DEAD_AFTER = 30.0
 ANSWERS_IN_A_REQUEST = 80
 
 
-@dataclass(frozen=True, slots=True)
-class Settings:
-    name: str
-    database: Adapter
-    concurrency: int
-    attempts: int
-    start: str
-    inbox: bool
-    max_silence: float
-    nats: str | Mapping[str, Any] | None
-    alive_file: Path | None
-
-
 class Session:
     def __init__(self, settings: Settings, handlers: Sequence[Handler]) -> None:
         self.pid = os.getpid()
@@ -59,13 +44,16 @@ class Session:
         claims, loop = ClaimHealth(self._name), asyncio.get_running_loop()
         self._consumer = Consumer(self._name, settings.database, settings.inbox, claims, loop)
         access = Access(settings.database, handlers[0].asynchronous)
-        self._declaration = Declaration(access, self._name, handlers, settings.start, settings.attempts)
+        self._declaration = Declaration(
+            access, self._name, handlers, settings.start, settings.retries.declared_attempts
+        )
         self._due = asyncio.Event()
         # One more thread than places, for the declaration.
         self._threads = Threads(f"waljet-{self._name}", settings.concurrency + 1)
         self._runner = Runner(settings.concurrency, self._threads, self._due.set)
         self._broker = Broker(self._name, settings.nats, self._receive)
-        self._requests = _protocol.Requests(f"{socket.gethostname()}:{self.pid}", handlers, settings.max_silence)
+        self._requests = _protocol.Requests(f"{socket.gethostname()}:{self.pid}", handlers, settings)
+        self._revisions = Revisions(settings, handlers)
         self._subject = ""
         self._must_declare = True
         self._stopping = False
@@ -160,6 +148,7 @@ class Session:
         runner = self._runner
         while self._subject and self._broker.connected:
             answers, working = runner.take_answers(ANSWERS_IN_A_REQUEST)
+            self._revisions.check_answers(answers)
             self._sent_at = time.monotonic()
             await self._broker.send(self._subject, self._requests.write(runner.concurrency, working, answers))
             if len(answers) < ANSWERS_IN_A_REQUEST:
@@ -174,20 +163,15 @@ class Session:
         self._must_declare |= reply.declare
         if reply.error:
             self._change(reply.error, logging.ERROR, f"the dispatcher refuses this worker: {reply.error}")
-        elif reply.revision < 2 and self._settings.max_silence != _protocol.DEFAULT_SILENCE:
-            self._refuse_old_dispatcher("max_silence")
+        elif refusal := self._revisions.check_reply(reply.revision):
+            self._refusal = refusal
+            self._runner.stop()
+            self.stop()
         else:
             self._change("working", logging.INFO, "the dispatcher answers")
+        if reply.recall:
+            self._runner.return_waiting_tasks()
         self._runner.add(reply.tasks)
-
-    def _refuse_old_dispatcher(self, option: str) -> None:
-        """It would ignore the option without a word."""
-        self._refusal = WorkerError(
-            f"{self._name}: the option {option} needs the dispatcher of waljet 0.3.0, but an older one has answered\n"
-            "hint: upgrade all dispatchers first, or remove the option"
-        )
-        self._runner.stop()
-        self.stop()
 
     async def _stay_declared(self) -> None:
         """The database may be dropped or restored while the worker runs, and then the subject changes."""

@@ -13,12 +13,13 @@ from . import _tracing, _watch
 from ._access import Access, Block, Claim
 from ._adapter import ALREADY_CLAIMED, Adapter, literal
 from ._claims import ClaimHealth
-from ._errors import ENDED, LONGEST_REASON, UNFINISHED, ConnectionLost, describe, rejection, sqlstate
+from ._errors import ENDED, LONGEST_REASON, UNFINISHED, ConnectionLost, describe, postponement, rejection, sqlstate
 from ._event import Event
 from ._handler import Handler
 from ._log import log
+from ._retry_later import RetryLater
 
-Answer = dict[str, str]
+Answer = dict[str, object]
 
 # Seconds to get a connection and claim. A commit has at least so long, also if the handler's own limit is shorter.
 DATABASE_PATIENCE = 10.0
@@ -278,8 +279,15 @@ class Task:
             return self._report("interrupted", reason)
         if (rejected := rejection(error)) is not None:
             return self._report("rejected", describe(rejected), logging.ERROR, error)
+        if (wish := postponement(error)) is not None:
+            return self._postponed(wish)
         answer = self._report("failed", (self.explain(error) or reason) + self._pool_hint, logging.ERROR, error)
         return answer | {"sqlstate": code} if code and code != READ_ONLY_TRANSACTION else answer
+
+    def _postponed(self, wish: RetryLater) -> Answer:
+        reason = describe(wish) + (f", after {describe(wish.__cause__)}" if wish.__cause__ is not None else "")
+        answer = self._report("retry_later", reason, logging.INFO if wish.pause else logging.DEBUG)
+        return answer | {"retry_after_ms": math.ceil(wish.seconds * 1000)} | ({"pause": True} if wish.pause else {})
 
     def _not_claimed(self, reason: str, code: str | None = None) -> Answer:
         if code != ALREADY_CLAIMED:

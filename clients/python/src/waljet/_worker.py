@@ -6,23 +6,23 @@ import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from ._adapter import Adapter
+from ._checks import DAY, HOUR, check_count, check_flag, check_seconds, check_text
 from ._errors import WorkerError, describe
 from ._handler import Handler, is_asynchronous, takes
+from ._limits import Limits, Retries
 from ._log import log
 from ._payload import parser
-from ._protocol import DEFAULT_SILENCE
-from ._session import Session, Settings
+from ._session import Session
+from ._settings import DEFAULT_SILENCE, Settings
 from ._signals import stopping_on_signals
 from ._wrapping import with_parser, with_wrapper
 
 Function = TypeVar("Function", bound=Callable[..., Any])
-
-HOUR = 60 * 60
-DAY = 24 * HOUR
 
 # With the workers of job queues, `on` adds a listener for these. Here it would declare a type that never comes.
 LISTENER_NAMES = {"error", "failed", "completed", "ready", "close", "closed", "active", "stalled", "drained"}
@@ -36,7 +36,10 @@ class Worker:
         database: `Database` of `waljet.psycopg`, `waljet.sqlalchemy` or `waljet.django`.
         concurrency: How many handlers run at once. Each needs a connection.
         nats: URLs with commas between them, or keyword arguments for `nats.connect`. The default is `NATS_URL`.
-        attempts: After so many failures an event is a dead letter.
+        retry_for: For so many seconds a failing event is tried again, and then it is a dead letter. The default is
+            3 days, unless `attempts` is set.
+        attempts: After so many failures an event is a dead letter. With `retry_for`, the first that ends decides.
+        fair: Tenants take turns, so that the backlog of one does not delay the events of another.
         timeout: Seconds after which a handler has failed.
         start: Whether a consumer that does not exist yet begins with the stream's first event, or with new ones.
         inbox: Also remembers each event's id, so that an event which the stream gets again has no second effect.
@@ -52,25 +55,37 @@ class Worker:
         *,
         concurrency: int = 8,
         nats: str | Mapping[str, Any] | None = None,
-        attempts: int = 15,
+        retry_for: float | timedelta | None = None,
+        attempts: int | None = None,
+        fair: bool = False,
         timeout: float = 30,
         start: Literal["first", "new"] = "first",
         inbox: bool = False,
         max_silence: float = DEFAULT_SILENCE,
         alive_file: str | os.PathLike[str] | None = None,
     ) -> None:
-        _check_text("the name of the consumer", name, 200)
-        _check_count("concurrency", concurrency, 1000)
-        _check_count("attempts", attempts, 2**31 - 1)
-        _check_seconds("timeout", timeout, 0.001, DAY)
-        _check_seconds("max_silence", max_silence, DEFAULT_SILENCE, HOUR)
+        check_text("the name of the consumer", name, 200)
+        check_count("concurrency", concurrency, 1000)
+        check_flag("fair", fair)
+        check_seconds("timeout", timeout, 0.001, DAY)
+        check_seconds("max_silence", max_silence, DEFAULT_SILENCE, HOUR)
         if start not in ("first", "new"):
             raise ValueError(f"start is {start!r}; expected 'first' or 'new'")
         if not isinstance(database, Adapter):
             raise TypeError(f"database is a {type(database).__name__}; expected one like waljet.psycopg.Database(url)")
         self.name = name
-        file = Path(alive_file) if alive_file else None
-        self._settings = Settings(name, database, concurrency, attempts, start, inbox, max_silence, nats, file)
+        self._settings = Settings(
+            name=name,
+            database=database,
+            concurrency=concurrency,
+            retries=Retries.checked(attempts, retry_for),
+            fair=fair,
+            start=start,
+            inbox=inbox,
+            max_silence=max_silence,
+            nats=nats,
+            alive_file=Path(alive_file) if alive_file else None,
+        )
         self._timeout = timeout
         # As the user has written them. `_prepared_handlers` adds the wrapper and the adapter.
         self._handlers: list[Handler] = []
@@ -85,6 +100,9 @@ class Worker:
         batch: int | None = None,
         timeout: float | None = None,
         data: type | None = None,
+        rate: str | int | None = None,
+        max_running: int | None = None,
+        per: Literal["tenant"] | None = None,
     ) -> Callable[[Function], Function]:
         """Makes the decorated function the handler of these types. A `*` in a type stands for any characters.
 
@@ -98,20 +116,25 @@ class Worker:
             timeout: Seconds, in place of the worker's limit.
             data: A dataclass or a model of Pydantic, which `event.data` then is. A payload that does not fit becomes
                 a dead letter at once.
+            rate: The handler starts at most so often in all workers together, such as "10/s", "20/min" or "100/h".
+            max_running: At most so many of its calls run at once, in all workers together.
+            per: With "tenant", both limits and a pause count for each tenant separately.
         """
         if not types or callable(types[0]):
             raise TypeError('on() needs a type, as in @worker.on("order.created")')
         for pattern in types:
-            _check_text("the type", pattern, 255)
+            check_text("the type", pattern, 255)
             if pattern in LISTENER_NAMES:
                 raise ValueError(
                     f'on() takes a type of events, such as "order.created", and not {pattern!r}; '
                     "to see the errors of all handlers, use @worker.around"
                 )
         if batch is not None:
-            _check_count("batch", batch, 1000)
-        limit = self._timeout if timeout is None else timeout
-        _check_seconds("timeout", limit, 0.001, DAY)
+            check_count("batch", batch, 1000)
+        seconds = self._timeout if timeout is None else timeout
+        check_seconds("timeout", seconds, 0.001, DAY)
+        limits = Limits.checked(rate, max_running, per)
+        name = ", ".join(sorted(types))
         parse = None if data is None else parser(data)
 
         def register(function: Function) -> Function:
@@ -123,10 +146,13 @@ class Worker:
             # So that a handler which the adapter cannot serve is refused here, in the user's line.
             self._settings.database.adapt(function)
             checked = with_parser(function, parse) if parse else function
+            asynchronous = is_asynchronous(function)
             for pattern in types:
                 if any(handler.pattern == pattern for handler in self._handlers):
                     raise ValueError(f"worker {self.name} has a handler for {pattern}; a second needs its own Worker")
-                self._handlers.append(Handler(pattern, checked, is_asynchronous(function), transaction, batch, limit))
+                self._handlers.append(
+                    Handler(pattern, name, checked, asynchronous, transaction, batch, seconds, limits)
+                )
             self._handlers.sort(key=lambda handler: "*" in handler.pattern)
             return function
 
@@ -272,18 +298,3 @@ async def _run_together(workers: Sequence[Worker]) -> None:
 
 def _name_of(function: object) -> str:
     return getattr(function, "__name__", repr(function))
-
-
-def _check_text(what: str, value: object, most: int) -> None:
-    if not isinstance(value, str) or not 1 <= len(value.encode()) <= most or "\0" in value:
-        raise ValueError(f"{what} is {value!r:.80}; expected a string of 1 to {most} bytes")
-
-
-def _check_count(what: str, value: object, most: int) -> None:
-    if type(value) is not int or not 1 <= value <= most:
-        raise ValueError(f"{what} is {value!r}; expected a whole number from 1 to {most}")
-
-
-def _check_seconds(what: str, value: object, least: float, most: float) -> None:
-    if not isinstance(value, int | float) or not least <= value <= most:
-        raise ValueError(f"{what} is {value!r}; expected seconds, from {least:g} to {most:g}")

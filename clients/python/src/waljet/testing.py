@@ -6,18 +6,20 @@
     outbox.deliver(worker)
 
 Each handler runs in a savepoint of the test's transaction, so nothing is committed. What would fail the attempt in a
-worker, such as an exception or a `commit()`, fails the test.
+worker, such as an exception or a `commit()`, fails the test. `RetryLater` is raised to the test, too.
 """
 
 import asyncio
 import contextvars
 import json
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from ._access import complete
 from ._claims import ClaimHealth
+from ._errors import postponement
 from ._event import Event
 from ._handler import Handler
 from ._publish import OUTBOX, quoted_table
@@ -58,7 +60,8 @@ class Outbox:
             for call in calls:
                 if call.handler.asynchronous:
                     raise TypeError(f"the handler of {call.handler.pattern} is async def, so it needs AsyncOutbox")
-                contextvars.copy_context().run(complete, call.run(self._tx))
+                with self._deliveries.recording(call):
+                    contextvars.copy_context().run(complete, call.run(self._tx))
                 delivered += call.events
         return delivered
 
@@ -92,7 +95,8 @@ class AsyncOutbox:
                 if not call.handler.asynchronous:
                     raise TypeError(f"the handler of {call.handler.pattern} is def, so it needs Outbox")
                 # A task has context variables of its own.
-                await asyncio.create_task(call.run(self._tx))
+                with self._deliveries.recording(call):
+                    await asyncio.create_task(call.run(self._tx))
                 delivered += call.events
         return delivered
 
@@ -124,18 +128,31 @@ class _Deliveries:
 
     def pending(self, workers: Sequence[Worker], events: list[Event]) -> list[_Call]:
         calls: list[_Call] = []
+        planned = set(self._done)
         for worker in workers:
             handlers = worker._prepared_handlers()
             for event in events:
                 handler = next((handler for handler in handlers if handler.matches(event.type)), None)
-                if handler is None or (worker.name, event.id) in self._done:
+                if handler is None or (worker.name, event.id) in planned:
                     continue
-                self._done.add((worker.name, event.id))
+                planned.add((worker.name, event.id))
                 if calls and calls[-1].handler is handler and len(calls[-1].events) < (handler.batch or 1):
                     calls[-1].events.append(replace(event))
                 else:
                     calls.append(_Call(worker, handler, [replace(event)]))
         return calls
+
+    @contextmanager
+    def recording(self, call: _Call) -> Iterator[None]:
+        """Surrounds a call. Its events come again only after `RetryLater`."""
+        keys = {(call.worker.name, event.id) for event in call.events}
+        self._done |= keys
+        try:
+            yield
+        except Exception as error:
+            if postponement(error):
+                self._done -= keys
+            raise
 
 
 def _event(row: Sequence[Any]) -> Event:

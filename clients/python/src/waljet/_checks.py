@@ -1,0 +1,34 @@
+"""Refuses the values of options that cannot work. Durations are in seconds."""
+
+from datetime import timedelta
+
+HOUR = 60 * 60
+DAY = 24 * HOUR
+
+
+def check_text(what: str, value: object, most: int) -> None:
+    if not isinstance(value, str) or not 1 <= len(value.encode()) <= most or "\0" in value:
+        raise ValueError(f"{what} is {value!r:.80}; expected a string of 1 to {most} bytes")
+
+
+def check_count(what: str, value: object, most: int) -> None:
+    if type(value) is not int or not 1 <= value <= most:
+        raise ValueError(f"{what} is {value!r}; expected a whole number from 1 to {most}")
+
+
+def check_seconds(what: str, value: object, least: float, most: float) -> None:
+    if not isinstance(value, int | float) or not least <= value <= most:
+        raise ValueError(f"{what} is {value!r}; expected seconds, from {least:g} to {most:.0f}")
+
+
+def duration(what: str, value: object, least: float, most: float) -> float:
+    """Returns the seconds of a number or a timedelta."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds <= most:
+        raise ValueError(f"{what} is {value!r:.80}; expected seconds or a timedelta, from {least:g} to {most:.0f} s")
+    return float(seconds)
+
+
+def check_flag(what: str, value: object) -> None:
+    if not isinstance(value, bool):
+        raise ValueError(f"{what} is {value!r:.80}; expected True or False")

@@ -1,0 +1,62 @@
+"""What a worker needs from its dispatcher. An older one ignores the options that it does not know, without a word."""
+
+import logging
+from collections.abc import Sequence
+
+from ._errors import WorkerError
+from ._handler import Handler
+from ._limits import DEFAULT_ATTEMPTS
+from ._log import log
+from ._settings import DEFAULT_SILENCE, Settings
+from ._task import Answer
+
+# The revisions of the protocol that have added these features.
+SILENCE, LIMITS = 2, 3
+
+UPGRADE = "upgrade all dispatchers to waljet 0.3.0, and run `waljet init` for this database"
+OLD_DEFAULT = (
+    f"the dispatcher does not know retry_for, so an event is a dead letter after {DEFAULT_ATTEMPTS} attempts, and not "
+    f"after 3 days; {UPGRADE}, or set attempts"
+)
+OLD_RETRY_LATER = f"the dispatcher does not know RetryLater, so it counts an attempt and chooses the time; {UPGRADE}"
+
+
+class Revisions:
+    def __init__(self, settings: Settings, handlers: Sequence[Handler]) -> None:
+        self._settings = settings
+        self._current = LIMITS
+        self._warnings: set[str] = set()
+        self._needs = {option: LIMITS for handler in handlers for option in handler.limits.given()}
+        if settings.fair:
+            self._needs["fair"] = LIMITS
+        if settings.retries.retry_for is not None:
+            self._needs["retry_for"] = LIMITS
+        if settings.max_silence != DEFAULT_SILENCE:
+            self._needs["max_silence"] = SILENCE
+
+    def check_reply(self, revision: int) -> WorkerError | None:
+        """Returns the error with which the worker has to end, if it cannot work with this dispatcher."""
+        self._current = revision
+        if revision >= LIMITS:
+            return None
+        if unknown := [option for option, needed in self._needs.items() if revision < needed]:
+            return self._refusal(unknown)
+        if self._settings.retries.is_default:
+            self._warn_once(OLD_DEFAULT)
+        return None
+
+    def check_answers(self, answers: list[Answer]) -> None:
+        if self._current < LIMITS and any(answer["outcome"] == "retry_later" for answer in answers):
+            self._warn_once(OLD_RETRY_LATER)
+
+    def _refusal(self, options: list[str]) -> WorkerError:
+        subject = f"the option {options[0]} needs" if len(options) == 1 else f"the options {', '.join(options)} need"
+        return WorkerError(
+            f"{self._settings.name}: {subject} the dispatcher of waljet 0.3.0, but the one that has answered is older, "
+            f"or has an older schema\nhint: {UPGRADE}; or do without {', '.join(options)}"
+        )
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log(logging.WARNING, self._settings.name, message)

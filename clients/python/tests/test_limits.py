@@ -1,0 +1,211 @@
+"""Limits, retries and `RetryLater`, on the worker's side of the protocol. The test plays the dispatcher."""
+
+import asyncio
+import contextlib
+import logging
+import pickle
+import threading
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+import pytest
+from rig.dispatcher import Notes, dispatching, until
+
+import waljet
+from waljet import RetryLater
+from waljet.psycopg import Database
+from waljet.testing import Outbox
+
+DAY = 24 * 3600
+
+
+class Declarations(Notes):
+    def execute(self, tx: list[str], sql: str) -> str:
+        if "add_consumer" in sql:
+            self.attempts = int(sql.removesuffix(")").rpartition(" ")[2])
+        return super().execute(tx, sql)
+
+
+@pytest.mark.parametrize(
+    ("options", "declared", "members"),
+    [
+        ({}, 15, {"retry_for_ms": 3 * DAY * 1000}),
+        ({"attempts": 5}, 5, {}),
+        ({"retry_for": timedelta(minutes=1), "fair": True}, 15, {"retry_for_ms": 60_000, "fair": True}),
+        ({"retry_for": 0.5, "attempts": 40}, 40, {"retry_for_ms": 500, "attempts": 40}),
+    ],
+)
+def test_a_request_has_the_options(nats_url: str, options: dict, declared: int, members: dict) -> None:
+    worker = waljet.Worker("w", database := Declarations(), nats=nats_url, **options)
+    worker.on("b.*", "a.b", rate=" 6 / min", per="tenant")(lambda event, tx: None)
+    worker.on("c.d", rate=10, max_running=4)(lambda event, tx: None)
+
+    async def play() -> dict:
+        async with dispatching(worker, nats_url) as dispatcher:
+            return dispatcher.requests[0]
+
+    request, usual = asyncio.run(play()), {"timeout_ms": 30_000, "batch": 1}
+    assert database.attempts == declared
+    assert {name: request[name] for name in ("retry_for_ms", "attempts", "fair") if name in request} == members
+    assert request["handlers"] == [
+        {"types": ["a.b"], "name": "a.b, b.*", "rate": "6/min", "per": "tenant", **usual},
+        {"types": ["c.d"], "rate": "10/s", "max_running": 4, **usual},
+        {"types": ["b.*"], "name": "a.b, b.*", "rate": "6/min", "per": "tenant", **usual},
+    ]
+
+
+def test_a_limit_that_cannot_work_is_refused_where_it_is_written() -> None:
+    for name, values in {
+        "rate": ["0/s", "-1/s", "1.5/s", "10/d", "fast", "", "1000000000/s", "\u0661/s", 0, 1.5, True],
+        "max_running": [0, -1, 1.5, "4", True, 1_000_001],
+        "per": ["aggregate", "", True],
+    }.items():
+        for value in values:
+            with pytest.raises(ValueError, match=f"^{name} is .*; expected"):
+                waljet.Worker("w", Notes()).on("a.b", **{name: value})
+    for name, values in {
+        "retry_for": [0, -1, float("nan"), 366 * DAY, timedelta(0), "3d", True],
+        "attempts": [0, 1.5, True],
+        "fair": ["no", 1],
+    }.items():
+        for value in values:
+            with pytest.raises(ValueError, match=f"^{name} is .*; expected"):
+                waljet.Worker("w", Notes(), **{name: value})
+
+
+def test_retry_later_takes_the_times_that_providers_give() -> None:
+    for given, seconds in [
+        (1.5, 1.5),
+        (" 5 ", 5),
+        (timedelta(minutes=2), 120),
+        (-3, 0),
+        ("-1", 0),
+        (10**400, 30 * DAY),
+        (float("inf"), 30 * DAY),
+        ("Wed, 21 Oct 2015 07:28:00 GMT", 0),
+        ("Fri Dec 31 23:59:59 9999", 30 * DAY),
+        (datetime(9999, 1, 1, tzinfo=UTC), 30 * DAY),
+    ]:
+        assert RetryLater(given).seconds == seconds
+    for given in None, float("nan"), "nan", "soon", "", True, datetime(2030, 1, 1):
+        with pytest.raises((TypeError, ValueError), match="expected seconds"):
+            RetryLater(given)
+    copy = pickle.loads(pickle.dumps(RetryLater(5, pause=True)))
+    assert (copy.seconds, copy.pause) == (5, True)
+
+
+def test_retry_later_commits_nothing_and_is_no_error(nats_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    worker = waljet.Worker("w", database := Notes(), nats=nats_url)
+
+    @worker.around
+    def hide(event, call):
+        with contextlib.suppress(Exception):
+            call()
+
+    @worker.on("a.b", batch=5)
+    def handle(events, tx):
+        raise ExceptionGroup("of a TaskGroup", [KeyError(), RetryLater(1), RetryLater(2.0001)])
+
+    @worker.on("a.c", transaction=False)
+    def send(event):
+        raise RetryLater(0) from ConnectionError("status 429")
+
+    async def play() -> list[dict]:
+        async with dispatching(worker, nats_url) as dispatcher:
+            for handler in 0, 1:
+                await dispatcher.give(str(handler), handler=handler, revision=3)
+                assert await dispatcher.outcome(str(handler)) == "retry_later"
+            return list(dispatcher.answers.values())
+
+    group, single = asyncio.run(play())
+    assert (group["retry_after_ms"], single["retry_after_ms"], "pause" in group) == (2001, 0, False)
+    assert single["reason"] == "the handler has asked to try again in 0 s, after ConnectionError: status 429"
+    assert database.committed == []
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@pytest.mark.parametrize("cause", ["pause", "recall"])
+def test_a_pause_returns_the_tasks_that_have_not_started(
+    nats_url: str, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waljet._runner, "LONGEST_WAIT", 3600)
+    worker, gate = waljet.Worker("w", Notes(), concurrency=1, nats=nats_url), threading.Event()
+
+    @worker.on("a.b", "a.c")
+    def send(event, tx):
+        if gate.wait() and cause == "pause":
+            raise RetryLater(5, pause=True)
+
+    worker.on("other.*")(lambda event, tx: None)
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            for handler, id in enumerate(["running", "same handler", "other handler"]):
+                await dispatcher.give(id, handler=handler, revision=3)
+            await dispatcher.give("last", handler=2, revision=3, recall=cause == "recall")
+            await until(lambda: "last" in dispatcher.requests[-1]["working"])
+            gate.set()
+            assert await dispatcher.outcome("last") == "done"
+            assert await dispatcher.outcome("same handler") == "returned"
+            assert await dispatcher.outcome("other handler") == ("done" if cause == "pause" else "returned")
+            if cause == "pause":
+                first, second, *_ = next(request["answers"] for request in dispatcher.requests if request["answers"])
+                assert (first["pause"], first["retry_after_ms"], second["task"]) == (True, 5000, "same handler")
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("option", ["fair", "retry_for", "rate", "max_running", "per"])
+def test_each_option_is_refused_with_an_older_dispatcher(nats_url: str, option: str) -> None:
+    def chosen(**options: object) -> dict:
+        return {name: value for name, value in options.items() if name == option}
+
+    worker = waljet.Worker("w", database := Notes(), nats=nats_url, **chosen(fair=True, retry_for=60))
+    worker.on("a.*", **chosen(rate="1/s", max_running=1, per="tenant"))(lambda event, tx: None)
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            await dispatcher.give("1", revision=2)
+            assert await dispatcher.outcome("1") == "returned"
+
+    with pytest.raises(waljet.WorkerError, match=rf"(?s)the option {option} needs .* waljet 0\.3\.0.*waljet init"):
+        asyncio.run(play())
+    assert database.committed == []
+
+
+@pytest.mark.parametrize("attempts", [None, 5])
+def test_without_such_an_option_it_goes_on_and_warns_once(
+    nats_url: str, attempts: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    worker = waljet.Worker("w", Notes(), nats=nats_url, attempts=attempts)
+
+    @worker.on("a.b", "a.c")
+    def send(event, tx):
+        raise RetryLater(5)
+
+    async def play() -> None:
+        async with dispatching(worker, nats_url) as dispatcher:
+            for id in "12":
+                await dispatcher.give(id)
+                assert await dispatcher.outcome(id) == "retry_later"
+
+    asyncio.run(play())
+    assert caplog.text.count("after 15 attempts") == (attempts is None)
+    assert caplog.text.count("does not know RetryLater") == 1
+
+
+def test_a_unit_test_sees_retry_later_and_can_deliver_again(url: str) -> None:
+    worker, wishes = waljet.Worker("mail", Database()), [RetryLater(30)]
+
+    @worker.on("order.*")
+    def send(event, tx):
+        tx.execute("INSERT INTO invoice VALUES (%s)", [event.type])
+        if wishes:
+            raise wishes.pop()
+
+    with psycopg.connect(url) as tx:
+        outbox = Outbox(tx)
+        ids = [waljet.publish(tx, type, 1) for type in ("order.created", "order.paid")]
+        with pytest.raises(RetryLater, match="in 30 s"):
+            outbox.deliver(worker)
+        assert [event.id for event in outbox.deliver(worker)] == ids
