@@ -111,8 +111,8 @@ export class Attempt<Tx> {
       if (events.length > 0) await work(tx, events);
       this.#startCommitClock();
       const { last } = this.#claim;
-      if (last)
-        await Promise.resolve(beforeCommit ? beforeCommit(last) : query(senderOf(tx), last)).catch(explainAborted);
+      const closing = last && (beforeCommit ? beforeCommit(last) : query(senderOf(tx), last));
+      if (closing) await Promise.resolve(closing).catch(explainAborted);
     });
     this.#isCommitted = true;
   }
@@ -128,10 +128,10 @@ export class Attempt<Tx> {
     // Our own limits have to come first, because they know which part is late.
     const plan = { first, timeout: 2 * (OPEN_LIMIT + this.#handler.timeout) + 1000, signal: limit };
     let isOpen = false;
-    const limitedWork: Work<Tx, T> = async (...parameters) => {
+    const limitedWork: Work<Tx, T> = async (tx, rows, beforeCommit) => {
       isOpen = true;
       limit.throwIfEnded();
-      return limit.race(work(...parameters));
+      return await limit.race(work(tx, rows, beforeCommit));
     };
     for (let isLastTry = false; ; isLastTry = true) {
       limit.throwIfEnded();
@@ -149,7 +149,7 @@ export class Attempt<Tx> {
   async #call(input: ActiveEvent | ActiveEvent[], tx: Tx | undefined): Promise<void> {
     const { run, schema } = this.#handler;
     const { wrapper } = this.#surroundings;
-    const handle = async () => run(schema ? await checkPayloads(schema, input) : input, tx);
+    const handle = async () => await run(schema ? await checkPayloads(schema, input) : input, tx);
     // `enterWith` of an AsyncLocalStorage changes the current resource, which other events may share.
     const call = new AsyncResource("waljet.handler").runInAsyncScope(() =>
       wrapper ? callWrapped(wrapper, input, handle, tx) : handle(),

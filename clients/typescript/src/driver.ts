@@ -34,7 +34,7 @@ export function fromDriver<Tx>(driver: Driver<Tx>): Database<Tx> {
     closeIdle: driver.closeIdle?.bind(driver),
     async transaction(plan, work) {
       const signal = plan.signal ?? AbortSignal.timeout(plan.timeout);
-      return new Lease(await driver.connect(signal), signal).transact(plan, work);
+      return await new Lease(await driver.connect(signal), signal).transact(plan, work);
     },
   };
 }

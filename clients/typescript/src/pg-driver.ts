@@ -18,7 +18,8 @@ export function pgDriver<Tx>(pool: Pool, use: UseClient<Tx>): Required<Omit<Driv
   if (pool.listenerCount("error") === 0) pool.on("error", () => {});
   return {
     async connect(signal) {
-      const client = await takeClient(pool, signal);
+      // An idle client comes at once, so there is no connection to watch.
+      const client = await (pool.idleCount > pool.waitingCount ? pool.connect() : awaitClient(pool, signal));
       return pgConnection(client, (isBroken) => client.release(isBroken), use);
     },
     poolUsage: () => ({ size: pool.options.max, inUse: pool.totalCount - pool.idleCount }),
@@ -38,7 +39,7 @@ interface ClientInternals {
 const clientsOf = (pool: Pool) => (pool as { _clients?: ClientInternals[] })._clients ?? [];
 
 /** Without `connectionTimeoutMillis`, a connection that hangs while it is being opened keeps its place for ever. */
-async function takeClient(pool: Pool, signal: GiveUpSignal): Promise<PoolClient> {
+async function awaitClient(pool: Pool, signal: GiveUpSignal): Promise<PoolClient> {
   const countBefore = pool.totalCount;
   const taken = pool.connect();
   // If the request has to wait for a place, we cannot know which client the pool opens for it. But one that is being
@@ -69,10 +70,7 @@ export function pgConnection<Tx>(
   };
   client.on("error", onError);
   return {
-    async query(sql) {
-      const results: QueryResult<Row> | QueryResult<Row>[] = await client.query(sql);
-      return (Array.isArray(results) ? results.at(-1) : results)?.rows ?? [];
-    },
+    query: (sql) => client.query(sql).then(lastRows),
     use: (guard, work) => use(guardedClient(client, guard), work, guard),
     release() {
       giveBack(false);
@@ -84,6 +82,10 @@ export function pgConnection<Tx>(
     },
     loss: () => loss,
   };
+}
+
+function lastRows(results: QueryResult<Row> | QueryResult<Row>[]): Row[] {
+  return (Array.isArray(results) ? results.at(-1) : results)?.rows ?? [];
 }
 
 type Callback = (error: unknown, result?: unknown) => void;
@@ -104,22 +106,23 @@ function endOf(stream: object): Promise<void> {
 
 /** Returns the client as a handler sees it. */
 export function guardedClient<Client extends ClientBase>(client: Client, guard: Guard): Client {
-  const send = (...args: unknown[]): Promise<unknown> => Reflect.apply(client.query, client, args);
-  const query = (statement: string | QueryConfig, ...others: unknown[]): unknown => {
+  const query = (...args: [string | QueryConfig, ...unknown[]]): unknown => {
+    const send = (): Promise<unknown> => Reflect.apply(client.query, client, args);
+    const statement = args[0];
     const config = typeof statement === "string" ? { text: statement } : statement;
     const sql = config.text ?? "";
     if (config.submit) {
       // A cursor or a stream has no promise.
       const refusal = guard.refusal(sql);
       if (refusal) throw refusal;
-      const stream = send(statement, ...others);
+      const stream = send();
       guard.waitFor(endOf(config));
       return stream;
     }
-    const callback = typeof others.at(-1) === "function" ? (others.pop() as Callback) : config.callback;
-    if (!callback) return guard.send(sql, () => send(statement, ...others));
-    const result = guard.send(sql, () => send({ ...config, text: sql, callback: undefined }, ...others));
-    return void result.then((answer) => callback(null, answer), callback);
+    const callback = typeof args.at(-1) === "function" ? (args.pop() as Callback) : config.callback;
+    if (!callback) return guard.send(sql, send);
+    args[0] = { ...config, text: sql, callback: undefined };
+    return void guard.send(sql, send).then((answer) => callback(null, answer), callback);
   };
   const refuse = () => {
     throw guard.refuse();

@@ -101,7 +101,7 @@ export interface Claim {
 
 export function claimOf({ ticket, events }: Task, options: { inbox: string | undefined; usesGuard: boolean }): Claim {
   const { inbox, usesGuard } = options;
-  const trial = `SELECT waljet.claim(${literal(ticket)}, guard => ${usesGuard})`;
+  const trial = `SELECT waljet.claim(${literal(ticket)}, ${usesGuard})`;
   const last = usesGuard ? "CLOSE waljet_guard" : undefined;
   if (inbox === undefined) return { first: trial, trial, last };
   const calls = events.map(({ id }) => `waljet.first_time_exact(${literal(inbox)}, ${literal(id)}::text)`);

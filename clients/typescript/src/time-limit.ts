@@ -4,20 +4,16 @@ import type { GiveUpSignal } from "./database.js";
 export class TimeLimit implements GiveUpSignal {
   aborted = false;
   reason: unknown;
-  readonly #listeners = new Set<() => void>();
-  readonly #expiry: Promise<never>;
-  #reject: (error: unknown) => void = () => {};
+  #listeners: (() => void)[] = [];
+  /** Each rejects the result of one call of `race`. */
+  readonly #races: ((error: unknown) => void)[] = [];
   #controller: AbortController | undefined;
   #timer: NodeJS.Timeout | undefined;
+  /** When the timer fires, and when the time is over, on the clock of `performance`. */
+  #alarm = Number.POSITIVE_INFINITY;
+  #deadline = Number.POSITIVE_INFINITY;
+  #late: (() => Error) | undefined;
   #isCleared = false;
-
-  constructor() {
-    this.#expiry = new Promise((_, reject) => {
-      this.#reject = reject;
-    });
-    // Nobody may be waiting for it yet.
-    this.#expiry.catch(() => {});
-  }
 
   /** For handlers. It is made when one asks for it, since most never do. */
   get signal(): AbortSignal {
@@ -31,18 +27,29 @@ export class TimeLimit implements GiveUpSignal {
   }
 
   addEventListener(_type: "abort", listener: () => void): void {
-    this.#listeners.add(listener);
+    this.#listeners.push(listener);
   }
 
   removeEventListener(_type: "abort", listener: () => void): void {
-    this.#listeners.delete(listener);
+    this.#listeners = this.#listeners.filter((other) => other !== listener);
   }
 
   /** Starts the clock again. `late` makes the error for the case that the time runs out. */
   restart(milliseconds: number, late: () => Error): void {
     this.throwIfEnded();
+    this.#late = late;
+    this.#deadline = performance.now() + milliseconds;
+    // A timer that comes too early stays, since most attempts end long before it, and a new one costs time.
+    if (this.#deadline < this.#alarm) this.#setTimer(milliseconds);
+  }
+
+  #setTimer(milliseconds: number): void {
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => this.expire(late()), milliseconds);
+    this.#alarm = this.#deadline;
+    this.#timer = setTimeout(() => {
+      if (this.#deadline > this.#alarm) this.#setTimer(Math.max(Math.ceil(this.#deadline - performance.now()), 1));
+      else this.expire(this.#late?.());
+    }, milliseconds);
   }
 
   /** Throws if the task has its answer already, so that nothing takes effect afterwards. */
@@ -55,14 +62,18 @@ export class TimeLimit implements GiveUpSignal {
     if (this.aborted) return;
     this.aborted = true;
     this.reason = error;
-    this.#reject(error);
+    for (const reject of this.#races) reject(error);
     for (const listener of this.#listeners) listener();
     this.#controller?.abort(error);
   }
 
   /** Waits for `work`, but throws when the time is over. JavaScript cannot stop it. */
   race<T>(work: Promise<T>): Promise<T> {
-    return Promise.race([this.#expiry, work]);
+    return new Promise((resolve, reject) => {
+      if (this.aborted) reject(this.reason);
+      this.#races.push(reject);
+      work.then(resolve, reject);
+    });
   }
 
   clear(): void {

@@ -1,6 +1,7 @@
 // All tests run in one process, so that they share one PostgreSQL.
 import { after } from "node:test";
 import "./guard.js";
+import "./time-limit.js";
 import "./adapters.js";
 import "./other-libraries.js";
 import "./publish.js";
