@@ -2,7 +2,8 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { existsSync, writeSync } from "node:fs";
-import { createServer } from "node:net";
+import { connect, createServer } from "node:net";
+import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
 import {
@@ -11,6 +12,7 @@ import {
   type Event,
   type EventWithoutTransaction,
   Rejected,
+  RetryLater,
   type Schema,
   Worker,
   type WorkerOptions,
@@ -44,7 +46,11 @@ interface Orders {
   read?: boolean | "write";
   afterwards?: boolean;
   context?: boolean;
-  do?: "fail" | "reject" | "unprintable" | "swallow" | "commit" | "rollback" | "unawaited" | "close" | "exit";
+  provider?: number;
+  after?: number;
+  pause?: boolean;
+  until?: string;
+  do?: "fail" | "reject" | "later" | "unprintable" | "swallow" | "commit" | "rollback" | "unawaited" | "close" | "exit";
 }
 
 type Ordered = ActiveEvent<Orders | null | undefined>;
@@ -55,10 +61,14 @@ interface HandlerSettings {
   batch?: number;
   timeout?: number;
   typed?: boolean;
+  rate?: string;
+  max_running?: number;
+  per?: "tenant";
 }
 
 const { WORKER_CONSUMER = "", WORKER_NAME = "", WORKER_OPTIONS = "{}", WORKER_HANDLERS = "[]" } = process.env;
-const options: WorkerOptions & { max_silence?: number } = JSON.parse(WORKER_OPTIONS);
+const { max_silence, retry_for, ...options }: WorkerOptions & { max_silence?: number; retry_for?: number } =
+  JSON.parse(WORKER_OPTIONS);
 const handlers: HandlerSettings[] = JSON.parse(WORKER_HANDLERS);
 
 export const poolOptions = { connectionString: process.env.DATABASE_URL, max: options.concurrency ?? 8 };
@@ -78,12 +88,13 @@ export async function work<Tx>(library: Library<Tx>): Promise<void> {
   const worker = new Worker(WORKER_CONSUMER, library.database, {
     ...options,
     timeout: milliseconds(options.timeout),
-    maxSilence: milliseconds(options.max_silence),
+    maxSilence: milliseconds(max_silence),
+    retryFor: milliseconds(retry_for),
     logger: { info: console.error, warn: console.error, error: console.error },
   });
   worker.around(wrap);
-  for (const { on, transaction, batch, timeout, typed } of handlers) {
-    const common = { timeout: milliseconds(timeout), schema: typed ? WITH_TOTAL : undefined };
+  for (const { on, transaction, batch, timeout, typed, rate, max_running: maxRunning, per } of handlers) {
+    const common = { timeout: milliseconds(timeout), schema: typed ? WITH_TOTAL : undefined, rate, maxRunning, per };
     if (transaction === false) {
       worker.on<Orders>(on, (event) => handleWithoutTransaction(library, event), { ...common, transaction });
     } else if (batch) {
@@ -104,6 +115,7 @@ export async function work<Tx>(library: Library<Tx>): Promise<void> {
 async function handle<Tx>(library: Library<Tx>, event: Ordered, tx: Tx, batch: number): Promise<void> {
   const { insert, execute, close = end } = library;
   announce(event);
+  await callProvider(event);
   await insert(tx, effect(event, batch));
   const order = await obey(event);
   if (order === "swallow") await Promise.allSettled([execute(tx, "SELECT 1/0")]);
@@ -130,6 +142,7 @@ async function handleWithoutTransaction<Tx>(
   event: EventWithoutTransaction<Tx, Ordered["data"]>,
 ): Promise<void> {
   announce(event);
+  await callProvider(event);
   if (event.data?.read === "write") await event.read((tx) => insert(tx, effect(event, 1)));
   else if (event.data?.read) await event.read((tx) => execute(tx, "SELECT 1"));
   await obey(event);
@@ -163,6 +176,21 @@ function announce(event: Event): void {
   writeSync(1, `call ${event.id} ${event.attempt}\n`);
 }
 
+async function callProvider({ id, data }: Ordered): Promise<void> {
+  if (!data?.provider) return;
+  const socket = connect(data.provider, "127.0.0.1");
+  socket.write(`${id}\n`);
+  const answer = await firstLine(socket).finally(() => socket.destroy());
+  const [word, seconds = ""] = answer.split(" ");
+  if (word === "later" || word === "pause") throw new RetryLater(seconds, { pause: word === "pause" });
+  if (word !== "ok") throw new Error("told to fail by the provider");
+}
+
+async function firstLine(input: NodeJS.ReadableStream): Promise<string> {
+  for await (const line of createInterface({ input })) return line;
+  return "";
+}
+
 /** Carries out the orders that need no transaction, and returns another one. */
 async function obey({ data, attempt, signal }: Ordered): Promise<Orders["do"]> {
   if (process.env.WORKER_BROKEN !== undefined) throw new Error("told to fail");
@@ -173,6 +201,9 @@ async function obey({ data, attempt, signal }: Ordered): Promise<Orders["do"]> {
   while (data.hang && !existsSync(data.hang)) await sleep(20, undefined, { ref: false });
   if (data.do === "fail") throw new Error("told to fail");
   if (data.do === "reject") throw new Rejected("told to reject");
+  if (data.do === "later" && !(data.until && existsSync(data.until))) {
+    throw new RetryLater((data.after ?? 0) * 1000, { pause: data.pause });
+  }
   if (data.do === "unprintable") throw unprintable();
   if (data.do === "exit") process.exit(9);
   return data.do;

@@ -5,9 +5,9 @@ import { inspect } from "node:util";
 /** Marks our errors. `instanceof` would fail if a program has the package twice, as an ES module and as CommonJS. */
 const KIND: unique symbol = Symbol.for("waljet.error");
 
-type Kind = "Rejected" | "TimedOut" | "NotClaimed" | "ConnectionLost";
+type Kind = "Rejected" | "RetryLater" | "TimedOut" | "NotClaimed" | "ConnectionLost";
 
-function mark(type: { prototype: Error }, kind: Kind): void {
+export function mark(type: { prototype: Error }, kind: Kind): void {
   Object.defineProperty(type.prototype, KIND, { value: kind });
 }
 
@@ -173,7 +173,8 @@ function shorten(text: string, length: number): string {
   return text.length <= length ? text : `${text.slice(0, half)} … ${text.slice(-half)}`;
 }
 
-function describe(value: unknown): string {
+/** Shows any value in a message. */
+export function describe(value: unknown): string {
   try {
     return inspect(value);
   } catch {

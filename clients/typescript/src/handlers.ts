@@ -1,7 +1,9 @@
+import { describe } from "./errors.js";
 import { checkLimit } from "./limits.js";
+import { checkRate, type Rate } from "./rate.js";
 import { checkSchema, type Schema } from "./schema.js";
 
-export interface HandlerOptions<Data = unknown> {
+export interface HandlerOptions<Data = unknown, RateText extends string = string> {
   /** After how many milliseconds an attempt has failed. Default: the worker's `timeout`. */
   timeout?: number | undefined;
   /** With `false`, no transaction is open while the handler runs. It then runs at least once for each event. */
@@ -10,14 +12,26 @@ export interface HandlerOptions<Data = unknown> {
   batch?: number | undefined;
   /** A schema of zod, valibot or the like. `event.data` is its output. A payload that does not fit is a dead letter. */
   schema?: Schema<Data> | undefined;
+  /** The handler starts at most so often, in all workers together, such as `"10/s"`, `"600/min"` or `"100/h"`. */
+  rate?: Rate<RateText> | undefined;
+  /** At most so many calls of the handler run at once, in all workers together. */
+  maxRunning?: number | undefined;
+  /** Both limits, and the pause of a `RetryLater`, count for each tenant separately. */
+  per?: "tenant" | undefined;
 }
 
+/** An entry of the request. One call of `on` makes two if it has both exact types and patterns. */
 export interface Handler {
   types: string[];
+  /** Set if the call of `on` has several types. By it, the dispatcher knows that its entries share their limits. */
+  name: string | undefined;
   timeout: number;
   transaction: boolean;
   batch: number | undefined;
   schema: Schema | undefined;
+  rate: string | undefined;
+  maxRunning: number | undefined;
+  per: "tenant" | undefined;
   /** The overloads of `Worker.on` have checked its parameters against the options. */
   run(input: unknown, tx?: unknown): unknown;
 }
@@ -31,7 +45,7 @@ export class Handlers {
   readonly #patterns: Handler[] = [];
 
   add(types: readonly string[], run: Handler["run"], options: HandlerOptions & { timeout: number }): void {
-    const { timeout, transaction = true, batch, schema } = options;
+    const { timeout, transaction = true, batch, schema, rate = null, maxRunning = null, per = null } = options;
     if (types.length === 0 || types.some((type) => typeof type !== "string" || type === "")) {
       throw new TypeError(`the types are ${JSON.stringify(types)}, expected one such as "order.created" or "order.*"`);
     }
@@ -44,15 +58,20 @@ export class Handlers {
     }
     if (typeof run !== "function") throw new TypeError(`the handler of ${types} is no function: options come last`);
     if (batch !== undefined && !transaction) throw new TypeError(`a batch of ${types} needs a transaction`);
+    if (per !== null && per !== "tenant") throw new TypeError(`option per is ${describe(per)}, expected "tenant"`);
     const taken = types.find((type) => this.types().includes(type));
     if (taken) throw new Error(`type ${taken} has a handler already: another consumer can have a second one`);
 
     const handler = {
+      name: types.length > 1 ? types.toSorted().join(", ") : undefined,
       run,
       transaction,
       timeout: checkLimit("timeout", timeout),
       batch: batch === undefined ? undefined : checkLimit("batch", batch),
       schema: schema === undefined ? undefined : checkSchema(schema),
+      rate: rate === null ? undefined : checkRate(rate),
+      maxRunning: maxRunning === null ? undefined : checkLimit("maxRunning", maxRunning),
+      per: per ?? undefined,
     };
     this.#exact.push({ ...handler, types: types.filter((type) => !type.includes("*")) });
     this.#patterns.push({ ...handler, types: types.filter((type) => type.includes("*")) });

@@ -9,6 +9,8 @@ export type { HandlerOptions } from "./handlers.js";
 export type { Logger } from "./log.js";
 export type { EventDetails, NewEvent } from "./new-event.js";
 export { type PublishManyOptions, type PublishOptions, publish, publishMany } from "./publish.js";
+export type { Rate } from "./rate.js";
+export { RetryLater, type RetryLaterOptions } from "./retry-later.js";
 export type { Schema } from "./schema.js";
 export type { Queryable, Row } from "./sql.js";
 export { Worker, type WorkerOptions } from "./worker.js";

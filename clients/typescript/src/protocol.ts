@@ -1,22 +1,62 @@
 /** The messages between a worker and the dispatcher, and the statements of a worker. See docs/worker-protocol.md. */
 
 import { type Event, parsePayload } from "./event.js";
+import type { Handler } from "./handlers.js";
+import { DEFAULT_RETRY_FOR } from "./limits.js";
 import { literal } from "./sql.js";
 
-export interface Request {
-  worker: string;
+export interface Request extends Identity {
   concurrency: number;
-  handlers: { types: string[]; timeout_ms: number; batch: number }[];
-  max_silence_ms?: number | undefined;
   working: string[];
   answers: Answer[];
 }
 
+/** The members that are the same in all requests of a worker. */
+export interface Identity {
+  worker: string;
+  handlers: HandlerEntry[];
+  max_silence_ms: number | undefined;
+  fair: true | undefined;
+  retry_for_ms: number | undefined;
+  attempts: number | undefined;
+}
+
+interface HandlerEntry extends Pick<Handler, "types" | "name" | "rate" | "per"> {
+  timeout_ms: number;
+  batch: number;
+  max_running: number | undefined;
+}
+
+/** The options of a worker that the dispatcher has to follow, as the user has set them. */
+export interface Terms {
+  maxSilence?: number | undefined;
+  fair?: boolean | undefined;
+  retryFor?: number | undefined;
+  attempts?: number | undefined;
+}
+
+export function identityOf(worker: string, handlers: readonly Handler[], terms: Terms): Identity {
+  const { maxSilence, fair, retryFor, attempts } = terms;
+  return {
+    worker,
+    handlers: handlers.map(({ types, name, timeout, batch = 1, rate, maxRunning, per }) => {
+      return { types, name, timeout_ms: timeout, batch, rate, max_running: maxRunning, per };
+    }),
+    max_silence_ms: maxSilence,
+    fair: fair || undefined,
+    // Without a time, the attempts of the declaration decide.
+    retry_for_ms: retryFor ?? (attempts ? undefined : DEFAULT_RETRY_FOR),
+    attempts: retryFor && attempts,
+  };
+}
+
 export interface Answer {
   task: string;
-  outcome: "done" | "failed" | "rejected" | "timed_out" | "interrupted" | "returned";
+  outcome: "done" | "failed" | "retry_later" | "rejected" | "timed_out" | "interrupted" | "returned";
   reason?: string;
   sqlstate?: string | undefined;
+  retry_after_ms?: number;
+  pause?: boolean;
 }
 
 export interface Reply<E = Event> {
@@ -24,6 +64,8 @@ export interface Reply<E = Event> {
   /** The revision of the protocol that the dispatcher speaks. Without it, that is 1. */
   revision?: number;
   declare?: boolean;
+  /** A handler has to pause, so the tasks that have not started go back. */
+  recall?: boolean;
   error?: string;
 }
 

@@ -6,7 +6,17 @@ import { reason } from "./errors.js";
 import type { Handler } from "./handlers.js";
 import { DEFAULT_MAX_SILENCE } from "./limits.js";
 import type { Log } from "./log.js";
-import { type Answer, decodeReply, type Reply, type Request, type Task } from "./protocol.js";
+import {
+  type Answer,
+  decodeReply,
+  type Identity,
+  identityOf,
+  type Reply,
+  type Request,
+  type Task,
+  type Terms,
+} from "./protocol.js";
+import { Revisions } from "./revisions.js";
 import type { Result } from "./task.js";
 
 // Times are in milliseconds.
@@ -29,7 +39,7 @@ export interface SessionOptions {
   inboxPrefix: string | undefined;
   subject: string;
   concurrency: number;
-  maxSilence: number | undefined;
+  terms: Terms;
   handlers: Handler[];
   log: Log;
   /** Declares the consumer again, and returns its subject. */
@@ -37,13 +47,21 @@ export interface SessionOptions {
   run(handler: Handler, task: Task): Promise<Result>;
 }
 
+/** A task that has not started. */
+interface Waiting {
+  task: Task;
+  handler: Handler;
+  receivedAt: number;
+}
+
 export class Session {
   readonly #options: SessionOptions;
   readonly #inbox: string;
-  readonly #identity: Pick<Request, "worker" | "handlers" | "max_silence_ms">;
-  readonly #queue: { task: Task; handler: Handler; receivedAt: number }[] = [];
+  readonly #identity: Identity;
+  readonly #revisions: Revisions;
   readonly #running = new Map<Task, Promise<void>>();
   readonly #answers: Answer[] = [];
+  #queue: Waiting[] = [];
   #subject: string;
   /** How many handlers have timed out and still run. */
   #hangingCount = 0;
@@ -61,11 +79,8 @@ export class Session {
     this.#options = options;
     this.#subject = options.subject;
     this.#inbox = createInbox(options.inboxPrefix);
-    this.#identity = {
-      worker: `${hostname()}:${process.pid}`,
-      handlers: options.handlers.map(({ types, timeout, batch = 1 }) => ({ types, timeout_ms: timeout, batch })),
-      max_silence_ms: options.maxSilence,
-    };
+    this.#identity = identityOf(`${hostname()}:${process.pid}`, options.handlers, options.terms);
+    this.#revisions = new Revisions(options.terms, options.handlers, options.log);
   }
 
   /** Whether handlers that have timed out take all places. */
@@ -110,14 +125,14 @@ export class Session {
     if (!reply) return;
 
     this.#repliedAt = performance.now();
-    if (this.#options.maxSilence !== undefined && (reply.revision ?? 1) < 2) {
+    const refusal = this.#revisions.refusal(reply);
+    if (refusal) {
       this.#isStopping = true;
-      this.#fail(
-        new Error("option maxSilence needs a dispatcher of waljet 0.3.0 or later: upgrade it, or remove the option"),
-      );
+      this.#fail(refusal);
     }
     if (reply.error) this.#options.log.warnRarely("the dispatcher refuses this worker", reply.error);
     if (reply.declare) void this.#declareAgain();
+    if (reply.recall) this.#returnTasks(() => true);
     for (const task of reply.tasks) {
       const handler = this.#options.handlers[task.handler];
       if (handler && this.#concurrency > 0) this.#queue.push({ task, handler, receivedAt: this.#repliedAt });
@@ -143,10 +158,20 @@ export class Session {
         this.#running.delete(next.task);
         if (unfinished) void this.#keepPlace(unfinished);
         this.#answer(answer);
+        if (answer.outcome === "retry_later") this.#revisions.noticeRetryLater();
+        if (answer.pause) this.#pause(next.handler);
         this.#startTasks();
       });
       this.#running.set(next.task, finished);
     }
+  }
+
+  /** The other workers go on calling the provider until the dispatcher knows of the pause, so it is told at once. */
+  #pause(paused: Handler): void {
+    this.#returnTasks(
+      ({ handler }) => handler === paused || (paused.name !== undefined && handler.name === paused.name),
+    );
+    this.#request();
   }
 
   /** JavaScript cannot stop a handler. Without this, each timeout would add one to the calls that run at once. */
@@ -176,7 +201,7 @@ export class Session {
   #tick(): void {
     this.#scheduleTick();
     const now = performance.now();
-    this.#returnTasks(now - QUEUE_LIMIT);
+    this.#returnTasks(({ receivedAt }) => receivedAt < now - QUEUE_LIMIT);
     this.#request();
     if (this.isStuck) {
       const detail = "all of its handlers have timed out and still run; pass event.signal to what they wait for";
@@ -189,9 +214,10 @@ export class Session {
     void this.#declareAgain();
   }
 
-  #returnTasks(receivedBefore: number): void {
-    const count = this.#queue.findLastIndex(({ receivedAt }) => receivedAt < receivedBefore) + 1;
-    for (const { task } of this.#queue.splice(0, count)) this.#answer({ task: task.id, outcome: "returned" });
+  #returnTasks(goesBack: (waiting: Waiting) => boolean): void {
+    const returned = this.#queue.filter(goesBack);
+    this.#queue = this.#queue.filter((waiting) => !goesBack(waiting));
+    for (const { task } of returned) this.#answer({ task: task.id, outcome: "returned" });
   }
 
   /** Sends all answers, in several requests if they exceed the server's `max_payload`. */
@@ -218,7 +244,8 @@ export class Session {
   }
 
   #noticeOwnSilence(): void {
-    const { log, maxSilence = DEFAULT_MAX_SILENCE } = this.#options;
+    const { log, terms } = this.#options;
+    const maxSilence = terms.maxSilence ?? DEFAULT_MAX_SILENCE;
     const now = performance.now();
     const silence = now - this.#requestedAt;
     this.#requestedAt = now;
@@ -257,7 +284,7 @@ export class Session {
 
   async #finish(): Promise<void> {
     this.#isStopping = true;
-    this.#returnTasks(Number.POSITIVE_INFINITY);
+    this.#returnTasks(() => true);
     this.#request();
     await Promise.all(this.#running.values());
     // Tasks may still be on their way to us. They come before the reply to this request.

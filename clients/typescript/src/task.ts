@@ -7,6 +7,7 @@ import type { Event } from "./event.js";
 import type { Handler } from "./handlers.js";
 import type { Log } from "./log.js";
 import { type Answer, claimOf, type Task } from "./protocol.js";
+import { findRetryLater } from "./retry-later.js";
 import { traced } from "./tracing.js";
 
 export interface Consumer<Tx> extends Pick<Surroundings<Tx>, "database" | "wrapper"> {
@@ -36,18 +37,26 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
     if (attempt.isCommitted) {
       logErrorAfterCommit(log, task, error);
     } else {
-      answer = { task: task.id, outcome: outcome(error), reason: reason(error), sqlstate: sqlstate(error) };
-      if (answer.outcome === "failed" && answer.sqlstate === SQLSTATE.readOnly) answer = asOwnFault(answer);
+      answer = answerFor(task, error);
       if (answer.outcome === "returned") claims.failed(error);
-      else logFailure(log, task, answer, error);
+      else if (answer.outcome !== "retry_later") logFailure(log, task, answer, error);
     }
   }
   return { answer, unfinished: attempt.unfinished };
 }
 
+function answerFor(task: Task, error: unknown): Answer {
+  const answer = { task: task.id, outcome: outcome(error), reason: reason(error) };
+  const later = answer.outcome === "retry_later" && findRetryLater(error);
+  if (later) return { ...answer, retry_after_ms: later.delay, pause: later.pause };
+  const code = sqlstate(error);
+  return answer.outcome === "failed" && code === SQLSTATE.readOnly ? asOwnFault(answer) : { ...answer, sqlstate: code };
+}
+
 function outcome(error: unknown): Answer["outcome"] {
   if (findCause(error, "NotClaimed")) return "returned";
   if (findCause(error, "Rejected")) return "rejected";
+  if (findRetryLater(error)) return "retry_later";
   // If PostgreSQL has ended a transaction that was idle for too long, that is the handler's fault and no outage.
   if (findCause(error, "TimedOut") || sqlstate(error) === SQLSTATE.idleForTooLong) return "timed_out";
   return isConnectionLost(error) ? "interrupted" : "failed";
@@ -55,7 +64,7 @@ function outcome(error: unknown): Answer["outcome"] {
 
 /** The dispatcher takes this code for a standby, and counts no attempt. But a standby would have refused the claim. */
 function asOwnFault(answer: Answer): Answer {
-  return { ...answer, reason: `a handler cannot write in event.read(): ${answer.reason}`, sqlstate: undefined };
+  return { ...answer, reason: `a handler cannot write in event.read(): ${answer.reason}` };
 }
 
 function logFailure(log: Log, { events }: Task, answer: Answer, error: unknown): void {

@@ -15,6 +15,7 @@ import type {
 } from "@opentelemetry/api";
 import { reason, stackLines } from "./errors.js";
 import type { Event } from "./event.js";
+import { findRetryLater } from "./retry-later.js";
 
 interface Providers {
   trace?: TracerProvider;
@@ -66,7 +67,7 @@ export function traced(consumer: string, events: readonly Event[], work: () => P
     try {
       await work();
     } catch (error) {
-      recordError(span, error);
+      if (!findRetryLater(error)) recordError(span, error);
       throw error;
     } finally {
       span.end();

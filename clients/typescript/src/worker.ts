@@ -4,6 +4,7 @@ import type { ConnectionOptions } from "@nats-io/transport-node";
 import type { Wrapper } from "./around.js";
 import { ClaimLog } from "./claim-log.js";
 import type { Database } from "./database.js";
+import { describe } from "./errors.js";
 import type { ActiveEvent, EventWithoutTransaction } from "./event.js";
 import { type HandlerOptions, Handlers } from "./handlers.js";
 import { checkLimit } from "./limits.js";
@@ -20,8 +21,12 @@ export interface WorkerOptions {
   concurrency?: number | undefined;
   /** URLs, separated by commas, or the options of the NATS client. Default: `NATS_URL`, or else this machine. */
   nats?: string | ConnectionOptions | undefined;
-  /** After so many failed attempts, an event is a dead letter. Default: 15. */
+  /** For how many milliseconds a failing event is tried. Default: 3 days, unless `attempts` is set. */
+  retryFor?: number | undefined;
+  /** After so many failed attempts, an event is a dead letter. With `retryFor`, the first that ends decides. */
   attempts?: number | undefined;
+  /** Tenants take turns, so that the backlog of one does not delay the events of another. Default: false. */
+  fair?: boolean | undefined;
   /** After how many milliseconds an attempt has failed. Default: 30,000. */
   timeout?: number | undefined;
   /** For how many milliseconds the event loop may be blocked before the worker loses its events. Default: 6,000. */
@@ -36,8 +41,8 @@ export interface WorkerOptions {
   signals?: readonly NodeJS.Signals[] | undefined;
 }
 
-const OPTIONS = "concurrency nats attempts timeout maxSilence start inbox logger signals".split(" ");
-const HANDLER_OPTIONS = ["timeout", "schema", "batch", "transaction"];
+const OPTIONS = "concurrency nats retryFor attempts fair timeout maxSilence start inbox logger signals".split(" ");
+const HANDLER_OPTIONS = "timeout schema batch transaction rate maxRunning per".split(" ");
 
 type Types = string | readonly string[];
 
@@ -61,9 +66,12 @@ export class Worker<Tx> {
     if (typeof database?.transaction !== "function" || "select" in database) {
       throw new TypeError('expected an adapter as the second argument, such as database(pool) of "waljet/pg"');
     }
-    for (const option of ["concurrency", "attempts", "timeout", "maxSilence"] as const) {
+    for (const option of ["concurrency", "retryFor", "attempts", "timeout", "maxSilence"] as const) {
       const value = options[option];
       if (value !== undefined && value !== null) checkLimit(option, value);
+    }
+    if (typeof (options.fair ?? false) !== "boolean") {
+      throw new TypeError(`option fair is ${describe(options.fair)}, expected true or false`);
     }
     warnOfUnknownOption("Worker", options, OPTIONS);
     this.#name = name;
@@ -73,26 +81,26 @@ export class Worker<Tx> {
   }
 
   /** Adds a handler for a list of events, which are committed together. Those of one aggregate are in order. */
-  on<Data = unknown>(
+  on<Data = unknown, RateText extends string = string>(
     types: Types,
     handler: (events: ActiveEvent<Data>[], tx: Tx) => unknown,
-    options: HandlerOptions<Data> & { batch: number; transaction?: true },
+    options: HandlerOptions<Data, RateText> & { batch: number; transaction?: true },
   ): this;
   /** Adds a handler for calls to other services. It runs at least once for each event, without a transaction. */
-  on<Data = unknown>(
+  on<Data = unknown, RateText extends string = string>(
     types: Types,
     handler: (event: EventWithoutTransaction<Tx, Data>) => unknown,
-    options: HandlerOptions<Data> & { batch?: undefined; transaction: false },
+    options: HandlerOptions<Data, RateText> & { batch?: undefined; transaction: false },
   ): this;
   /**
    * Adds a handler. What it writes through `tx` takes effect once. If it throws, the event is tried again later.
    *
    * @param types Such as `order.created`. `*` stands for any characters.
    */
-  on<Data = unknown>(
+  on<Data = unknown, RateText extends string = string>(
     types: Types,
     handler: (event: ActiveEvent<Data>, tx: Tx) => unknown,
-    options?: HandlerOptions<Data> & { batch?: undefined; transaction?: true },
+    options?: HandlerOptions<Data, RateText> & { batch?: undefined; transaction?: true },
   ): this;
   on(types: Types, handler: (input: never, tx: never) => unknown, options: HandlerOptions = {}): this {
     if (this.#run) throw new Error(`the worker of ${this.#name} is running: add all handlers before run()`);
@@ -150,7 +158,7 @@ export class Worker<Tx> {
   }
 
   async #work(stop: AbortSignal): Promise<void> {
-    const { concurrency = 8, start: position = "first", attempts, inbox, maxSilence } = this.#options;
+    const { concurrency = 8, start: position = "first", attempts, retryFor, fair, inbox, maxSilence } = this.#options;
     const { nats: servers = process.env.NATS_URL || "127.0.0.1" } = this.#options;
     const { database, wrapper, handlers } = this;
     const [name, log, stopped] = [this.#name, this.#log, once(stop, "abort")];
@@ -178,7 +186,13 @@ export class Worker<Tx> {
       inboxPrefix: natsOptions.inboxPrefix,
       subject,
       concurrency,
-      maxSilence: maxSilence ?? undefined,
+      // Plain JavaScript can pass null, which must not be sent.
+      terms: {
+        fair,
+        maxSilence: maxSilence ?? undefined,
+        retryFor: retryFor ?? undefined,
+        attempts: attempts ?? undefined,
+      },
       handlers: handlers.list(),
       log,
       declare: () => start.declare(),

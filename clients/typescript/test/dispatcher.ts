@@ -30,6 +30,8 @@ export interface Answer {
   outcome: string;
   reason?: string;
   sqlstate?: string;
+  retry_after_ms?: number;
+  pause?: boolean;
 }
 
 interface Request {
@@ -38,6 +40,9 @@ interface Request {
   concurrency: number;
   handlers: { types: string[]; timeout_ms: number; batch: number }[];
   max_silence_ms?: number;
+  fair?: boolean;
+  retry_for_ms?: number;
+  attempts?: number;
   working: string[];
   answers: Answer[];
 }
@@ -60,6 +65,8 @@ export class Dispatcher<Tx> {
   readonly requests: Request[] = [];
   readonly log: string[] = [];
   readonly worker: Worker<Tx>;
+  /** What its replies say. A dispatcher of waljet 0.2.0 names no revision. */
+  revision: number | undefined = 3;
   readonly #nats: NatsConnection;
 
   /** Runs `body` with a worker that has no handlers yet, and stops that afterwards. */
@@ -87,7 +94,7 @@ export class Dispatcher<Tx> {
     nats.subscribe("*", {
       callback: (_, message) => {
         this.requests.push({ ...message.json<Request>(), subject: message.subject, inbox: message.reply ?? "" });
-        message.respond('{"tasks": [], "revision": 2}\n');
+        message.respond(`${JSON.stringify({ tasks: [], revision: this.revision })}\n`);
       },
     });
   }
@@ -102,7 +109,7 @@ export class Dispatcher<Tx> {
   }
 
   /** Sends a task for the handler of exactly this type. Its id is also its ticket, and the id of its event. */
-  send(id: string, type: string, messages: Message[] = [{}]): void {
+  send(id: string, type: string, messages: Message[] = [{}], members: { recall?: boolean } = {}): void {
     const handler = this.requests[0]?.handlers.findIndex(({ types }) => types.includes(type));
     const payloads = messages.map(({ payload }) => Buffer.from(payload ?? ""));
     const events = messages.map((message, n) => ({
@@ -117,7 +124,7 @@ export class Dispatcher<Tx> {
       headers: message.headers ?? {},
       size: payloads[n]?.length,
     }));
-    const head = JSON.stringify({ tasks: [{ id, ticket: id, handler, events }] });
+    const head = JSON.stringify({ ...members, revision: this.revision, tasks: [{ id, ticket: id, handler, events }] });
     this.reply(Buffer.concat([Buffer.from(`${head}\n`), ...payloads]));
   }
 

@@ -14,6 +14,7 @@ import "./connections.js";
 import "./own-adapters.js";
 import "./prisma.js";
 import "./session.js";
+import "./limits.js";
 import "./signals.js";
 import "./tracing.js";
 import "./migrations.js";

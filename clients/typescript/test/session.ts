@@ -24,14 +24,14 @@ test("a worker declares its types, lists exact ones first, and follows a new sub
       { n: 1, name: "billing's", types: ["user.deleted", "order.paid", "order.*"], start: "new", attempts: 3 },
     ]);
     assert.deepEqual(dispatcher.requests[0]?.handlers, [
-      { types: ["user.deleted"], timeout_ms: 5000, batch: 50 },
+      { types: ["user.deleted"], name: "order.*, user.deleted", timeout_ms: 5000, batch: 50 },
       { types: ["order.paid"], timeout_ms: 7, batch: 1 },
-      { types: ["order.*"], timeout_ms: 5000, batch: 50 },
+      { types: ["order.*"], name: "order.*, user.deleted", timeout_ms: 5000, batch: 50 },
     ]);
 
     await sql(url, "UPDATE subject SET subject = 'restored'");
     dispatcher.reply("no JSON");
-    dispatcher.reply('{"tasks": [], "declare": true, "error": "as planned"}\n');
+    dispatcher.reply('{"tasks": [], "revision": 3, "declare": true, "error": "as planned"}\n');
     await until("it asks there", () => dispatcher.requests.some(({ subject }) => subject === "restored"));
     assert.match(dispatcher.log.join("\n"), /could not read a reply.*\n.*refuses this worker: as planned/);
   });
@@ -95,11 +95,12 @@ testEach(
 test("with maxSilence, a worker runs nothing for a dispatcher that would ignore it", async (t) => {
   await Dispatcher.with(await library(t), { maxSilence: 20_000 }, async (dispatcher) => {
     const calls: string[] = [];
+    dispatcher.revision = 2;
     const ended = dispatcher.worker.on("order.created", (event) => calls.push(event.id)).run();
     const refused = assert.rejects(ended, /maxSilence needs a dispatcher of waljet 0\.3\.0/);
     await until("it has had a reply", () => dispatcher.requests.length > 1);
     assert.deepEqual([dispatcher.requests[0]?.max_silence_ms, dispatcher.worker.alive()], [20_000, true]);
-    // The replies with tasks have no revision.
+    dispatcher.revision = undefined;
     assert.equal((await dispatcher.run("order.created")).outcome, "returned");
     await refused;
     assert.deepEqual(calls, []);

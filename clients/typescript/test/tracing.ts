@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { context, propagation, SpanStatusCode, trace } from "@opentelemetry/api";
 import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
-import { publish } from "waljet";
+import { publish, RetryLater } from "waljet";
 import { published } from "waljet/testing";
 import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary } from "./libraries.js";
@@ -27,15 +27,18 @@ test("a trace continues from the producer through the handler into the next even
   await Dispatcher.with(library, {}, async (dispatcher) => {
     dispatcher.worker.on("order.created", (_, tx) => publish(tx, "invoice.sent", 1));
     dispatcher.worker.on("order.paid", () => assert.fail("as planned"), { batch: 10 });
+    dispatcher.worker.on("order.sent", () => Promise.reject(new RetryLater(1)));
     await dispatcher.start();
     await dispatcher.run("1", "order.created", [{ headers }]);
     await dispatcher.run("2", "order.paid", [{ headers }, {}, { headers }]);
+    await dispatcher.run("order.sent");
   });
-  const [single, batch] = exporter.getFinishedSpans();
+  const [single, batch, later] = exporter.getFinishedSpans();
   assert.deepEqual([single?.name, single?.parentSpanContext?.spanId], ["process order.created", spanId]);
   assert.deepEqual(await sql(library.url, "SELECT headers FROM outbox WHERE aggregate_type = 'invoice'"), [
     { headers: { traceparent: `00-${traceId}-${single?.spanContext().spanId}-01` } },
   ]);
   const links = batch?.links.map((link) => link.context.spanId);
   assert.deepEqual([links, batch?.status.code], [[spanId, spanId], SpanStatusCode.ERROR]);
+  assert.equal(later?.status.code, SpanStatusCode.UNSET);
 });

@@ -1,0 +1,54 @@
+/** What a worker does about a dispatcher that is older than this library, and ignores what it does not know. */
+
+import type { Handler } from "./handlers.js";
+import type { Log } from "./log.js";
+import type { Reply, Terms } from "./protocol.js";
+
+/** The revisions of the protocol that have added `max_silence_ms`, and limits and retries. */
+const [WITH_SILENCE, WITH_LIMITS] = [2, 3];
+
+const UPGRADE = "upgrade the dispatcher, and run `waljet init --consumer` for this database";
+
+export class Revisions {
+  /** The options that the user has set, each with the revision that it needs. */
+  readonly #needs: [option: string, revision: number][];
+  readonly #hasDefaultRetries: boolean;
+  readonly #log: Log;
+  readonly #warnings = new Set<string>();
+  /** The revision of the latest reply. */
+  #current = WITH_LIMITS;
+
+  constructor({ maxSilence, fair, retryFor, attempts }: Terms, handlers: readonly Handler[], log: Log) {
+    const limits = handlers.flatMap(({ rate, maxRunning, per }) => Object.entries({ rate, maxRunning, per }));
+    this.#needs = [...Object.entries({ fair, retryFor, maxSilence }), ...limits]
+      .filter(([, value]) => value)
+      .map(([option]) => [option, option === "maxSilence" ? WITH_SILENCE : WITH_LIMITS]);
+    this.#hasDefaultRetries = !retryFor && !attempts;
+    this.#log = log;
+  }
+
+  /** Returns why the worker must not run the tasks of this reply, if there is a reason. */
+  refusal({ revision = 1 }: Reply): Error | undefined {
+    this.#current = revision;
+    if (revision >= WITH_LIMITS) return undefined;
+    const [option] = this.#needs.find(([, needed]) => needed > revision) ?? [];
+    if (option) {
+      return new Error(
+        `option ${option} needs a dispatcher of waljet 0.3.0 or later: ${UPGRADE}, or remove the option`,
+      );
+    }
+    if (this.#hasDefaultRetries) this.#warnOnce("a failing event is a dead letter after 15 attempts, not after 3 days");
+    return undefined;
+  }
+
+  /** Is told that a handler has thrown `RetryLater`. */
+  noticeRetryLater(): void {
+    if (this.#current < WITH_LIMITS) this.#warnOnce("RetryLater counts as an attempt, and its time is ignored");
+  }
+
+  #warnOnce(consequence: string): void {
+    if (this.#warnings.has(consequence)) return;
+    this.#warnings.add(consequence);
+    this.#log.warn(`${consequence}, since the dispatcher or its tables are older than waljet 0.3.0: ${UPGRADE}`);
+  }
+}
