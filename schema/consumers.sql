@@ -116,7 +116,7 @@ CREATE TABLE waljet.consumer_discarded (
 );
 CREATE INDEX consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
 -- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
--- Older programs add rows without the following columns.
+-- The constraints have the names that LIKE gives them in PostgreSQL 18. Older programs add rows without these columns.
 ALTER TABLE waljet.consumer_discarded
     ALTER COLUMN retried_for SET DEFAULT 0,
     ALTER COLUMN is_postponed SET DEFAULT false,

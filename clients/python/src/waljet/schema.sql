@@ -540,7 +540,7 @@ CREATE TABLE waljet.consumer_discarded (
 );
 CREATE INDEX consumer_discarded_due ON waljet.consumer_discarded (consumer, due);
 -- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
--- Older programs add rows without the following columns.
+-- The constraints have the names that LIKE gives them in PostgreSQL 18. Older programs add rows without these columns.
 ALTER TABLE waljet.consumer_discarded
     ALTER COLUMN retried_for SET DEFAULT 0,
     ALTER COLUMN is_postponed SET DEFAULT false,
@@ -1027,14 +1027,18 @@ ALTER TABLE waljet.consumer_event
     ADD COLUMN IF NOT EXISTS is_early boolean NOT NULL DEFAULT false,
     ADD COLUMN IF NOT EXISTS was_early_after_outage boolean NOT NULL DEFAULT false;
 -- This table has the columns of waljet.consumer_event in the same order, because programs read both with one UNION.
--- Older programs add rows without the following columns.
+-- The constraints have the names that LIKE gives them in PostgreSQL 18. Older programs add rows without these columns.
 ALTER TABLE waljet.consumer_discarded
     ADD COLUMN IF NOT EXISTS event_type bytea,
     ADD COLUMN IF NOT EXISTS published_at timestamptz,
-    ADD COLUMN IF NOT EXISTS retried_for float8 NOT NULL DEFAULT 0,
-    ADD COLUMN IF NOT EXISTS is_postponed boolean NOT NULL DEFAULT false,
-    ADD COLUMN IF NOT EXISTS is_early boolean NOT NULL DEFAULT false,
-    ADD COLUMN IF NOT EXISTS was_early_after_outage boolean NOT NULL DEFAULT false;
+    ADD COLUMN IF NOT EXISTS retried_for float8
+        CONSTRAINT consumer_event_retried_for_not_null NOT NULL DEFAULT 0,
+    ADD COLUMN IF NOT EXISTS is_postponed boolean
+        CONSTRAINT consumer_event_is_postponed_not_null NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_early boolean
+        CONSTRAINT consumer_event_is_early_not_null NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS was_early_after_outage boolean
+        CONSTRAINT consumer_event_was_early_after_outage_not_null NOT NULL DEFAULT false;
 COMMENT ON COLUMN waljet.consumer_event.event_type IS 'Such as order.created, in UTF-8. NULL if an older program has stored the row.';
 COMMENT ON COLUMN waljet.consumer_event.published_at IS 'When the stream stored the event. NULL if an older program has stored the row.';
 COMMENT ON COLUMN waljet.consumer_event.retried_for IS 'How many seconds of retry_for the event has used.';
