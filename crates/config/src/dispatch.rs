@@ -26,6 +26,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),
         subjects: or_one(values.list("dispatch.subjects"), &relay.stream.subject_space),
+        max_moved_events: values.size("dispatch.max_moved_events"),
         drain_timeout: relay.drain_timeout,
     };
     Dispatch { options, names_databases, listen: values.listen("dispatch.listen") }

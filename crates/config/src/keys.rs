@@ -526,6 +526,13 @@ pub const KEYS: &[Key] = &[
     ),
     unset("dispatch.subjects", Kind::List, "The subjects that the dispatcher reads. All of waljet's if it is not set."),
     key(
+        "dispatch.max_moved_events",
+        Kind::Integer { min: 1, max: 100_000_000 },
+        "1000000",
+        "How many waiting events of a consumer are moved into its database, so that a slow, limited or paused handler \
+         holds back no other. Beyond that, the rest stays in the stream, and `waljet status` says so.",
+    ),
+    key(
         "dispatch.listen",
         Kind::Listen,
         "127.0.0.1:9466",

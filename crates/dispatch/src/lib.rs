@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+pub use waljet_consumer::dispatcher::{Failures, HandlerReport, Hindrance, Report};
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::NatsOptions;
 use waljet_job::{Job, Shutdown};
@@ -41,6 +42,8 @@ pub struct Options {
     pub stream: String,
     /// The subjects that are read.
     pub subjects: Vec<String>,
+    /// How many events of a consumer are moved into its database, so that other events can start.
+    pub max_moved_events: usize,
     /// How long open tasks may take after the request to stop.
     pub drain_timeout: Duration,
 }

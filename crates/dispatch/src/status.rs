@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use async_nats::Client;
 use async_nats::connection::State;
 use serde::Serialize;
+use waljet_consumer::dispatcher::{Failures, Report};
 use waljet_fault::Fault;
 
 use crate::error::STALLED;
@@ -59,6 +60,10 @@ pub struct ConsumerStatus {
     pub succeeded: u64,
     /// The tasks that have failed since then.
     pub failed: u64,
+    /// What has gone wrong since then, by the type of the event.
+    pub failures: BTreeMap<String, Failures>,
+    /// The limits of the handlers, and why events wait.
+    pub report: Report,
 }
 
 /// What a process does for a consumer.

@@ -143,7 +143,7 @@ impl<'a> Supervisor<'a> {
         let (requests, database) = (self.requests.clone(), Connector(self.database.clone()));
         let (stream, subjects) = (self.options.stream.clone(), self.options.subjects.clone());
         let span = info_span!("dispatch", consumer = consumer.borrow().name, database = self.name);
-        let max_moved_events = 1_000_000;
+        let max_moved_events = self.options.max_moved_events;
         let engine = async move {
             let client = requests.client().clone();
             let broker = Box::pin(Broker::find(requests, Some(stream), subjects)).await?;
@@ -201,7 +201,7 @@ impl Consumer {
         }
         let stall = stall.map(|why| Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())));
         let problem = stall.as_ref().map(Problem::from).or_else(|| self.problem.clone());
-        let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, .. } = census;
+        let Census { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report } = census;
         ConsumerStatus {
             name: self.name(),
             database: database.to_owned(),
@@ -213,6 +213,8 @@ impl Consumer {
             unserved_types,
             succeeded,
             failed,
+            failures,
+            report,
         }
     }
 }
