@@ -1,5 +1,5 @@
 //! What people can do over HTTP with `admin.token`: look up an event, read, retry and discard dead letters, pause and
-//! resume the relay or a target.
+//! resume the relay, a consumer or a target.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 use waljet_config::Config;
 use waljet_job::{Failure, halt};
-use waljet_ops::consumers::Consumers;
+use waljet_ops::consumers::{Consumers, PauseRequest};
 use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
 use waljet_ops::process::{self, Process};
 use waljet_ops::targets::Targets;
@@ -42,6 +42,9 @@ const LISTED: usize = 100;
 /// How long a server may take: the connection is closed soon after.
 const PATIENCE: Duration = Duration::from_secs(8);
 
+/// How long a dispatcher may take to confirm a pause. The rest of [`PATIENCE`] is for the database.
+const CONFIRMATION: Duration = Duration::from_secs(6);
+
 /// What can be done.
 const ACTIONS: [&str; 4] = ["pause", "resume", "retry", "discard"];
 
@@ -60,6 +63,9 @@ struct ActionRequest {
     /// The consumer that it is about, and the name of its database if several have one of this name.
     consumer: Option<String>,
     database: Option<String>,
+    /// The type or pattern of that consumer that is paused or resumed, if not all are.
+    #[serde(rename = "type")]
+    pattern: Option<String>,
     /// The target that it is about. Without consumer and target, it is about the relay.
     target: Option<String>,
 }
@@ -117,7 +123,11 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
     allow(config, request.headers())?;
     guard::is_json(request.headers())?;
     let wanted = read(request).await?;
-    let ActionRequest { by, reason, letters, consumer, target, .. } = &wanted;
+    let ActionRequest { by, reason, letters, consumer, pattern, target, .. } = &wanted;
+    // Otherwise an action that was meant for one type would be about all.
+    if pattern.is_some() && (consumer.is_none() || target.is_some() || !["pause", "resume"].contains(&action)) {
+        return Err(bad_request("expected a type only for pause and resume of a consumer"));
+    }
     let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
     let caller = Caller { name: who(by, remote), reason };
     info!(
@@ -126,16 +136,21 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
         reason = caller.reason,
         ?letters,
         consumer,
+        pattern,
         name = target,
         "action requested over HTTP"
     );
-    let relay = || process.relay().filter(|_| consumer.is_none()).ok_or_else(|| bad_request("expected a target"));
-    let decision = match (action, target) {
-        ("pause", Some(name)) => return in_time(Targets::new(config).pause(name)).await,
-        ("resume", Some(name)) => return in_time(Targets::new(config).resume(name)).await,
-        ("pause", None) => return Ok(respond(&process::pause(relay()?, caller))),
-        ("resume", None) => return Ok(respond(&process::resume(relay()?, &caller))),
-        ("retry", _) => Decision::Retry,
+    let relay = || process.relay().ok_or_else(|| bad_request("expected a consumer or a target"));
+    let types =
+        consumer.as_ref().map(|name| PauseRequest { name, pattern: pattern.as_deref(), patience: CONFIRMATION });
+    let decision = match (action, target, types) {
+        ("pause", Some(name), _) => return in_time(Targets::new(config).pause(name)).await,
+        ("resume", Some(name), _) => return in_time(Targets::new(config).resume(name)).await,
+        ("pause", None, Some(types)) => return in_time(wanted.consumers(config).pause(types)).await,
+        ("resume", None, Some(types)) => return in_time(wanted.consumers(config).resume(types)).await,
+        ("pause", None, None) => return Ok(respond(&process::pause(relay()?, caller))),
+        ("resume", None, None) => return Ok(respond(&process::resume(relay()?, &caller))),
+        ("retry", ..) => Decision::Retry,
         _ if caller.reason.is_some() => Decision::Discard,
         _ => return Err(bad_request("a reason is needed to discard a dead letter: its history keeps it")),
     };
@@ -153,8 +168,12 @@ impl ActionRequest {
         Self { consumer, database, target, ..Self::default() }
     }
 
+    fn consumers(&self, config: &Config) -> Consumers {
+        self.database.iter().fold(Consumers::new(config, None), |all, database| all.only(database))
+    }
+
     async fn dead_letters<'a>(&self, config: &'a Config) -> Result<DeadLetters<'a>, Failure> {
-        let consumers = self.database.iter().fold(Consumers::new(config, None), |all, database| all.only(database));
+        let consumers = self.consumers(config);
         let owner = match (&self.consumer, &self.target) {
             (Some(name), _) => Owner::Consumer(&consumers, name),
             (None, Some(name)) => Owner::Target(name),

@@ -1,7 +1,10 @@
 //! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
 
+pub(crate) mod causes;
 pub(crate) mod cleanup;
+mod handlers;
 pub(crate) mod monitor;
+mod pause;
 pub(crate) mod reading;
 mod workers;
 
@@ -12,11 +15,16 @@ use waljet_fault::plain_text;
 use waljet_jetstream::NatsOptions;
 use waljet_job::halt;
 use waljet_postgres::ConnectOptions;
+use waljet_postgres::consumers::Backlog;
 
+pub use self::causes::Cause;
+pub use self::handlers::{Handler, HandlerState};
+pub use self::pause::{PauseChange, PauseRequest};
 pub use self::reading::{ConsumerState, WorkersState};
 use self::reading::{Location, Reader, database_name, find, gap, locate, stream_of};
 pub use self::workers::{GapAcceptance, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
+use crate::overview::of_consumer;
 use crate::{Effect, Operation, Outcome};
 
 /// The consumers of some databases.
@@ -96,10 +104,7 @@ impl Consumers {
                 all.extend(found);
                 faults.extend(fault);
             }
-            if all.iter().any(|consumer| consumer.dead_letters > 0) {
-                remarks.push("waljet dead-letters list --consumer NAME shows the dead letters".to_owned());
-            }
-            remarks.extend(all.iter().filter_map(workers::remark));
+            remarks.extend(all.iter().flat_map(of_consumer).map(|problem| problem.to_string()));
             Ok(Outcome::of(all).remarks(remarks).missing(faults))
         })
     }
@@ -154,8 +159,8 @@ impl Consumers {
                 None if removed => tables.remove_declaration(name).await?,
                 _ => {}
             }
-            let (owner, waiting, dead_letters) =
-                consumer.map(|consumer| (consumer.owner, consumer.waiting, consumer.dead_letters)).unwrap_or_default();
+            let (owner, Backlog { waiting, dead_letters, .. }) =
+                consumer.map(|consumer| (consumer.owner, consumer.backlog)).unwrap_or_default();
             let report = Removal { name: name.to_owned(), owner, waiting, dead_letters, removed };
             let again = "if the service starts after the removal, it is a new consumer and processes the events of the \
                 stream again";

@@ -10,6 +10,8 @@ pub const CONSUMER: Code = Code::halt("consumer");
 pub const CONSUMER_IN_USE: Code = Code::halt("consumer-in-use");
 /// There is no gap to accept.
 pub const NO_GAP: Code = Code::halt("consumer-no-gap");
+/// The running dispatcher does not follow a pause, or the end of one.
+pub const NOT_CONFIRMED: Code = Code::halt("consumer-not-confirmed");
 /// The reason of the dead letters of a consumer.
 pub const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
 /// `waljet dev` cannot use its folder or its NATS server.
@@ -24,9 +26,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         CONSUMER,
-        "A command about a consumer of the crate `waljet-consumer` cannot be done, and nothing was changed. No \
-         database has a consumer of that name, several have one, or the stream is not the one that it has read. \
-         `waljet consumers --database URL` lists the consumers of a database.",
+        "A command about a consumer cannot be done, and nothing was changed. No database has a consumer of that name, \
+         several have one, it lacks the type or the kind of tables that the command needs, or the stream is not the \
+         one that it has read. `waljet consumers --database URL` lists the consumers of a database.",
     ),
     (
         CONSUMER_IN_USE,
@@ -36,6 +38,12 @@ pub const CODES: &[(Code, &str)] = &[
     (
         NO_GAP,
         "No dispatcher has stopped at a gap of this consumer, or the gap is accepted already. Nothing was changed.",
+    ),
+    (
+        NOT_CONFIRMED,
+        "`waljet consumers pause` or `resume` has stored the change, but the running dispatcher has not confirmed it. \
+         So events may still start. A dispatcher before 0.3.0 does not know pauses: upgrade it. Otherwise repeat the \
+         command, which is safe.",
     ),
     (
         CONSUMER_HANDLER,

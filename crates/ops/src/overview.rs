@@ -15,7 +15,7 @@ use waljet_fault::plain_text;
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 
-pub(crate) use self::judge::{of_companion, of_consumer, of_durable, of_target};
+pub(crate) use self::judge::{dead_letters, events, of_companion, of_consumer, of_durable, of_target};
 pub(crate) use self::readings::{Readings, RelayReading, durable_consumers};
 use crate::consumers::ConsumerState;
 use crate::consumers::monitor::AllConsumers;
@@ -145,7 +145,7 @@ impl Readings {
         let AllConsumers { consumers, unread } = consumers;
         overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
         for consumer in &consumers {
-            let backlog = judge::waiting(consumer.waiting + consumer.lag_messages.unwrap_or_default());
+            let backlog = judge::backlog(consumer);
             overview.add(Part::Consumer, &consumer.name, of_consumer(consumer), Some(consumer.position), backlog);
         }
         overview.consumers = consumers;

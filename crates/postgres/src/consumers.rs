@@ -1,6 +1,7 @@
 //! What an operator reads and changes in the tables of the crate `waljet-consumer`, which creates them in a service's
 //! database.
 
+mod backlog;
 mod declarations;
 mod progress;
 mod waiting;
@@ -15,7 +16,8 @@ use waljet_event::Timestamp;
 use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE};
 use waljet_schema::{CONSUMER_LEASE, LOCK};
 
-pub use self::declarations::{Crew, DeclarationRow};
+pub use self::backlog::Backlog;
+pub use self::declarations::{Crew, DeclarationRow, Pauses};
 pub use self::progress::{EventProgress, OpenRow};
 pub use self::waiting::WaitingEvent;
 use crate::connect::control::Control;
@@ -33,20 +35,15 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 const IS_OWNED: &str = "p.seen_at >= now() - $1::float8 * interval '1 s'
     AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)";
 
-const CONSUMERS: &str = "
-    SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, e.waiting, e.dead,
-        e.failing,
-        CASE WHEN IS_OWNED THEN c.owner END AS owner
-    FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id,
-        LATERAL (SELECT count(*) FILTER (WHERE NOT dead) AS waiting, count(*) FILTER (WHERE dead) AS dead,
-                count(*) FILTER (WHERE NOT dead AND HAS_FAILED) AS failing
-            FROM waljet.consumer_event WHERE consumer = c.id) e
-    ORDER BY c.name";
+/// The version of the tables that has the columns for limits and pauses.
+const WITH_LIMITS: usize = 6;
 
 /// A consumer as its database knows it.
 #[derive(Clone, Debug)]
 pub struct ConsumerRow {
     id: i32,
+    /// The version of its tables.
+    version: usize,
     /// Its name.
     pub name: String,
     /// The stream that it reads.
@@ -61,12 +58,8 @@ pub struct ConsumerRow {
     pub stored_at: Option<Timestamp>,
     /// Host and process id of the process that works now.
     pub owner: Option<String>,
-    /// Events that wait for their next attempt, or for an earlier event of their aggregate.
-    pub waiting: u64,
-    /// Those of them that have failed.
-    pub failing: u64,
-    /// Events that are not tried any more.
-    pub dead_letters: u64,
+    /// Its events in the database.
+    pub backlog: Backlog,
 }
 
 /// A session in the database of consumers. Closed when dropped.
@@ -88,15 +81,18 @@ impl ConsumerTables {
     /// Reads all consumers. There are none if the tables do not exist.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
-        if usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version == 0 {
+        let version = usable(&*self.0.lock().await, waljet_schema::CONSUMERS).await?.version;
+        if version == 0 {
             return Ok(Vec::new());
         }
-        // The grants for monitoring of release 0.1.0 do not have this column.
-        let may_count = "SELECT has_column_privilege('waljet.consumer_event', 'attempts', 'SELECT')";
-        let may_count = self.query(context, may_count, &[], |row| row.try_get::<_, bool>(0)).await? == [true];
-        let has_failed = if may_count { "attempts > 0" } else { "false" };
-        let sql = CONSUMERS.replace("IS_OWNED", IS_OWNED).replace("HAS_FAILED", has_failed);
-        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], consumer).await
+        let backlog = backlog::query(&self.readable_columns("consumer_event").await?);
+        let sql = format!(
+            "SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, backlog.*,
+                CASE WHEN {IS_OWNED} THEN c.owner END AS owner
+            FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id, LATERAL ({backlog}) backlog
+            ORDER BY c.name"
+        );
+        self.query(context, &sql, &[&CONSUMER_LEASE.as_secs_f64()], |row| consumer(row, version)).await
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
@@ -155,16 +151,28 @@ impl ConsumerTables {
             .map_err(with_hint)
     }
 
+    /// Finds out what a table has in this version, and what of it the role may read. The manual of each release has
+    /// named other grants for monitoring.
+    async fn readable_columns(&self, table: &str) -> Result<Columns, Fault> {
+        let sql = "
+            SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+            WHERE relname = $1 AND relnamespace = to_regnamespace('waljet') AND attnum > 0
+                AND has_column_privilege(attrelid, attnum, 'SELECT')";
+        self.query("read the privileges for consumers", sql, &[&table], |row| row.try_get(0)).await.map(Columns)
+    }
+
     async fn query<T>(
         &self,
         context: &str,
         sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
-        read: fn(&Row) -> Result<T, tokio_postgres::Error>,
+        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Fault> {
         let mut control = self.0.lock().await;
         let query = async {
             let transaction = control.transaction().await?;
+            // With many rows, the server would compile a query, which takes longer than running it.
+            transaction.batch_execute("SET LOCAL jit = off").await?;
             let found = transaction.query(sql, parameters).await?.iter().map(read).collect();
             transaction.commit().await.and(found)
         };
@@ -173,20 +181,27 @@ impl ConsumerTables {
     }
 }
 
-fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
-    let number = |column| row.try_get(column).map(i64::cast_unsigned);
+/// The names of some columns of a table.
+struct Columns(Vec<String>);
+
+impl Columns {
+    fn has(&self, names: &[&str]) -> bool {
+        names.iter().all(|name| self.0.iter().any(|column| column == name))
+    }
+}
+
+fn consumer(row: &Row, version: usize) -> Result<ConsumerRow, tokio_postgres::Error> {
     Ok(ConsumerRow {
         id: row.try_get("id")?,
+        version,
         name: row.try_get("name")?,
         stream: row.try_get("stream")?,
         stream_created: Timestamp(row.try_get("stream_created")?),
         subjects: String::from_utf8_lossy(row.try_get("subjects")?).split(' ').map(str::to_owned).collect(),
-        position: number("done_to")?,
+        position: row.try_get::<_, i64>("done_to")?.cast_unsigned(),
         stored_at: Some(Timestamp(row.try_get("stored_at")?)).filter(|time| time.0 != 0),
         owner: row.try_get("owner")?,
-        waiting: number("waiting")?,
-        failing: number("failing")?,
-        dead_letters: number("dead")?,
+        backlog: Backlog::read(row)?,
     })
 }
 

@@ -1,5 +1,6 @@
 //! `waljet dispatch`, with the crate as a worker, and with a worker that the test moves step by step.
 
+mod backlog;
 mod batches;
 mod commands;
 mod declarations;

@@ -1,27 +1,92 @@
 // @ts-check
-// The consumers that keep their position in a database, and the durable consumers of the stream.
+// The consumers that keep their position in a database, their handlers, and the durable consumers of the stream.
 
-import { byId, fill, table, tag, wrong } from './dom.js';
+import { ask } from './ask.js';
+import { showLetters } from './dead-letters.js';
+import { button, byId, fill, table, tag, wrong } from './dom.js';
 import { duration, number } from './values.js';
 
-/** @import { Consumer, DurableConsumer, Overview } from './types.d.ts' */
+/** @import { Consumer, DurableConsumer, Handler, Overview } from './types.d.ts' */
+
+const ALL_TYPES = '*';
+const PAUSE = {
+  verb: 'Pause',
+  what: 'Its events wait until it is resumed, also after a restart. Those that are running finish.',
+  path: 'actions/pause',
+};
+const RESUME = {
+  verb: 'Resume',
+  what: 'Its pauses end, and its failed events are tried now. Dead letters stay.',
+  path: 'actions/resume',
+};
 
 /** @param {Overview} overview */
-export function consumers({ consumers: own, durable_consumers: durable }) {
+export function consumers({ consumers: own, durable_consumers: durable, actions }) {
   byId('consumers').hidden = !own.length && !durable.length;
-  fill('consumer-table', table(['Name', 'Owner', 'Lag', 'Waiting events', 'Dead letters'], own.map(ownRow)));
+  const ownRows = own.map((consumer) => ownRow(consumer, actions));
+  const typeRows = own.flatMap((consumer) =>
+    (consumer.handlers ?? []).flatMap((handler) => handlerRows(consumer, handler, actions)),
+  );
+  fill('consumer-table', table(['Name', 'Owner', 'Lag', 'Waiting events', 'Dead letters', ''], ownRows));
+  fill('handler-table', table(['Handler for', 'Limits', 'State', ''], typeRows));
   fill('durable-table', table(['Durable consumer', 'Lag', 'Stuck on'], durable.map(durableRow)));
 }
 
-/** @param {Consumer} consumer */
-function ownRow({ name, database, owner, gap, waiting, dead_letters: dead, lag_messages: messages, lag_seconds: age }) {
+/**
+ * @param {Consumer} consumer
+ * @param {boolean} actions
+ */
+function ownRow(consumer, actions) {
+  const { name, database, owner, gap, waiting, dead_letters: dead, paused_types: paused } = consumer;
+  const causes = [...new Set(consumer.causes.map(({ cause }) => cause))].join(', ');
+  const buttons = [
+    dead + consumer.failing + consumer.postponed > 0 &&
+      button('Events…', `Show the failed events of ${name}`, () => showLetters({ part: 'consumer', name, database })),
+    paused && (paused.length > 0 || consumer.failing > 0) && change(RESUME, consumer),
+    paused && !paused.includes(ALL_TYPES) && change(PAUSE, consumer),
+  ];
+  const age = gap ? wrong(`events may be missing (${gap})`) : lag(consumer.lag_messages, consumer.lag_seconds);
   return [
     [name, tag('small', {}, database)],
     owner ?? wrong('not running'),
-    gap ? wrong(`events may be missing (${gap})`) : lag(messages, age),
+    [age, causes && tag('small', {}, causes)],
     number(waiting),
     dead ? wrong(number(dead)) : '0',
+    actions && buttons,
   ];
+}
+
+/**
+ * Returns a row for each type of a handler, since each can be paused by itself.
+ * @param {Consumer} consumer
+ * @param {Handler} handler
+ * @param {boolean} actions
+ */
+function handlerRows(consumer, { types, paused_types: paused, limits, state }, actions) {
+  const shared = limits && types.length > 1 && tag('small', {}, `for ${number(types.length)} types together`);
+  return types.map((type) => {
+    const isPaused = paused.includes(type);
+    // Only the button of the consumer ends a wider pause.
+    const canResume = isPaused ? consumer.paused_types?.includes(type) : ['down', 'paused by handler'].includes(state);
+    const shown = isPaused ? 'paused' : state;
+    return [
+      [type, tag('small', {}, consumer.name)],
+      [limits ?? '–', shared],
+      ['paused', 'down'].includes(shown) ? wrong(shown) : shown,
+      actions && [canResume && change(RESUME, consumer, type), !isPaused && change(PAUSE, consumer, type)],
+    ];
+  });
+}
+
+/**
+ * @param {typeof PAUSE} action
+ * @param {Consumer} consumer
+ * @param {string} [type]
+ */
+function change(action, { name, database }, type) {
+  const label = `${action.verb} ${type ? `${type} of ` : ''}consumer ${name}`;
+  const body = { consumer: name, database, type };
+  return button(`${action.verb}…`, label, () => ask({ ...action, title: `${label}?`, body }));
 }
 
 /** @param {DurableConsumer} consumer */
@@ -39,6 +104,7 @@ function durableRow({ name, subjects, waiting, lag_seconds: age, stuck_on: stuck
  * @param {number | null} seconds
  */
 function lag(messages, seconds) {
-  if (!messages) return number(messages);
+  // The oldest event may wait in the database.
+  if (!messages) return seconds ? duration(seconds) : number(messages);
   return `${number(messages)} ${messages === 1 ? 'message' : 'messages'}, ${duration(seconds)}`;
 }

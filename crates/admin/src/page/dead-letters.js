@@ -69,7 +69,7 @@ function row(owner, letter) {
     timed(letter.set_aside_at),
     [
       button('Read', `Read dead letter ${letter.letter}`, () => read(owner, letter)),
-      isDead && decide('retry', owner, letter),
+      (isDead || owner.part === 'consumer') && decide('retry', owner, letter),
       (isDead || owner.part !== 'relay') && decide('discard', owner, letter),
     ],
   ];

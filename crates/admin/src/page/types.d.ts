@@ -46,6 +46,19 @@ export interface Consumer {
   lag_messages: number | null;
   lag_seconds: number | null;
   gap: string | null;
+  failing: number;
+  postponed: number;
+  causes: { cause: string }[];
+  // Only a consumer of workers has these.
+  handlers?: Handler[];
+  paused_types?: string[];
+}
+
+export interface Handler {
+  types: string[];
+  paused_types: string[];
+  limits: string | null;
+  state: string;
 }
 
 export interface DurableConsumer {

@@ -114,6 +114,7 @@ impl Row {
             number,
             is_dead: state == "dead",
             is_discarded: state == "discarded",
+            is_postponed: false,
             attempts: self.attempts.unwrap_or_default(),
             error: self.reason.map(|reason| reason.explain(self.status)),
             due: self.due.map(|due| Timestamp(due.0)),

@@ -3,7 +3,7 @@
 //! A relay watches those of `consumers.databases` all the time, and has metrics for them. The services do not do this
 //! themselves, because a service that has stopped cannot report its lag.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 const GAUGES: [Metric<ConsumerState>; 6] = [
     ("waljet_consumer_running", "1 if a process works for the consumer.", |of| Some(of.owner.is_some().into())),
-    ("waljet_consumer_lag_seconds", "The age of the consumer's next message.", |of| of.lag_seconds),
+    ("waljet_consumer_lag_seconds", "The age of the oldest event without an effect.", |of| of.lag_seconds),
     ("waljet_consumer_lag_messages", "Messages from the consumer's next one on.", |of| Some(of.lag_messages? as f64)),
     ("waljet_consumer_waiting_events", "Events that wait in the consumer's database.", |of| Some(of.waiting as f64)),
     ("waljet_consumer_dead_letters", "Events that are not tried any more.", |of| Some(of.dead_letters as f64)),
@@ -29,6 +29,9 @@ const GAUGES: [Metric<ConsumerState>; 6] = [
         of.gap.map(|_| 1.0).or(of.lag_messages.map(|_| 0.0))
     }),
 ];
+
+const CAUSES: [Metric<()>; 1] =
+    [("waljet_consumer_wait_cause", "1 for each reason why events of the consumer wait.", |()| Some(1.0))];
 
 const READABLE: [Metric<bool>; 1] =
     [("waljet_consumers_readable", "1 if the consumers of a database and their streams can be read.", |is| {
@@ -120,15 +123,22 @@ impl ConsumerMonitor {
         if watched.is_empty() {
             return;
         }
-        let (mut gauges, mut readable) = (Families::new(&GAUGES), Families::new(&READABLE));
+        let (mut gauges, mut causes, mut readable) =
+            (Families::new(&GAUGES), Families::new(&CAUSES), Families::new(&READABLE));
         for (database, Snapshot { consumers, fault }) in &watched {
             readable.add(&[("database", database)], &fault.is_none());
             for consumer in consumers {
-                gauges.add(&[("consumer", &consumer.name), ("database", database)], consumer);
+                let (name, database) = (("consumer", &*consumer.name), ("database", *database));
+                gauges.add(&[name, database], consumer);
+                // Several handlers can have the same cause.
+                for cause in consumer.causes.iter().map(|cause| cause.cause).collect::<BTreeSet<_>>() {
+                    causes.add(&[name, database, ("cause", cause)], &());
+                }
             }
         }
         if watched.values().any(|snapshot| !snapshot.consumers.is_empty()) {
             gauges.write(text);
+            causes.write(text);
         }
         readable.write(text);
     }

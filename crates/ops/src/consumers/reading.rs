@@ -1,14 +1,17 @@
 //! Reads the rows of consumers in a database, and compares them with their streams.
 
 use serde::Serialize;
+use waljet_dispatch::Report;
 use waljet_fault::Fault;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, Gap, NatsOptions, StreamTimes};
 use waljet_job::{halt, now};
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
+use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, Crew, DeclarationRow};
 use waljet_stream::{Broker, Requests, StreamPosition};
 
+use super::causes::{self, Cause};
+use super::handlers::Handler;
 use crate::error::CONSUMER;
 
 const EVENTS_EXPIRED: &str = "consumer-events-expired";
@@ -32,12 +35,21 @@ pub struct ConsumerState {
     pub waiting: u64,
     /// Those of them that have failed.
     pub failing: u64,
+    /// Those of them for which a handler has chosen a later time.
+    pub postponed: u64,
+    /// Those of them whose aggregate has a dead letter; 0 for a role that may not read aggregates.
+    pub behind_dead_letters: u64,
     /// Events that are not tried any more.
     pub dead_letters: u64,
     /// The messages of the stream from the consumer's next one on, including those of other subjects.
     pub lag_messages: Option<u64>,
-    /// The age of its next message.
+    /// The age of its oldest event without an effect, in the stream or in the database. Dead letters do not count.
     pub lag_seconds: Option<f64>,
+    /// Whether events wait in the database, and the role may not read since when.
+    #[serde(skip)]
+    pub(crate) is_age_hidden: bool,
+    /// Why its events wait, as far as that is known.
+    pub causes: Vec<Cause>,
     /// The code with which the crate reports that events may be missing.
     pub gap: Option<&'static str>,
     /// Set for a durable consumer of NATS, which has no database.
@@ -49,7 +61,7 @@ pub struct ConsumerState {
 }
 
 /// What a consumer of workers has besides.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct WorkersState {
     /// The declared types and patterns.
     pub types: Vec<String>,
@@ -57,13 +69,44 @@ pub struct WorkersState {
     pub workers: Option<u32>,
     /// The declared types for which none of them has a handler.
     pub unserved_types: Vec<String>,
+    /// Their handlers.
+    pub handlers: Vec<Handler>,
+    /// Whether tenants take turns.
+    pub fair: bool,
+    /// The types and patterns that operators have paused. `*` is the whole consumer.
+    pub paused_types: Vec<String>,
+    /// The pauses that the dispatcher follows.
+    #[serde(skip)]
+    pub(crate) confirmed_pauses: Vec<String>,
+    /// Why the workers return their tasks, while they do.
+    #[serde(skip)]
+    pub(crate) returning: Option<String>,
+    /// Whether the database holds `dispatch.max_moved_events`.
+    #[serde(skip)]
+    pub(crate) is_move_limit_reached: bool,
 }
 
 impl From<DeclarationRow> for WorkersState {
-    fn from(DeclarationRow { types, crew, .. }: DeclarationRow) -> Self {
+    fn from(DeclarationRow { types, crew, pauses, .. }: DeclarationRow) -> Self {
+        let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
-        Self { types, workers, unserved_types: unserved_types.unwrap_or_default() }
+        Self {
+            types,
+            workers,
+            unserved_types: unserved_types.unwrap_or_default(),
+            handlers: Handler::all(&report),
+            fair: report.fair,
+            paused_types: pauses.map(|pauses| pauses.types).unwrap_or_default(),
+            confirmed_pauses: report.paused_types,
+            returning: report.returning,
+            is_move_limit_reached: report.is_move_limit_reached,
+        }
     }
+}
+
+/// Returns what the running dispatcher has reported.
+pub(super) fn report_of(crew: &Crew) -> Option<Report> {
+    serde_json::from_str(crew.report.as_ref()?).ok()
 }
 
 /// What a database has under a name. Until a dispatcher has served it, a consumer of workers is only a declaration.
@@ -76,12 +119,26 @@ pub(crate) struct Location {
 impl ConsumerState {
     /// Takes what the database knows.
     pub(crate) fn new(database: &ConnectOptions, row: &ConsumerRow) -> Self {
-        let ConsumerRow { name, stream, subjects, owner, position, waiting, failing, dead_letters, .. } = row.clone();
-        let database = database_name(database);
-        Self { name, database, stream, subjects, owner, position, waiting, failing, dead_letters, ..Self::default() }
+        let ConsumerRow { name, stream, subjects, owner, position, backlog, .. } = row.clone();
+        Self {
+            name,
+            database: database_name(database),
+            stream,
+            subjects,
+            owner,
+            position,
+            waiting: backlog.waiting,
+            failing: backlog.failing,
+            postponed: backlog.postponed,
+            behind_dead_letters: backlog.behind_dead_letters,
+            dead_letters: backlog.dead_letters,
+            lag_seconds: backlog.age,
+            is_age_hidden: backlog.waiting > 0 && backlog.age.is_none(),
+            ..Self::default()
+        }
     }
 
-    /// Adds the lag, or the gap.
+    /// Adds the lag in the stream, or the gap. The position stays before an event that is in the owner's memory.
     async fn compare(&mut self, row: &ConsumerRow, client: &Client, nats: &NatsOptions) -> Result<(), Fault> {
         let stream = &stream_of(client, nats, row).await?;
         self.gap = gap(row, stream).await?;
@@ -99,7 +156,8 @@ impl ConsumerState {
         }
         let next = unread.into_iter().min();
         self.lag_messages = Some(next.map_or(0, |(sequence, _)| stream.last.saturating_sub(sequence) + 1));
-        self.lag_seconds = Some(next.map_or(0.0, |(_, stored)| (now().0 - stored.0).max(0) as f64 / 1e6));
+        let in_stream = next.map_or(0.0, |(_, stored)| (now().0 - stored.0).max(0) as f64 / 1e6);
+        self.lag_seconds = Some(in_stream.max(self.lag_seconds.unwrap_or_default()));
         Ok(())
     }
 }
@@ -117,10 +175,13 @@ impl Reader {
         Self { database: database.clone(), nats: nats.clone(), tables: None, client: None }
     }
 
-    /// Returns what can be read, and why the rest cannot. Without NATS, only the lag is missing.
+    /// Returns what can be read, and why the rest cannot. Without NATS, only the lag in the stream is missing.
     pub(crate) async fn read(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
         let mut reports = Vec::new();
         let fault = Box::pin(self.read_into(&mut reports)).await.err();
+        for report in &mut reports {
+            report.causes = causes::of(report);
+        }
         (reports, fault)
     }
 

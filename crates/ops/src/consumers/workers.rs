@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, matches_pattern};
-use waljet_fault::{Fault, plain_text, shell_operand, shell_option};
+use waljet_fault::{Fault, shell_operand, shell_option};
 use waljet_job::halt;
 use waljet_postgres::consumers::{ConsumerRow, ConsumerTables, DeclarationRow};
 
@@ -132,20 +132,4 @@ fn how_to_fill(name: &str, position: u64, since: &str) -> String {
          waljet replay --since {since} --run gap{position} --yes\n  \
          waljet consumers accept-gap --replay gap{position} --yes {name}"
     )
-}
-
-/// Says what a consumer of workers waits for, if anything.
-pub(super) fn remark(consumer: &super::ConsumerState) -> Option<String> {
-    let (name, workers) = (plain_text(&shell_operand(&consumer.name)), consumer.of_workers.as_ref()?);
-    if consumer.gap.is_some() {
-        Some(format!("{name} stops at a gap; to see the ways to continue: waljet consumers accept-gap {name}"))
-    } else if workers.workers.is_none() {
-        Some(format!("no dispatcher serves {name}; start one: waljet dispatch"))
-    } else if workers.workers == Some(0) {
-        Some(format!("{name} has no worker, so its events wait"))
-    } else {
-        let types = plain_text(&workers.unserved_types.join(", "));
-        let remedy = format!("start one, or: waljet consumers drop-type {name} TYPE");
-        (!types.is_empty()).then(|| format!("no worker of {name} has a handler for {types}; {remedy}"))
-    }
 }

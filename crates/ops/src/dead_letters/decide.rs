@@ -124,14 +124,14 @@ impl DeadLetters<'_> {
                 let mut found = Vec::new();
                 let each = |record: DeadLetterRecord| {
                     let state = record.letter.state;
-                    if filter.takes(&record) && decision.from(state).is_some() && state != DeadLetterState::Parked {
+                    if filter.takes(&record) && self.store.allows(decision, state) && state != DeadLetterState::Parked {
                         found.push((record.number, Some(record)));
                     }
                 };
                 self.store.list(&Scope::Open, each).await?;
                 if !found.is_empty() {
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
-                    effect.confirm(&format!("{} dead letters would be {verb}", found.len()))?;
+                    effect.confirm(&format!("{} would be {verb}", counted(&found)))?;
                 }
                 Ok(found)
             }
@@ -144,7 +144,7 @@ impl DeadLetters<'_> {
         Ok(found)
     }
 
-    /// Waits until dead letters that are retried have succeeded, or failed again.
+    /// Waits until dead letters that are retried have succeeded, or have failed and get no further try in time.
     pub fn wait(&self, mut pending: Vec<u64>, limit: Duration) -> Operation<'_, Decisions> {
         let deadline = Instant::now() + limit;
         let (succeeded, failed, hint) = match self.store {
@@ -161,14 +161,18 @@ impl DeadLetters<'_> {
         Box::pin(async move {
             let mut results = Decisions::new();
             loop {
+                let next_tries = self.store.next_tries(&pending).await?;
                 let records = self.numbered(&pending).await?;
+                let left = deadline.saturating_duration_since(Instant::now());
+                let is_too_late = |number| next_tries.get(&number).is_some_and(|pause| *pause > left);
                 for number in std::mem::take(&mut pending) {
                     match records.get(&number).map(|record| (record.letter.state, record)) {
-                        Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => pending.push(number),
-                        Some((DeadLetterState::Dead, record)) => {
-                            results
-                                .add(number, (false, format!("{failed} again: {}", plain_text(&record.letter.error))));
+                        Some((state, record)) if state == DeadLetterState::Dead || is_too_late(number) => {
+                            let error = plain_text(&self.summary(record).error);
+                            results.add(number, (false, format!("{failed} again: {error}")));
                         }
+                        Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => pending.push(number),
+                        None if next_tries.contains_key(&number) => pending.push(number),
                         Some((_, record)) => results.add(number, (true, self.store.why_not(record))),
                         // Consumers and the deliverer remove the row of an event that has succeeded.
                         None => results.add(number, (true, format!("was {succeeded}"))),
@@ -186,5 +190,15 @@ impl DeadLetters<'_> {
                 sleep(POLL).await;
             }
         })
+    }
+}
+
+/// Says how many dead letters these are, and how many other events.
+fn counted(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
+    let records = selected.iter().filter_map(|(_, record)| record.as_ref());
+    let dead = records.filter(|record| record.letter.state == DeadLetterState::Dead).count();
+    match selected.len() - dead {
+        0 => format!("{dead} dead letters"),
+        others => format!("{dead} dead letters and {others} events that wait for their next try"),
     }
 }

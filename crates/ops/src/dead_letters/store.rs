@@ -1,5 +1,8 @@
 //! One interface to the dead letters of the relay, of a consumer and of a target.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use bytes::Bytes;
 use waljet_deliver::error::REFUSED;
 use waljet_deliver::{TargetRow, Targets};
@@ -49,6 +52,20 @@ impl Store {
             Self::Relay(store) => store.payload(number).await,
             Self::Consumer(tables, consumer) => Ok(tables.payload(consumer, number).await?.map(Bytes::from)),
             Self::Target(targets, _) => Ok(targets.payload(number).await?.map(Bytes::from)),
+        }
+    }
+
+    /// Returns whether a decision can change a dead letter in this state. Only a consumer can try an event earlier.
+    pub(super) fn allows(&self, decision: Decision, state: DeadLetterState) -> bool {
+        decision.from(state).is_some() || matches!((self, state), (Self::Consumer(..), DeadLetterState::Retry))
+    }
+
+    /// Reads how long it is until the next try of each of a consumer's events that has had no effect yet. Such an event
+    /// is not listed while it only waits for its turn.
+    pub(super) async fn next_tries(&self, numbers: &[u64]) -> Result<BTreeMap<u64, Duration>, Fault> {
+        match self {
+            Self::Consumer(tables, consumer) => tables.next_tries(consumer, numbers).await,
+            Self::Relay(_) | Self::Target(..) => Ok(BTreeMap::new()),
         }
     }
 

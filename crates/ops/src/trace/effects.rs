@@ -13,7 +13,7 @@ use waljet_postgres::consumers::{EventProgress, OpenRow};
 
 use crate::consumers::reading::{Reader, connect};
 use crate::dead_letters::redacted;
-use crate::overview::{Problem, of_consumer, of_durable, of_target};
+use crate::overview::{Problem, of_durable, of_target};
 use crate::webhooks::source;
 
 /// For how many targets the log of attempts is read.
@@ -57,19 +57,38 @@ pub enum StepState {
     Unknown,
 }
 
+/// Why a consumer or target does not get to an event.
+#[derive(Clone)]
+struct Obstacle {
+    what: String,
+    hint: Option<String>,
+}
+
+impl Obstacle {
+    fn plain(what: &str) -> Self {
+        Self { what: what.to_owned(), hint: None }
+    }
+}
+
+impl From<Problem> for Obstacle {
+    fn from(Problem { what, hint, .. }: Problem) -> Self {
+        Self { what, hint }
+    }
+}
+
 impl Step {
     fn new(name: &str, state: StepState, what: impl Into<String>) -> Self {
         Self { name: name.to_owned(), state, what: what.into(), hint: None, attempts: None }
     }
 
-    /// An event that was not tried. If its reader has a problem, that is why.
-    fn waiting(name: &str, problem: Option<Problem>) -> Self {
-        let (what, hint) = problem.map_or(("not reached yet".to_owned(), None), |problem| (problem.what, problem.hint));
+    /// An event that was not tried.
+    fn waiting(name: &str, obstacle: Option<Obstacle>) -> Self {
+        let Obstacle { what, hint } = obstacle.unwrap_or_else(|| Obstacle::plain("not reached yet"));
         Self { hint, ..Self::new(name, StepState::Waiting, what) }
     }
 
     /// `flag` names the owner of the row in a command.
-    fn open(name: &str, row: OpenRow, flag: &str, problem: Option<Problem>, config: &Config) -> Self {
+    fn open(name: &str, row: OpenRow, flag: &str, obstacle: Option<Obstacle>, config: &Config) -> Self {
         let error = row.error.map(|error| redacted(config, error));
         let command = |verb| Some(format!("waljet dead-letters {verb} {} {}", row.number, shell_option(flag, name)));
         let (state, what, hint) = match (row.behind, error) {
@@ -83,14 +102,30 @@ impl Step {
                 let hint = Some(format!("waljet trace {}", shell_operand(&earlier)));
                 (StepState::Waiting, format!("behind event {earlier} of its aggregate"), hint)
             }
-            (None, Some(error)) if row.attempts > 0 => {
+            (None, Some(error)) if row.is_postponed || row.attempts > 0 => {
+                let result = match row.attempts {
+                    _ if row.is_postponed => "the handler has postponed it".to_owned(),
+                    attempts => format!("attempt {attempts} failed"),
+                };
                 let due =
                     row.due.and_then(headers::commit_time).map_or_else(|| "now".to_owned(), |due| format!("at {due}"));
-                (StepState::Retry, format!("attempt {} failed: {error}; again {due}", row.attempts), command("show"))
+                (StepState::Retry, format!("{result}: {error}; again {due}"), command("show"))
             }
-            (None, _) => return Self { attempts: Some(row.attempts), ..Self::waiting(name, problem) },
+            (None, reason) => {
+                let own = || Obstacle::plain(reason.as_deref().unwrap_or("it waits for its turn"));
+                let step = Self::waiting(name, Some(obstacle.unwrap_or_else(own)));
+                return Self { attempts: Some(row.attempts), ..step };
+            }
         };
         Self { hint, attempts: Some(row.attempts), ..Self::new(name, state, what) }
+    }
+
+    /// Adds what may keep a failed event from being tried at its time.
+    fn unless(mut self, obstacle: Option<Obstacle>) -> Self {
+        if let Some(obstacle) = obstacle.filter(|_| self.state == StepState::Retry) {
+            self.what = format!("{}, or later: {}", self.what, obstacle.what);
+        }
+        self
     }
 }
 
@@ -122,12 +157,13 @@ pub(super) async fn at_consumers(
                 continue;
             }
         }
-        let problem = of_consumer(&consumer).into_iter().find(|problem| !problem.has_events);
+        let cause = consumer.causes.iter().find(|cause| cause.holds_back(&message.event.full_type()));
+        let obstacle = cause.map(|cause| Obstacle { what: cause.what.clone(), hint: cause.hint.clone() });
         steps.push(match progress {
             // Its position may be that of another stream.
-            _ if consumer.gap.is_some() => Step { state: StepState::Unknown, ..Step::waiting(name, problem) },
-            EventProgress::Ahead => Step::waiting(name, problem),
-            EventProgress::Open(row) => Step::open(name, row, "--consumer", problem, config),
+            _ if consumer.gap.is_some() => Step { state: StepState::Unknown, ..Step::waiting(name, obstacle) },
+            EventProgress::Ahead => Step::waiting(name, obstacle),
+            EventProgress::Open(row) => Step::open(name, row, "--consumer", obstacle.clone(), config).unless(obstacle),
             EventProgress::Done => Step::new(name, StepState::Done, "processed"),
         });
     }
@@ -139,7 +175,7 @@ pub(super) fn at_durable_consumers(stream: &DurableConsumers, message: &StoredMe
     let reads =
         |consumer: &&DurableConsumer| consumer.subjects.iter().any(|subject| covers(subject, message.event.subject()));
     let step = |consumer: &DurableConsumer| {
-        let waiting = Step::waiting(&consumer.name, of_durable(consumer, stream.last_sequence));
+        let waiting = Step::waiting(&consumer.name, of_durable(consumer, stream.last_sequence).map(Obstacle::from));
         match consumer.stuck_on {
             _ if consumer.delivered > stream.last_sequence => Step { state: StepState::Unknown, ..waiting },
             _ if message.sequence <= consumer.position => Step::new(&consumer.name, StepState::Done, "acknowledged"),
@@ -169,10 +205,10 @@ pub(super) async fn at_targets(config: &Config, message: &StoredMessage) -> Resu
         targets.progress(&config.deliver.options, &message.event, message.sequence, message.stored_at).await?;
     let (source, mut steps) = (source(config).await?, Vec::new());
     for (index, (row, status, progress)) in wanting.into_iter().enumerate() {
-        let (name, problem) = (&row.name, of_target(&status));
+        let (name, obstacle) = (&row.name, of_target(&status).map(Obstacle::from));
         let mut step = match progress {
-            EventProgress::Ahead => Step { attempts: Some(0), ..Step::waiting(name, problem) },
-            EventProgress::Open(open) => Step::open(name, open, "--target", problem, config),
+            EventProgress::Ahead => Step { attempts: Some(0), ..Step::waiting(name, obstacle) },
+            EventProgress::Open(open) => Step::open(name, open, "--target", obstacle, config),
             EventProgress::Done => {
                 let log = if index < MOST_LOGS { AttemptLog::of(&targets, &source, &row).await.ok() } else { None };
                 let last = log.iter().flatten().rfind(|attempt| attempt.is_of(message.event.original_id()));
@@ -205,7 +241,16 @@ mod tests {
         let config = waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n");
         let step = |error: &str| {
             let (error, due) = (Some(error.to_owned()), Some(Timestamp(0)));
-            let row = OpenRow { number: 7, attempts: 2, error, due, behind: None, is_dead: false, is_discarded: false };
+            let row = OpenRow {
+                number: 7,
+                attempts: 2,
+                error,
+                due,
+                behind: None,
+                is_dead: false,
+                is_discarded: false,
+                is_postponed: false,
+            };
             Step::open("billing", row, "--consumer", None, &config)
         };
         let failed = step("no such order");

@@ -6,11 +6,10 @@ use waljet_schema::CONSUMER_LEASE;
 
 use super::{ConsumerTables, IS_OWNED};
 
-/// False before the version for workers, and for a role that only has the grants for consumers of the crate.
-const IS_READABLE: &str = "
-    SELECT count(*) = 3 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE nspname = 'waljet' AND relname IN ('consumer_declaration', 'consumer_type', 'consumer_dispatch')
-        AND has_table_privilege(c.oid, 'SELECT')";
+const PAUSES: &str = "d.paused_types, d.resumes";
+
+/// An owner of an older version leaves the report of the one before it.
+const REPORT: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
 
 /// A consumer of workers, as its database knows it.
 #[derive(Clone, Debug)]
@@ -25,6 +24,17 @@ pub struct DeclarationRow {
     pub is_just_declared: bool,
     /// The id of the gap at which a dispatcher has stopped, unless it is accepted.
     pub gap: Option<String>,
+    /// `None` if the tables are too old for pauses.
+    pub pauses: Option<Pauses>,
+}
+
+/// What operators want the dispatcher to do.
+#[derive(Clone, Debug)]
+pub struct Pauses {
+    /// The types and patterns whose events must not start. `*` is the whole consumer.
+    pub types: Vec<String>,
+    /// How often the consumer was resumed.
+    pub resumes: i32,
 }
 
 /// The workers that a dispatcher sees.
@@ -34,6 +44,8 @@ pub struct Crew {
     pub workers: u32,
     /// The declared types for which none has a handler.
     pub unserved_types: Vec<String>,
+    /// What this dispatcher says about their handlers, as JSON. An older version says nothing.
+    pub report: Option<String>,
 }
 
 impl DeclarationRow {
@@ -48,14 +60,22 @@ impl ConsumerTables {
     /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
     pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
         let context = "read the declarations of workers";
-        if self.query(context, IS_READABLE, &[], |row| row.try_get::<_, bool>(0)).await? != [true] {
+        let declared = self.readable_columns("consumer_declaration").await?;
+        let dispatched = self.readable_columns("consumer_dispatch").await?;
+        if !declared.has(&["name", "declared_at", "accepted_gaps"])
+            || !dispatched.has(&["consumer", "workers", "unserved", "gap"])
+            || !self.readable_columns("consumer_type").await?.has(&["name", "pattern"])
+        {
             return Ok(Vec::new());
         }
+        let has_pauses = declared.has(&["paused_types", "resumes"]);
+        let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
+        let report = if dispatched.has(&["report"]) { REPORT } else { "NULL::text" };
         let sql = format!(
             "SELECT d.name, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
                 CASE WHEN {IS_OWNED} AND s.gap IS NULL THEN s.workers END AS workers, s.unserved,
                 d.declared_at >= now() - $1::float8 * interval '1 s' AS is_just_declared,
-                CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap
+                CASE WHEN s.gap <> ALL (d.accepted_gaps) THEN s.gap END AS gap, {pauses}, {report} AS report
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
@@ -81,6 +101,23 @@ impl ConsumerTables {
         self.query("drop the type", sql, &[&name, &pattern, &narrower], |_| Ok(())).await.map(drop)
     }
 
+    /// Adds a pause, unless it exists.
+    pub async fn pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration SET paused_types = array_append(paused_types, $2)
+            WHERE name = $1 AND $2 <> ALL (paused_types)";
+        self.query("pause the consumer", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
+    }
+
+    /// Removes the `ended` pauses, and asks the dispatcher to try the events of a pattern now.
+    pub async fn resume(&self, name: &str, pattern: &str, ended: &[&String]) -> Result<(), Fault> {
+        let sql = "
+            UPDATE waljet.consumer_declaration
+            SET paused_types = ARRAY(SELECT paused FROM unnest(paused_types) paused WHERE paused <> ALL ($3)),
+                resumes = resumes + 1, resumed_type = $2
+            WHERE name = $1";
+        self.query("resume the consumer", sql, &[&name, &pattern, &ended], |_| Ok(())).await.map(drop)
+    }
+
     /// Removes the declaration of a consumer that no dispatcher has served.
     pub async fn remove_declaration(&self, name: &str) -> Result<(), Fault> {
         let sql = "DELETE FROM waljet.consumer_declaration WHERE name = $1";
@@ -90,7 +127,15 @@ impl ConsumerTables {
 
 fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
     let crew = match row.try_get::<_, Option<i32>>("workers")? {
-        Some(workers) => Some(Crew { workers: workers.cast_unsigned(), unserved_types: row.try_get("unserved")? }),
+        Some(workers) => Some(Crew {
+            workers: workers.cast_unsigned(),
+            unserved_types: row.try_get("unserved")?,
+            report: row.try_get("report")?,
+        }),
+        None => None,
+    };
+    let pauses = match row.try_get("paused_types")? {
+        Some(types) => Some(Pauses { types, resumes: row.try_get("resumes")? }),
         None => None,
     };
     Ok(DeclarationRow {
@@ -99,5 +144,6 @@ fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
         crew,
         is_just_declared: row.try_get("is_just_declared")?,
         gap: row.try_get("gap")?,
+        pauses,
     })
 }

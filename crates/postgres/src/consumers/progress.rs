@@ -4,19 +4,8 @@ use tokio_postgres::Row;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{ConsumerRow, ConsumerTables};
-
-/// One statement, so that an event which moves from one table to another is not missed.
-const PROGRESS: &str = "
-    SELECT p.done_to >= $2 OR EXISTS (SELECT FROM waljet.consumer_done WHERE consumer = $1 AND sequence = $2) AS passed,
-        e.number, e.dead, e.is_discarded, e.attempts, e.reason, (extract(epoch FROM e.due) * 1e6)::bigint AS due,
-        (SELECT event_id FROM waljet.consumer_event WHERE consumer = $1 AND key = e.key AND number < e.number
-            ORDER BY number LIMIT 1) AS behind
-    FROM waljet.consumer_position p LEFT JOIN (
-        SELECT *, false AS is_discarded FROM waljet.consumer_event
-        UNION ALL SELECT *, true FROM waljet.consumer_discarded
-    ) e ON e.consumer = $1 AND e.sequence = $2
-    WHERE p.consumer = $1 ORDER BY e.is_discarded LIMIT 1";
+use super::waiting::IS_HELD_UP;
+use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
 
 /// What the tables of a consumer say about an event.
 #[derive(Clone, Debug)]
@@ -38,6 +27,8 @@ pub struct OpenRow {
     pub is_dead: bool,
     /// Whether an operator has discarded it.
     pub is_discarded: bool,
+    /// Whether the handler has chosen the time of its next try.
+    pub is_postponed: bool,
     /// How often it has failed.
     pub attempts: u32,
     /// Why it failed the last time.
@@ -51,8 +42,22 @@ pub struct OpenRow {
 impl ConsumerTables {
     /// Reads how far a consumer is with the message at a sequence.
     pub async fn progress(&self, consumer: &ConsumerRow, sequence: u64) -> Result<EventProgress, Fault> {
-        let found =
-            self.query("look for the event", PROGRESS, &[&consumer.id, &sequence.cast_signed()], progress).await;
+        let is_postponed = if consumer.version >= WITH_LIMITS { "e.is_postponed" } else { "false" };
+        // One statement, so that an event which moves from one table to another is not missed.
+        let sql = format!(
+            "SELECT p.done_to >= $2
+                    OR EXISTS (SELECT FROM waljet.consumer_done WHERE consumer = $1 AND sequence = $2) AS passed,
+                e.number, e.dead, e.is_discarded, e.attempts, {is_postponed} AS is_postponed,
+                CASE WHEN {IS_HELD_UP} THEN e.reason END AS reason, (extract(epoch FROM e.due) * 1e6)::bigint AS due,
+                (SELECT event_id FROM waljet.consumer_event WHERE consumer = $1 AND key = e.key AND number < e.number
+                    ORDER BY number LIMIT 1) AS behind
+            FROM waljet.consumer_position p LEFT JOIN (
+                SELECT *, false AS is_discarded FROM waljet.consumer_event
+                UNION ALL SELECT *, true FROM waljet.consumer_discarded
+            ) e ON e.consumer = $1 AND e.sequence = $2
+            WHERE p.consumer = $1 ORDER BY e.is_discarded LIMIT 1"
+        );
+        let found = self.query("look for the event", &sql, &[&consumer.id, &sequence.cast_signed()], progress).await;
         Ok(found?.pop().unwrap_or(EventProgress::Ahead))
     }
 
@@ -72,6 +77,7 @@ fn progress(row: &Row) -> Result<EventProgress, tokio_postgres::Error> {
         number: number.cast_unsigned(),
         is_dead: row.try_get("dead")?,
         is_discarded: row.try_get("is_discarded")?,
+        is_postponed: row.try_get("is_postponed")?,
         attempts: row.try_get::<_, i32>("attempts")?.cast_unsigned(),
         error: row.try_get("reason")?,
         due: row.try_get::<_, Option<i64>>("due")?.map(Timestamp::from_unix_micros),

@@ -1,5 +1,8 @@
-//! The dead letters of a consumer, and the events that wait in its database.
+//! The dead letters of a consumer, its events that are tried again, and the later ones of their aggregates.
+//!
+//! The table also has events that only wait for their turn. Nothing here lists or changes those.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio_postgres::Row;
@@ -8,21 +11,26 @@ use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Decision, HistoryEntry, Scope};
 
-use super::{ConsumerRow, ConsumerTables};
+use super::{ConsumerRow, ConsumerTables, WITH_LIMITS};
 
 /// How many rows are read at once.
 const PAGE: usize = 1000;
 
-const RETRY: &str = "
-    UPDATE waljet.consumer_event SET dead = false, due = now(), changed_at = now(), history = history || $3
-    WHERE consumer = $1 AND number = $2 AND dead RETURNING 1";
+/// Whether a row is dead, has failed, was postponed, or waits for a handler. Index `consumer_event_failed` has these.
+///
+/// Older programs gave a reason to a row that they only moved aside. A row that has waited for a handler keeps its
+/// reason, and is due as soon as there is one.
+pub(super) const IS_HELD_UP: &str = "(dead OR attempts > 0 OR reason IS NOT NULL
+    AND reason <> 'it waits here so that it holds back no other aggregate'
+    AND (NOT starts_with(reason, 'no running worker has a handler for') OR coalesce(due > now(), true)))";
 
 /// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one
-/// of its aggregate becomes due.
+/// of its aggregate becomes due at the time after that wait, since a dispatcher does not look at earlier times again.
 const DISCARD: &str = "
     WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
     woken AS (
-        UPDATE waljet.consumer_event SET due = now() WHERE due IS NULL AND NOT dead AND number > $2 AND number = (
+        UPDATE waljet.consumer_event SET due = clock_timestamp()
+        WHERE coalesce(due < now(), true) AND NOT dead AND number > $2 AND number = (
             SELECT min(number) FROM waljet.consumer_event WHERE consumer = $1 AND key = (SELECT key FROM gone) AND number <> $2))
     INSERT INTO waljet.consumer_discarded
         (number, consumer, sequence, key, event_id, head, payload, attempts, dead, reason, history, stored_at, changed_at)
@@ -55,7 +63,7 @@ pub struct WaitingEvent {
 }
 
 impl ConsumerTables {
-    /// Reads events in the order of their numbers.
+    /// Reads the events of the aggregates that are held up, in the order of their numbers.
     pub async fn waiting(
         &self,
         consumer: &ConsumerRow,
@@ -63,27 +71,53 @@ impl ConsumerTables {
         mut each: impl FnMut(WaitingEvent),
     ) -> Result<(), Fault> {
         let sql = format!(
-            "SELECT number, state, sequence, head, bytes, attempts, reason, history,
-                (extract(epoch FROM stored_at) * 1e6)::bigint AS stored_at, (extract(epoch FROM changed_at) * 1e6)::bigint AS changed_at
-            FROM (SELECT *, CASE WHEN dead THEN 'dead' WHEN due IS NULL THEN 'parked' ELSE 'retry' END AS state,
+            "SELECT number, state, sequence, head, bytes, attempts, CASE WHEN {IS_HELD_UP} THEN reason END AS reason,
+                history, (extract(epoch FROM stored_at) * 1e6)::bigint AS stored_at,
+                (extract(epoch FROM changed_at) * 1e6)::bigint AS changed_at
+            FROM (SELECT *, CASE WHEN dead THEN 'dead' WHEN {IS_HELD_UP} THEN 'retry' ELSE 'parked' END AS state,
                     length(payload)::bigint AS bytes FROM waljet.consumer_event
                 UNION ALL SELECT *, 'discarded', NULL FROM waljet.consumer_discarded) e
-            WHERE consumer = $1 AND number > $2 AND ($3::bigint[] IS NULL OR number = ANY ($3)) AND ($4 OR state <> 'discarded')
-            ORDER BY number LIMIT {PAGE}"
+            WHERE number = ANY ($1) ORDER BY number"
         );
-        let numbers: Option<Vec<i64>> = match scope {
-            Scope::These(numbers) => Some(numbers.iter().map(|number| number.cast_signed()).collect()),
+        for page in self.numbers(consumer, scope).await?.chunks(PAGE) {
+            let events = self.query("read the dead letters", &sql, &[&page], event).await?;
+            // An operator may have discarded one since its number was read.
+            let is_wanted = |event: &WaitingEvent| *scope != Scope::Open || event.state != DeadLetterState::Discarded;
+            events.into_iter().filter(is_wanted).for_each(&mut each);
+        }
+        Ok(())
+    }
+
+    /// Finds the rows of the aggregates that are held up, and the discarded ones if the scope has them.
+    async fn numbers(&self, consumer: &ConsumerRow, scope: &Scope) -> Result<Vec<i64>, Fault> {
+        // The subquery for each key uses the index, even if the statistics are from a time when the table was empty.
+        let sql = format!(
+            "SELECT number FROM (
+                SELECT unnest(ARRAY(SELECT number FROM waljet.consumer_event WHERE consumer = $1 AND key = held.key))
+                FROM (SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = $1 AND {IS_HELD_UP}
+                    AND ($2::bigint[] IS NULL OR key IN (SELECT key FROM waljet.consumer_event WHERE number = ANY ($2)))
+                ) held
+                UNION ALL SELECT number FROM waljet.consumer_discarded WHERE consumer = $1 AND $3
+            ) e (number) WHERE $2 IS NULL OR number = ANY ($2) ORDER BY number"
+        );
+        let named = match scope {
+            Scope::These(numbers) => Some(signed(numbers)),
             Scope::Open | Scope::All => None,
         };
-        let (mut after, discarded) = (0_i64, *scope != Scope::Open);
-        loop {
-            let page =
-                self.query("read the dead letters", &sql, &[&consumer.id, &after, &numbers, &discarded], event).await?;
-            let last = page.get(PAGE - 1).map(|event| event.number);
-            page.into_iter().for_each(&mut each);
-            let Some(last) = last else { return Ok(()) };
-            after = last.cast_signed();
-        }
+        let with_discarded = *scope != Scope::Open;
+        self.query("find the dead letters", &sql, &[&consumer.id, &named, &with_discarded], |row| row.try_get(0)).await
+    }
+
+    /// Reads how long it is until the next try, for those of the events that have not had their effect yet.
+    pub async fn next_tries(&self, consumer: &ConsumerRow, numbers: &[u64]) -> Result<BTreeMap<u64, Duration>, Fault> {
+        let sql = "SELECT number, greatest(extract(epoch FROM due - now()) * 1e3, 0)::bigint FROM waljet.consumer_event
+            WHERE consumer = $1 AND number = ANY ($2)";
+        let read = |row: &Row| {
+            let number = |column| row.try_get::<usize, i64>(column).map(i64::cast_unsigned);
+            Ok((number(0)?, Duration::from_millis(number(1)?)))
+        };
+        let found = self.query("read the next tries", sql, &[&consumer.id, &signed(numbers)], read).await?;
+        Ok(found.into_iter().collect())
     }
 
     /// Reads the payload of an event.
@@ -103,7 +137,7 @@ impl ConsumerTables {
         decision: Decision,
         entry: &HistoryEntry,
     ) -> Result<bool, Fault> {
-        let sql = if decision == Decision::Retry { RETRY } else { DISCARD };
+        let sql = &if decision == Decision::Retry { retry(consumer) } else { DISCARD.to_owned() };
         let context = format!("{} dead letter {number}", decision.name());
         let changed =
             self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &line(entry)], |_| Ok(())).await?;
@@ -149,6 +183,22 @@ impl ConsumerTables {
             self.query(&context, sql, &[&number, &before.head, &head, &payload, &line(entry)], |_| Ok(())).await?;
         Ok(!changed.is_empty())
     }
+}
+
+/// Writes the statement that makes a dead letter due, or an event that waits for its next try.
+///
+/// The try of a dead letter counts, so it is dead again if it has used up its attempts or its time. The try of another
+/// event is only brought forward. One that is due is left alone, because a handler may hold the lock of its row.
+fn retry(consumer: &ConsumerRow) -> String {
+    let early = if consumer.version >= WITH_LIMITS { "is_early = NOT dead, is_postponed = false," } else { "" };
+    format!(
+        "UPDATE waljet.consumer_event SET {early} dead = false, due = now(), changed_at = now(), history = history || $3
+        WHERE consumer = $1 AND number = $2 AND (dead OR due > now()) RETURNING 1"
+    )
+}
+
+fn signed(numbers: &[u64]) -> Vec<i64> {
+    numbers.iter().map(|number| number.cast_signed()).collect()
 }
 
 /// The history is stored as bytes, since the encoding of the database may lack characters.

@@ -1,13 +1,18 @@
 //! `waljet consumers`: list and change the consumers of workers and of the crate `waljet-consumer`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use waljet_config::{Config, typed_database};
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
-use waljet_ops::consumers::{self, ConsumerState};
+use waljet_ops::consumers::{self, ConsumerState, Handler, PauseChange, PauseRequest};
 
 use super::{Global, effect, load_quietly, time, wait};
-use crate::render::{lines, list_of, print};
+use crate::render::{lines, list_of, print, word};
+
+/// How long `pause` and `resume` wait for the dispatcher. It needs about three seconds.
+const CONFIRMATION: Duration = Duration::from_secs(10);
 
 /// Lists consumers, unless a command follows.
 #[derive(Debug, Args)]
@@ -25,6 +30,10 @@ pub(crate) struct Consumers {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Give the workers of a consumer no more events, or none of a type; the pause survives restarts
+    Pause(Types),
+    /// End the pauses of a consumer or a type, and try its failed events now
+    Resume(Types),
     /// Move a consumer's position back, so that the effects of events happen again; its service can keep running
     Rewind {
         /// Process the events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
@@ -63,6 +72,22 @@ struct Named {
     yes: bool,
 }
 
+#[derive(Debug, Args)]
+struct Types {
+    /// The name of the consumer
+    #[arg(value_name = "NAME")]
+    name: String,
+    /// Only this type, or those that match a pattern such as 'order.*'
+    #[arg(value_name = "TYPE")]
+    pattern: Option<String>,
+}
+
+impl Types {
+    fn request(&self) -> PauseRequest<'_> {
+        PauseRequest { name: &self.name, pattern: self.pattern.as_deref(), patience: CONFIRMATION }
+    }
+}
+
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
     let (config, consumers) = load(global, args.database.as_deref())?;
@@ -71,6 +96,8 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
         }
         None => print(wait(consumers.list())?, args.json, |all| list(all)),
+        Some(Command::Pause(types)) => print(wait(consumers.pause(types.request()))?, args.json, pauses),
+        Some(Command::Resume(types)) => print(wait(consumers.resume(types.request()))?, args.json, pauses),
         Some(Command::Rewind { since, consumer: Named { name, yes } }) => {
             print(wait(consumers.rewind(name, *since, effect(*yes)))?, args.json, rewind)
         }
@@ -106,12 +133,18 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
 const NOT_RUNNING: &str = "not running";
 
 fn list(all: &[ConsumerState]) -> String {
+    let handlers = handler_table(all);
+    consumer_table(all) + if handlers.is_empty() { "" } else { "\n" } + &handlers
+}
+
+fn consumer_table(all: &[ConsumerState]) -> String {
     list_of(["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"], all, |of| {
-        let lag = match (of.gap, of.lag_messages.zip(of.lag_seconds)) {
-            (Some(code), _) => format!("events may be missing [{code}]"),
-            (None, Some((0, _))) => "0".to_owned(),
-            (None, Some((messages, seconds))) => format!("{messages} messages, {seconds:.0} s"),
-            (None, None) => "-".to_owned(),
+        let lag = match (of.gap, of.lag_messages, of.lag_seconds) {
+            (Some(code), ..) => format!("events may be missing [{code}]"),
+            (None, _, None) => "-".to_owned(),
+            (None, Some(0), _) if of.waiting == 0 => "0".to_owned(),
+            (None, None | Some(0), Some(seconds)) => format!("{seconds:.0} s"),
+            (None, Some(messages), Some(seconds)) => format!("{messages} messages, {seconds:.0} s"),
         };
         // NATS does not say who reads a durable consumer.
         let (database, nobody) = if of.durable.is_some() { ("(durable)", "-") } else { (&*of.database, NOT_RUNNING) };
@@ -122,6 +155,26 @@ fn list(all: &[ConsumerState]) -> String {
         let [position, waiting, dead] = [of.position, of.waiting, of.dead_letters].map(|number| number.to_string());
         [of.name.clone(), database.to_owned(), of.stream.clone(), owner, position, lag, waiting, dead]
     })
+}
+
+fn handler_table(all: &[ConsumerState]) -> String {
+    let mut handlers: Vec<(&str, &Handler)> = Vec::new();
+    for consumer in all {
+        let own = consumer.of_workers.iter().flat_map(|workers| &workers.handlers);
+        handlers.extend(own.map(|handler| (&*consumer.name, handler)));
+    }
+    list_of(["consumer", "handler", "limits", "state"], &handlers, |(consumer, handler)| {
+        [(*consumer).to_owned(), handler.name(), word(&handler.limits), word(&handler.state)]
+    })
+}
+
+fn pauses(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
+    let paused = match paused_types.join(", ") {
+        types if types.is_empty() => "nothing".to_owned(),
+        types if types == "*" => "all types".to_owned(),
+        types => types,
+    };
+    lines([("consumer", name.clone()), ("paused", paused)])
 }
 
 fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound }: &consumers::Rewind) -> String {

@@ -10,6 +10,7 @@ use waljet_job::{Exit, Failure, halt};
 use waljet_ops::dead_letters::{self, Decisions, Details, LetterResult, Owner, ShowRequest, Summary};
 use waljet_ops::error::DEAD_LETTER;
 use waljet_ops::overview;
+use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
@@ -38,7 +39,7 @@ enum Command {
     List(List),
     /// Show one dead letter, its error and its history
     Show(Show),
-    /// Let the relay publish dead letters, and the later events that wait for them
+    /// Try dead letters again, and then the later events that wait for them; of a consumer, also its failed events
     Retry(Retry),
     /// Correct a dead letter; what was there before is kept
     Edit(EditDeadLetter),
@@ -74,7 +75,7 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                     let failed = problems.iter().filter(|problem| problem.has_events);
                     listed.remarks.extend(failed.map(ToString::to_string));
                 }
-                print(listed, args.json, |all| list(all))
+                print(listed, args.json, |all| list(all, owner))
             }
             Command::Show(Show { number, payload, save, json }) => {
                 let request = ShowRequest { number: *number, values: *payload, save: save.clone() };
@@ -104,13 +105,18 @@ fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
     format!("{letter}  {}\n", plain_text(what))
 }
 
-fn list(letters: &[Summary]) -> String {
+fn list(letters: &[Summary], owner: Owner<'_>) -> String {
     let text = |value: &Option<String>| short(&word(value));
     list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
         [
             of.letter.to_string(),
             word(&of.state),
-            short(&of.reason),
+            match owner {
+                // All events of a consumer have the same code.
+                Owner::Consumer(..) if of.state == DeadLetterState::Parked => "-".to_owned(),
+                Owner::Consumer(..) => short(&of.error),
+                Owner::Relay | Owner::Target(_) => short(&of.reason),
+            },
             of.set_aside_at.chars().take(19).collect(),
             format!("{}/{}", text(&of.aggregate_type), text(&of.aggregate_id)),
             text(&of.event_type),

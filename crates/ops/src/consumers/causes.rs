@@ -1,0 +1,149 @@
+//! Why the events of a consumer wait. The commands, the page and the metrics all take it from here.
+
+use serde::Serialize;
+use waljet_event::matches_pattern;
+use waljet_fault::{shell_operand, shell_option};
+
+use super::handlers::{Handler, HandlerState};
+use super::pause::{ALL_TYPES, resume_command};
+use super::{ConsumerState, WorkersState};
+use crate::overview::Condition::{self, Attention, Stuck};
+use crate::overview::{dead_letters, events};
+
+/// One reason why events wait. It has no value of an event.
+#[derive(Clone, Debug, Serialize)]
+pub struct Cause {
+    /// A word or two, such as `down`. Scripts and alerts rely on these.
+    pub cause: &'static str,
+    /// The same in a sentence.
+    pub what: String,
+    /// What helps.
+    pub hint: Option<String>,
+    /// How bad it is. `None` if it is normal for as long as no event is late.
+    #[serde(skip)]
+    pub(crate) condition: Option<Condition>,
+    /// Whether `waljet dead-letters list` shows the events.
+    #[serde(skip)]
+    pub(crate) has_events: bool,
+    /// The types and patterns whose events it holds back. Empty if it does not depend on the type.
+    #[serde(skip)]
+    types: Vec<String>,
+}
+
+impl Cause {
+    fn normal(cause: &'static str, what: impl Into<String>) -> Self {
+        Self { cause, what: what.into(), hint: None, condition: None, has_events: false, types: Vec::new() }
+    }
+
+    fn problem(condition: Condition, cause: &'static str, what: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self { condition: Some(condition), hint: Some(hint.into()), ..Self::normal(cause, what) }
+    }
+
+    fn of_types(self, types: &[String]) -> Self {
+        Self { types: types.to_vec(), ..self }
+    }
+
+    /// Returns whether it holds back any event of a type, and not only certain ones that have failed.
+    pub(crate) fn holds_back(&self, event_type: &str) -> bool {
+        let matches = |pattern: &String| matches_pattern(pattern, event_type);
+        !self.has_events && (self.types.is_empty() || self.types.iter().any(matches))
+    }
+}
+
+/// Finds all causes. Those that stop the most events come first.
+pub(crate) fn of(consumer: &ConsumerState) -> Vec<Cause> {
+    let standstill = standstill(consumer);
+    let is_running = standstill.is_none();
+    let mut causes = Vec::from_iter(standstill);
+    if let Some(workers) = &consumer.of_workers {
+        causes.extend(workers.paused_types.iter().map(|pattern| pause(&consumer.name, pattern, workers)));
+        if is_running {
+            causes.extend(of_workers(&consumer.name, workers));
+        }
+    }
+    causes.extend(failures(consumer));
+    causes
+}
+
+fn standstill(consumer: &ConsumerState) -> Option<Cause> {
+    let (cause, what, hint) = match (&consumer.of_workers, consumer.gap) {
+        (workers, Some(code)) => {
+            let accept = format!("waljet consumers accept-gap {}", shell_operand(&consumer.name));
+            let hint = if workers.is_some() { &accept } else { "start the service: its error says how to continue" };
+            return Some(Cause::problem(Stuck, "gap", format!("events may be missing in the stream [{code}]"), hint));
+        }
+        (Some(WorkersState { workers: None, .. }), _) => {
+            ("no dispatcher", "no dispatcher serves it", "waljet dispatch")
+        }
+        (Some(WorkersState { workers: Some(0), .. }), _) => ("no worker", "it has no worker", "start a worker"),
+        (None, _) if consumer.owner.is_none() => ("not running", "its service is not running", "start the service"),
+        _ => return None,
+    };
+    Some(Cause::problem(Stuck, cause, what, hint))
+}
+
+fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> Cause {
+    let paused = if pattern == ALL_TYPES { "it" } else { pattern };
+    let is_ignored = workers.workers.is_some() && !workers.confirmed_pauses.contains(pattern);
+    let ignored = if is_ignored { ", but its dispatcher has not confirmed that" } else { "" };
+    let what = format!("an operator has paused {paused}{ignored}");
+    Cause::problem(Attention, "paused", what, resume_command(consumer, pattern)).of_types(std::slice::from_ref(pattern))
+}
+
+fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    if let Some(reason) = &workers.returning {
+        let what = format!("its workers return their tasks: {reason}");
+        causes.push(Cause::problem(Stuck, "tasks returned", what, "read the log of the workers"));
+    }
+    if !workers.unserved_types.is_empty() {
+        let what = format!("no worker has a handler for {}", workers.unserved_types.join(", "));
+        let hint = format!("start one, or: waljet consumers drop-type {} TYPE", shell_operand(consumer));
+        causes.push(Cause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
+    }
+    causes.extend(workers.handlers.iter().filter_map(|handler| of_handler(consumer, handler)));
+    if workers.is_move_limit_reached {
+        let what = "its database holds as many waiting events as it may, so they hold back others in the stream";
+        let hint = "let the waiting events take effect, or raise dispatch.max_moved_events";
+        causes.push(Cause::problem(Attention, "move limit", what, hint));
+    }
+    causes
+}
+
+fn of_handler(consumer: &str, handler: &Handler) -> Option<Cause> {
+    let (state, name) = (handler.state.into(), format!("the handler for {}", handler.name()));
+    let cause = match (handler.state, &handler.limits) {
+        (HandlerState::Working | HandlerState::Paused, _) => return None,
+        (HandlerState::Down, _) => {
+            let what = format!("{name} is down: it fails for every aggregate, so it gets one event at a time");
+            Cause::problem(Stuck, state, what, list_command(consumer))
+        }
+        (HandlerState::PausedByHandler, _) => Cause::normal(state, format!("{name} has asked for a pause")),
+        (HandlerState::Conflicts, _) => {
+            Cause::normal(state, format!("the transactions of {name} conflict, so fewer run at once"))
+        }
+        (HandlerState::Limited, Some(limits)) => Cause::normal(state, format!("{name} is limited to {limits}")),
+        (HandlerState::Limited, None) => Cause::normal(state, format!("{name} is limited")),
+    };
+    Some(cause.of_types(&handler.types))
+}
+
+fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
+    let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
+    let list = list_command(&consumer.name);
+    let causes = [
+        (dead > 0).then(|| Cause::problem(Stuck, "dead letters", dead_letters(dead, behind_dead_letters), &list)),
+        (failing > 0).then(|| {
+            Cause::problem(Attention, "retrying", format!("{} failed; more attempts follow", events(failing)), &list)
+        }),
+        (postponed > 0).then(|| Cause {
+            hint: Some(list.clone()),
+            ..Cause::normal("postponed", format!("a handler has postponed {}", events(postponed)))
+        }),
+    ];
+    causes.into_iter().flatten().map(|cause| Cause { has_events: true, ..cause })
+}
+
+fn list_command(consumer: &str) -> String {
+    format!("waljet dead-letters list {}", shell_option("--consumer", consumer))
+}

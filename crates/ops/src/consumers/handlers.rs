@@ -1,0 +1,85 @@
+//! The handlers of a consumer's workers, as operators see them.
+
+use serde::Serialize;
+use waljet_dispatch::{HandlerReport, Hindrance, Report};
+use waljet_event::matches_pattern;
+
+/// A handler with its limits. Scripts rely on the member names.
+#[derive(Clone, Debug, Serialize)]
+pub struct Handler {
+    /// Its types and patterns.
+    pub types: Vec<String>,
+    /// Those of them that an operator has paused.
+    pub paused_types: Vec<String>,
+    /// Such as `10/s`.
+    pub rate: Option<String>,
+    /// The most calls that run at once.
+    pub max_running: Option<usize>,
+    /// Whether the limits count for each tenant separately.
+    pub per_tenant: bool,
+    /// The limits for a person, such as "10/s, 4 at once".
+    pub limits: Option<String>,
+    /// Whether its events start.
+    pub state: HandlerState,
+}
+
+/// Whether the events of a handler start, or why not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "&str")]
+pub enum HandlerState {
+    /// Nothing holds them back.
+    Working,
+    /// They wait for its limits.
+    Limited,
+    /// Its transactions are in each other's way, so fewer run at once.
+    Conflicts,
+    /// It has asked for a pause.
+    PausedByHandler,
+    /// It fails for every aggregate.
+    Down,
+    /// An operator has paused all its types.
+    Paused,
+}
+
+impl Handler {
+    /// Returns the handlers in the report of a dispatcher.
+    pub(crate) fn all(report: &Report) -> Vec<Self> {
+        report.handlers.iter().map(|handler| Self::new(handler, &report.paused_types)).collect()
+    }
+
+    fn new(report: &HandlerReport, pauses: &[String]) -> Self {
+        let HandlerReport { types, rate, max_running, per_tenant, hindrance } = report.clone();
+        let is_paused = |own: &&String| pauses.iter().any(|pause| matches_pattern(pause, own));
+        let paused_types: Vec<String> = types.iter().filter(is_paused).cloned().collect();
+        let state = match hindrance {
+            _ if paused_types == types => HandlerState::Paused,
+            Some(Hindrance::Down) => HandlerState::Down,
+            Some(Hindrance::Paused) => HandlerState::PausedByHandler,
+            Some(Hindrance::Conflicts) => HandlerState::Conflicts,
+            Some(Hindrance::Limited) => HandlerState::Limited,
+            None => HandlerState::Working,
+        };
+        let limits: Vec<_> = rate.iter().cloned().chain(max_running.map(|most| format!("{most} at once"))).collect();
+        let limits = (!limits.is_empty()).then(|| limits.join(", ") + if per_tenant { " for each tenant" } else { "" });
+        Self { types, paused_types, rate, max_running, per_tenant, limits, state }
+    }
+
+    /// Returns its types as one text.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.types.join(", ")
+    }
+}
+
+impl From<HandlerState> for &'static str {
+    fn from(state: HandlerState) -> Self {
+        match state {
+            HandlerState::Working => "working",
+            HandlerState::Limited => "limited",
+            HandlerState::Conflicts => "conflicts",
+            HandlerState::PausedByHandler => "paused by handler",
+            HandlerState::Down => "down",
+            HandlerState::Paused => "paused",
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Pauses and resumes a consumer of workers, or some of its types.
+//!
+//! The operations only change the declaration. The dispatcher reads that, and confirms in its report what it follows.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use waljet_event::matches_pattern;
+use waljet_fault::{Fault, plain_text, shell_operand, shell_option, shell_word};
+use waljet_job::{Failure, halt};
+use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
+
+use super::Consumers;
+use super::reading::{Location, locate, report_of};
+use crate::error::{CONSUMER, NOT_CONFIRMED};
+use crate::{Operation, Outcome};
+
+/// The pattern that stands for the whole consumer.
+pub(super) const ALL_TYPES: &str = "*";
+/// The longest pattern, in bytes, and the most pauses. A consumer has the same limits for its declared types.
+const LONGEST_PATTERN: usize = 255;
+const MOST_PAUSES: usize = 1000;
+/// The pause between two looks for the dispatcher's confirmation.
+const POLL: Duration = Duration::from_millis(200);
+
+/// What is paused or resumed.
+#[derive(Clone, Copy, Debug)]
+pub struct PauseRequest<'a> {
+    /// The consumer.
+    pub name: &'a str,
+    /// A type or pattern; `None` for all.
+    pub pattern: Option<&'a str>,
+    /// How long to wait for the dispatcher's confirmation.
+    pub patience: Duration,
+}
+
+/// The pauses of a consumer after a change.
+#[derive(Debug, Serialize)]
+pub struct PauseChange {
+    /// The consumer.
+    pub name: String,
+    /// The type or pattern that was paused or resumed. `*` is the whole consumer.
+    #[serde(rename = "type")]
+    pub pattern: String,
+    /// All that is paused now.
+    pub paused_types: Vec<String>,
+    /// Whether a running dispatcher follows the change.
+    pub confirmed: bool,
+}
+
+impl Consumers {
+    /// Lets no more events start until they are resumed. Those that are running finish.
+    pub fn pause<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
+        Box::pin(async move {
+            let (name, pattern) = (request.name, request.pattern());
+            let (tables, paused) = self.pausable(request).await?;
+            if paused.len() >= MOST_PAUSES && pattern != ALL_TYPES {
+                let what = format!("consumer {name:?} has {MOST_PAUSES} pauses, which is the most");
+                return Err(halt(CONSUMER, what).hint("pause a pattern such as 'order.*' instead").into());
+            }
+            tables.pause(name, pattern).await?;
+            let outcome = confirmation(&tables, request).await?;
+            let until = plain_text(&format!("the events wait until: {}", resume_command(name, pattern)));
+            let until = outcome.faults.is_empty().then_some(until);
+            Ok(outcome.remarks(until))
+        })
+    }
+
+    /// Ends the pauses within a pattern, also those that handlers have asked for, and makes its failed events due.
+    pub fn resume<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
+        Box::pin(async move {
+            let (name, pattern) = (request.name, request.pattern());
+            let (tables, paused) = self.pausable(request).await?;
+            let (ended, others): (Vec<_>, Vec<_>) = paused.iter().partition(|pause| matches_pattern(pattern, pause));
+            tables.resume(name, pattern, &ended).await?;
+            let wider = others.into_iter().filter(|pause| overlap(pause, pattern)).map(|pause| {
+                let whole = if pause == ALL_TYPES { "the whole consumer" } else { pause };
+                let command = resume_command(name, pause);
+                plain_text(&format!(
+                    "events of {pattern} still wait, because {whole} is paused; to end that: {command}"
+                ))
+            });
+            Ok(confirmation(&tables, request).await?.remarks(wider))
+        })
+    }
+
+    /// Checks that a request can be followed, and returns what is paused now.
+    async fn pausable(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, Vec<String>), Fault> {
+        let (name, pattern) = (request.name, request.pattern());
+        if !(1..=LONGEST_PATTERN).contains(&pattern.len()) {
+            let what = format!("the type has {} bytes, expected 1 to {LONGEST_PATTERN}", pattern.len());
+            return Err(halt(CONSUMER, what).hint("without a type, the command is about the whole consumer"));
+        }
+        let Location { tables, declaration, .. } = locate(&self.databases, name).await?;
+        let Some(DeclarationRow { types, pauses, .. }) = declaration else {
+            let what = format!("no worker has declared consumer {name:?}, and only consumers of workers have pauses");
+            let retry = format!("waljet dead-letters retry --all --yes {}", shell_option("--consumer", name));
+            let hint = format!("to pause a service with the crate, stop it; to try its failed events now: {retry}");
+            return Err(halt(CONSUMER, what).hint(hint));
+        };
+        let Some(pauses) = pauses else {
+            let what = format!("the tables of consumer {name:?} are too old for pauses");
+            let hint = "as the owner of schema waljet: waljet init --consumer, with --database URL if you name it here";
+            return Err(halt(CONSUMER, what).hint(hint));
+        };
+        // A pause can outlive its type, and has to be ended then, too.
+        let is_paused = pauses.types.iter().any(|pause| pause == pattern);
+        if pattern != ALL_TYPES && !is_paused && !types.iter().any(|declared| overlap(declared, pattern)) {
+            let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {types:?}");
+            return Err(halt(CONSUMER, what).hint("name one of these, or no type for the whole consumer"));
+        }
+        Ok((tables, pauses.types))
+    }
+}
+
+impl<'a> PauseRequest<'a> {
+    fn pattern(self) -> &'a str {
+        self.pattern.unwrap_or(ALL_TYPES)
+    }
+}
+
+/// Waits until the running dispatcher follows the declaration. Without a dispatcher, there is nothing to wait for.
+async fn confirmation(tables: &ConsumerTables, request: PauseRequest<'_>) -> Result<Outcome<PauseChange>, Failure> {
+    let (name, deadline) = (request.name, Instant::now() + request.patience);
+    loop {
+        let declaration = tables.declarations().await?.into_iter().find(|row| row.name == name);
+        let Some(DeclarationRow { crew, pauses: Some(pauses), .. }) = declaration else {
+            return Err(halt(CONSUMER, format!("consumer {name:?} was removed in the meantime")).into());
+        };
+        let report = crew.as_ref().and_then(report_of);
+        let confirmed = report.as_ref().is_some_and(|report| {
+            let has_all = |these: &[String], those: &[String]| those.iter().all(|pause| these.contains(pause));
+            let (followed, wanted) = (&report.paused_types, &pauses.types);
+            report.resumes == pauses.resumes && has_all(followed, wanted) && has_all(wanted, followed)
+        });
+        let (name, pattern) = (name.to_owned(), request.pattern().to_owned());
+        let outcome = Outcome::of(PauseChange { name, pattern, paused_types: pauses.types, confirmed });
+        if confirmed {
+            return Ok(outcome);
+        } else if crew.is_none() {
+            return Ok(outcome.remark("no dispatcher serves the consumer now; the next one follows the change"));
+        } else if Instant::now() >= deadline {
+            return Ok(outcome.missing(vec![not_confirmed(request, report.is_some())]));
+        }
+        sleep(POLL).await;
+    }
+}
+
+fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pauses: bool) -> Fault {
+    let dispatcher = format!("the change is stored, but the dispatcher of consumer {name:?}");
+    if knows_pauses {
+        let what = format!("{dispatcher} has not confirmed it within {} s", patience.as_secs());
+        halt(NOT_CONFIRMED, what).hint("repeat the command; the log of the dispatcher says what it waits for")
+    } else {
+        let what = format!("{dispatcher} does not know pauses, and gives out events as before");
+        halt(NOT_CONFIRMED, what).hint("start the dispatcher again, with waljet 0.3.0 or later")
+    }
+}
+
+/// Returns the command that ends a pause.
+pub(super) fn resume_command(consumer: &str, pattern: &str) -> String {
+    let command = format!("waljet consumers resume {}", shell_operand(consumer));
+    match pattern {
+        ALL_TYPES => command,
+        // A command can have only one `--`.
+        _ if consumer.starts_with('-') => format!("{command} {}", shell_word(pattern)),
+        _ => format!("{command} {}", shell_operand(pattern)),
+    }
+}
+
+/// Returns whether some type matches both patterns.
+fn overlap(one: &str, other: &str) -> bool {
+    let ends = |pattern| Some((str::split_once(pattern, '*')?.0, str::rsplit_once(pattern, '*')?.1));
+    match (ends(one), ends(other)) {
+        // The `*` of each pattern can stand for all that the other has between its ends.
+        (Some((first, last)), Some((other_first, other_last))) => {
+            (first.starts_with(other_first) || other_first.starts_with(first))
+                && (last.ends_with(other_last) || other_last.ends_with(last))
+        }
+        _ => matches_pattern(one, other) || matches_pattern(other, one),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_overlap_if_one_type_matches_both() {
+        for (one, other, expected) in [
+            ("order.paid", "order.paid", true),
+            ("order.paid", "order.*", true),
+            ("order.*", "*.paid", true),
+            ("o*x*d", "or*y*id", true),
+            ("order.paid", "order.lost", false),
+            ("order.*", "user.*", false),
+            ("*.paid", "*.lost", false),
+            ("order.*", "order", false),
+        ] {
+            assert_eq!((overlap(one, other), overlap(other, one)), (expected, expected), "{one} and {other}");
+        }
+    }
+}

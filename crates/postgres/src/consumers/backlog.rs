@@ -1,0 +1,69 @@
+//! How many events of a consumer wait in its database, and for how long. No statement here reads a value of an event.
+
+use tokio_postgres::Row;
+
+use super::Columns;
+
+/// The events of a consumer in its database. A role that may not read a column gets 0 or `None` for what needs it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backlog {
+    /// Events that wait for their turn, for their next attempt, or for an earlier event of their aggregate.
+    pub waiting: u64,
+    /// The age of the oldest of them, in seconds.
+    pub age: Option<f64>,
+    /// Those of them that have failed.
+    pub failing: u64,
+    /// Those of them for which the handler has chosen a later time.
+    pub postponed: u64,
+    /// Those of them whose aggregate has a dead letter.
+    pub behind_dead_letters: u64,
+    /// Events that are not tried any more.
+    pub dead_letters: u64,
+}
+
+/// Writes the query for the backlog of consumer `c`.
+///
+/// There can be a million rows. So the conditions are those of the indexes `consumer_event_age` and
+/// `consumer_event_failed`, and only the rows that have failed are read from the table.
+pub(super) fn query(readable: &Columns) -> String {
+    let has_failed = if readable.has(&["attempts"]) { "attempts > 0" } else { "false" };
+    let is_postponed = if readable.has(&["is_postponed"]) { "is_postponed" } else { "false" };
+    let since = match (readable.has(&["published_at"]), readable.has(&["stored_at"])) {
+        (true, true) => "coalesce(published_at, stored_at)",
+        (false, true) => "stored_at",
+        (_, false) => "NULL::timestamptz",
+    };
+    let events = "waljet.consumer_event WHERE consumer = c.id";
+    let behind = if readable.has(&["key"]) {
+        format!(
+            "SELECT coalesce(sum((SELECT count(*) FROM {events} AND key = d.key AND NOT dead)), 0)
+            FROM (SELECT DISTINCT key FROM {events} AND dead) d"
+        )
+    } else {
+        "0".to_owned()
+    };
+    format!(
+        "SELECT (SELECT count(*) FROM {events} AND NOT dead) AS waiting,
+            (SELECT extract(epoch FROM now() - min({since}))::float8 FROM {events} AND NOT dead) AS age,
+            count(*) FILTER (WHERE NOT dead AND {has_failed} AND NOT {is_postponed}) AS failing,
+            count(*) FILTER (WHERE NOT dead AND {is_postponed}) AS postponed,
+            ({behind})::bigint AS behind_dead_letters,
+            count(*) FILTER (WHERE dead) AS dead_letters
+        FROM {events} AND (dead OR {has_failed} OR {is_postponed})"
+    )
+}
+
+impl Backlog {
+    pub(super) fn read(row: &Row) -> Result<Self, tokio_postgres::Error> {
+        let number = |column| row.try_get(column).map(i64::cast_unsigned);
+        Ok(Self {
+            waiting: number("waiting")?,
+            // The time of a row may be from the clock of the NATS server.
+            age: row.try_get::<_, Option<f64>>("age")?.map(|age| age.max(0.0)),
+            failing: number("failing")?,
+            postponed: number("postponed")?,
+            behind_dead_letters: number("behind_dead_letters")?,
+            dead_letters: number("dead_letters")?,
+        })
+    }
+}
