@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import os
 import sys
 import time
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from pathlib import Path
 
 from rig.process import Process, wait_for
 from rig.service import Service, Setup, running
+from rig.usage import cpu_seconds
 
 HERE = Path(__file__).resolve().parent
 COMMANDS = {"Node": ["node", "contestant.ts"], "Python": [sys.executable, "-B", "contestant.py"]}
@@ -124,16 +124,3 @@ def stage(backlog: int, aggregates: int = 1000, settings: tuple[str, ...] = ()) 
         if backlog:
             made.add_backlog(backlog)
         yield made
-
-
-def cpu_seconds(pid: int) -> float:
-    """Returns 0 for a process that has ended."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return 0
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def peak_mebibytes(pid: int) -> float:
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024

@@ -8,9 +8,10 @@ from contextlib import ExitStack
 
 import psycopg
 from rig.process import wait_for
+from rig.usage import cpu_seconds, peak_mebibytes
 
 from report import progress, table
-from stage import Sample, Stage, cpu_seconds, peak_mebibytes, stage
+from stage import Sample, Stage, stage
 from throughput import print_samples
 
 RATE = 200

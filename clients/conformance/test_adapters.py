@@ -1,5 +1,6 @@
 """What each adapter has to do. Most tests share one worker, and use aggregates of their own."""
 
+import itertools
 import json
 import os
 import signal
@@ -11,6 +12,7 @@ import pytest
 from rig.consumer import Consumer, Event
 from rig.process import wait_for
 from rig.programs import Program
+from rig.provider import providing
 from rig.service import Service
 
 ATTEMPTS = 3
@@ -105,6 +107,19 @@ def test_a_handler_that_takes_too_long_has_failed_and_commits_nothing(shared: Co
     shared.publish(*events)
     assert attempts(shared, *events)[0] > 1
     gate.touch()
+
+
+def test_retry_later_commits_nothing_is_no_attempt_and_comes_not_earlier(shared: Consumer, program: Program) -> None:
+    needs(program, "limits")
+    gate, after = shared.gate(), 0.25
+    with providing() as provider:
+        data = {"do": "later", "after": after, "until": str(gate), "provider": provider.port}
+        events = Event("later", data), Event("later")
+        shared.publish(*events)
+        wait_for("more calls than attempts", lambda: len(provider.calls) > ATTEMPTS)
+        gate.touch()
+        assert attempts(shared, *events) == [1, 1]
+    assert min(second.began - first.ended for first, second in itertools.pairwise(provider.calls)) >= after
 
 
 def test_a_lost_connection_is_no_attempt(shared: Consumer) -> None:

@@ -128,10 +128,10 @@ class Faults:
         self._freeze(self._worker(), WORKER_FREEZE)
 
     def kill_owner(self) -> None:
-        self._restart(self._owner())
+        self._restart(self.consumer.owner())
 
     def freeze_owner(self) -> None:
-        self._freeze(self._owner(), DISPATCHER_FREEZE)
+        self._freeze(self.consumer.owner(), DISPATCHER_FREEZE)
 
     def database(self) -> None:
         self.service.crash_database()
@@ -156,12 +156,6 @@ class Faults:
 
     def _worker(self) -> Process:
         return self.dice.choice([worker for worker in self.consumer.workers if worker not in self.frozen])
-
-    def _owner(self) -> Process:
-        [(owner,)] = self.service.sql("SELECT owner FROM waljet.consumer WHERE name = %s", [self.consumer.name])
-        owners = [process for process in self.service.dispatchers if f":{process.pid}" in (owner or "")]
-        # One that was just started has another pid than the row says.
-        return (owners or self.service.dispatchers)[0]
 
     def _restart(self, process: Process) -> None:
         assert process.exit_code is None, process.log.read_text()[-3000:]

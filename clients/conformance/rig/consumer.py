@@ -69,16 +69,17 @@ class Consumer:
         program: Program,
         *,
         kinds: Iterable[str] = HANDLERS,
+        limits: Mapping[str, Mapping[str, object]] | None = None,
         pooler: bool = False,
         broken: bool = False,
         wait: bool = True,
         variables: Mapping[str, str] | None = None,
         **options: object,
     ) -> Process:
-        """Starts a worker, and waits until the consumer is declared with its types."""
+        """Starts a worker, and waits until the consumer is declared with its types. `limits` is for some kinds."""
         name = f"{self.name}-{program.name}-{len(self.workers)}"
         handlers = {
-            f"{self.name}.{kind}": more
+            f"{self.name}.{kind}": {**more, **(limits or {}).get(kind, {})}
             for kind in kinds
             for more, needs in [HANDLERS.get(kind, ({}, set()))]
             if not needs & program.lacks
@@ -101,6 +102,8 @@ class Consumer:
 
     def publish(self, *events: Event) -> None:
         """In one transaction."""
+        # First, since a handler may call the test's provider at once.
+        self.published += events
         self.service.sql(
             """INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload, headers, tenant_id,
                    schema_version)
@@ -109,7 +112,6 @@ class Consumer:
                    tenant_id text, schema_version integer)""",
             [self.name, json.dumps([asdict(event) for event in events])],
         )
-        self.published += events
 
     def gate(self) -> Path:
         """Returns a path for `hold`. The handler continues when the test touches it."""
@@ -146,6 +148,18 @@ class Consumer:
         """Returns how many workers ask for events, as the dispatcher last wrote it down."""
         query = "SELECT workers FROM waljet.consumer_dispatch JOIN waljet.consumer ON id = consumer WHERE name = %s"
         return next((count for (count,) in self.service.sql(query, [self.name])), None)
+
+    def report(self) -> dict[str, Any]:
+        """Returns what the dispatcher last wrote down about the handlers."""
+        query = "SELECT report FROM waljet.consumer_dispatch JOIN waljet.consumer ON id = consumer WHERE name = %s"
+        return next((report or {} for (report,) in self.service.sql(query, [self.name])), {})
+
+    def owner(self) -> Process:
+        """Returns the dispatcher that serves this consumer."""
+        [(owner,)] = self.service.sql("SELECT owner FROM waljet.consumer WHERE name = %s", [self.name])
+        owners = [process for process in self.service.dispatchers if f":{process.pid}" in (owner or "")]
+        # One that was just started has another pid than the row says.
+        return (owners or self.service.dispatchers)[0]
 
     def open_transactions(self) -> list[int]:
         """Returns the backends in which a worker of any consumer is between two statements of a transaction."""

@@ -1,0 +1,121 @@
+"""The options for limits and retries reach the dispatcher, or the worker refuses. All adapters are tested at once.
+
+The rules behind these options belong to the dispatcher, and have their tests in its simulation.
+"""
+
+import asyncio
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import nats
+import pytest
+from nats.aio.msg import Msg
+from rig.consumer import Event
+from rig.dispatcher import until
+from rig.fleet import Fleet, Member, started, working
+from rig.programs import Program
+from rig.provider import Call, providing
+from rig.servers import Nats, program, temporary_folder
+from rig.service import Service
+
+LIMITS = {"paced": {"rate": "600/m", "per": "tenant"}, "single": {"max_running": 1}}
+
+# Each option by itself, as arguments of `Consumer.start`.
+OPTIONS: dict[str, dict[str, Any]] = {
+    "rate": {"limits": {"paced": {"rate": "10/s"}}},
+    "max_running": {"limits": {"paced": {"max_running": 4}}},
+    "per": {"limits": {"paced": {"per": "tenant"}}},
+    "fair": {"fair": True},
+    "retry_for": {"retry_for": 60},
+}
+
+
+@pytest.fixture(scope="module")
+def able(programs: list[Program]) -> list[Program]:
+    return [program for program in programs if "limits" not in program.lacks]
+
+
+@pytest.fixture(scope="module")
+def fleet(service: Service, able: list[Program]) -> Iterator[Fleet]:
+    with working(service, able, kinds=["plain", *LIMITS], limits=LIMITS, fair=True, retry_for=2) as fleet:
+        yield fleet
+
+
+@pytest.fixture(scope="module")
+def other_nats() -> Iterator[str]:
+    """A server without the real dispatchers."""
+    with temporary_folder() as folder:
+        server = Nats(folder, program("WALJET_NATS_SERVER"))
+        yield server.url
+        server.kill()
+
+
+def test_the_dispatcher_knows_the_limits(fleet: Fleet) -> None:
+    def has_all(member: Member) -> bool:
+        report = member.consumer.report()
+        limits = {
+            handler["types"][0].partition(".")[2]: (handler["rate"], handler["max_running"], handler["per_tenant"])
+            for handler in report.get("handlers", [])
+        }
+        expected = {"plain": (None, None, False), "paced": ("600/m", None, True), "single": (None, 1, False)}
+        return limits == expected and report["fair"]
+
+    fleet.wait_until("to be reported with its limits", has_all)
+
+
+def test_retry_for_ends_the_attempts(fleet: Fleet) -> None:
+    """By default, the event would be tried for days."""
+    fleet.publish(event := Event("hopeless", {"do": "fail"}))
+    for member in fleet.members:
+        assert "told to fail" in member.consumer.wait_for_dead_letter(event.copy_for(member.consumer)).reason
+
+
+def test_a_pause_holds_back_the_other_events_of_its_handler(fleet: Fleet) -> None:
+    """The handler has one call at a time, so no other one has begun when the first asks for the pause."""
+    pause = 1.0
+
+    def calls_of(member: Member) -> list[Call]:
+        ids = {event.id for event in member.consumer.published}
+        return [call for call in provider.calls if call.event_id in ids]
+
+    def answer(call: Call) -> str:
+        return f"pause {pause}" if any(calls_of(member)[:1] == [call] for member in fleet.members) else "ok"
+
+    with providing(answer) as provider:
+        fleet.publish(*(events := [Event(name, {"provider": provider.port}, "single") for name in "ab"]))
+        fleet.wait_for_effects(*events)
+
+    def has_paused(member: Member) -> bool:
+        first, *others = calls_of(member)
+        return len(others) == 2 and others[0].began - first.ended >= pause
+
+    assert fleet.failing(has_paused) == []
+
+
+@pytest.mark.parametrize(
+    ("option", "revision"),
+    [("rate", 2), *(pytest.param(option, 1 + (option != "rate"), marks=pytest.mark.long) for option in OPTIONS)],
+)
+def test_a_worker_with_such_an_option_refuses_an_older_dispatcher(
+    service: Service, able: list[Program], other_nats: str, option: str, revision: int
+) -> None:
+    with started(service, able, {"NATS_URL": other_nats}, kinds=["paced"], **OPTIONS[option]) as fleet:
+        asyncio.run(reply_until_all_have_ended(other_nats, revision, fleet))
+
+        def names_the_option(member: Member) -> bool:
+            # TypeScript has the same names in camel case.
+            log = member.log().lower().replace("_", "")
+            return all(words in log for words in (option.replace("_", ""), "waljet 0.3.0", "waljet init"))
+
+        assert fleet.failing(lambda member: member.worker.exit_code != 0 and names_the_option(member)) == []
+
+
+async def reply_until_all_have_ended(url: str, revision: int, fleet: Fleet) -> None:
+    async def reply(request: Msg) -> None:
+        head: dict[str, object] = {"tasks": []} if revision == 1 else {"tasks": [], "revision": revision}
+        await client.publish(request.reply, json.dumps(head).encode() + b"\n")
+
+    async with await nats.connect(url) as client:
+        await client.subscribe("_WALJET_WORK.>", cb=reply)
+        await until(lambda: all(member.worker.exit_code is not None for member in fleet.members))
