@@ -9,8 +9,10 @@ use anyhow::{Result, bail};
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
-use waljet_consumer::{Event, Rejected};
+use waljet_consumer::{Consumer, Event, Pool, Rejected, RetryLater};
 use waljet_event::headers::{COMMIT_TIME, SCHEMA_VERSION};
 
 /// A transaction of either driver.
@@ -23,7 +25,10 @@ pub(crate) trait Sql: Send {
 #[derive(Deserialize)]
 pub(crate) struct Handler {
     pub(crate) on: String,
-    pub(crate) timeout: Option<f64>,
+    timeout: Option<f64>,
+    rate: Option<String>,
+    max_running: Option<usize>,
+    per: Option<String>,
     pub(crate) batch: Option<usize>,
     pub(crate) transaction: Option<bool>,
     #[serde(default)]
@@ -43,6 +48,12 @@ struct Orders {
     hold: Option<PathBuf>,
     #[serde(rename = "do")]
     deed: String,
+    /// For the deed `later`.
+    after: f64,
+    pause: bool,
+    until: Option<PathBuf>,
+    /// The port of a provider on this machine.
+    provider: Option<u16>,
 }
 
 /// The payload of a typed handler.
@@ -53,6 +64,19 @@ struct Typed {
 }
 
 impl Handler {
+    pub(crate) fn apply<P: Pool + Clone>(&self, mut consumer: Consumer<P>) -> Consumer<P> {
+        if let Some(seconds) = self.timeout {
+            consumer = consumer.timeout(Duration::from_secs_f64(seconds));
+        }
+        if let Some(rate) = &self.rate {
+            consumer = consumer.rate(rate);
+        }
+        if let Some(calls) = self.max_running {
+            consumer = consumer.max_running(calls);
+        }
+        if self.per.is_some() { consumer.per_tenant() } else { consumer }
+    }
+
     pub(crate) async fn run_batch(&self, tx: &mut dyn Sql, events: &[Event]) -> Result<()> {
         for event in events {
             self.run(tx, event, events.len()).await?;
@@ -61,7 +85,7 @@ impl Handler {
     }
 
     pub(crate) async fn run(&self, tx: &mut dyn Sql, event: &Event, batch: usize) -> Result<()> {
-        let orders = self.begin(event)?;
+        let orders = self.begin(event).await?;
         insert(tx, event, batch).await?;
         match orders.wait(event).await {
             "swallow" => drop(tx.send("SELECT 1/0", &[]).await),
@@ -69,22 +93,27 @@ impl Handler {
                 drop(tx.send(end, &[]).await);
                 drop(insert(tx, event, batch).await);
             }
-            deed => return misbehave(deed),
+            deed => return orders.misbehave(deed),
         }
         Ok(())
     }
 
     /// The part of a handler without a transaction that would call a provider.
     pub(crate) async fn call(&self, event: &Event) -> Result<()> {
-        misbehave(self.begin(event)?.wait(event).await)
+        let orders = self.begin(event).await?;
+        orders.misbehave(orders.wait(event).await)
     }
 
-    fn begin(&self, event: &Event) -> Result<Orders> {
+    async fn begin(&self, event: &Event) -> Result<Orders> {
         if self.typed {
             event.json::<Typed>().map_err(|error| Rejected::new(error.to_string()))?;
         }
         println!("call {} {}", event.original_id(), event.attempt());
-        Ok(Orders::of(event))
+        let orders = Orders::of(event);
+        if let Some(port) = orders.provider {
+            call_provider(port, event).await?;
+        }
+        Ok(orders)
     }
 }
 
@@ -110,6 +139,18 @@ impl Orders {
         }
         &self.deed
     }
+
+    #[allow(clippy::disallowed_methods, reason = "the suite asks for a process that ends in the middle of its work")]
+    fn misbehave(&self, deed: &str) -> Result<()> {
+        match deed {
+            "fail" => bail!("told to fail"),
+            "reject" => bail!(Rejected::new("told to reject")),
+            "later" if !self.until.as_ref().is_some_and(|file| file.exists()) => bail!(later(self.after, self.pause)),
+            "unprintable" => bail!(Unprintable),
+            "exit" => std::process::exit(9),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The part of a handler without a transaction that would store the provider's answer.
@@ -117,15 +158,30 @@ pub(crate) async fn store(tx: &mut dyn Sql, event: &Event) -> Result<()> {
     if Orders::of(event).answer { insert(tx, event, 1).await } else { Ok(()) }
 }
 
-#[allow(clippy::disallowed_methods, reason = "the suite asks for a process that ends in the middle of its work")]
-fn misbehave(deed: &str) -> Result<()> {
-    match deed {
-        "fail" => bail!("told to fail"),
-        "reject" => bail!(Rejected::new("told to reject")),
-        "unprintable" => bail!(Unprintable),
-        "exit" => std::process::exit(9),
-        _ => Ok(()),
+async fn call_provider(port: u16, event: &Event) -> Result<()> {
+    let mut provider = BufReader::new(TcpStream::connect(("127.0.0.1", port)).await?);
+    provider
+        .write_all(
+            format!(
+                "{}
+",
+                event.original_id()
+            )
+            .as_bytes(),
+        )
+        .await?;
+    let mut answer = String::new();
+    provider.read_line(&mut answer).await?;
+    match answer.split_whitespace().collect::<Vec<_>>()[..] {
+        ["ok"] => Ok(()),
+        [wish @ ("later" | "pause"), seconds] => bail!(later(seconds.parse()?, wish == "pause")),
+        _ => bail!("the provider has failed"),
     }
+}
+
+fn later(seconds: f64, pause: bool) -> RetryLater {
+    let later = RetryLater::after(Duration::from_secs_f64(seconds));
+    if pause { later.pause() } else { later }
 }
 
 async fn insert(tx: &mut dyn Sql, event: &Event, batch: usize) -> Result<()> {

@@ -30,6 +30,9 @@ struct Options {
     attempts: Option<u32>,
     timeout: Option<f64>,
     max_silence: Option<f64>,
+    retry_for: Option<f64>,
+    #[serde(default)]
+    fair: bool,
     start: Option<String>,
     #[serde(default)]
     inbox: bool,
@@ -79,10 +82,7 @@ async fn work<P: Pool + Clone>(pool: P, options: &Options, begin: fn(Consumer<P>
 
     let mut handlers = read::<Vec<Handler>>("WORKER_HANDLERS")?.into_iter();
     let first = handlers.next().context("WORKER_HANDLERS is empty")?;
-    let start = |consumer: Consumer<P>, handler: Handler| match handler.timeout {
-        Some(seconds) => begin(consumer.timeout(Duration::from_secs_f64(seconds)), handler),
-        None => begin(consumer, handler),
-    };
+    let start = |consumer: Consumer<P>, handler: Handler| begin(handler.apply(consumer), handler);
     let mut running: Vec<_> = handlers.map(|handler| start(worker.another_handler(&handler.on), handler)).collect();
     running.push(start(worker.worker_for(&first.on), first));
     try_join_all(running).await?;
@@ -103,6 +103,12 @@ impl Options {
         }
         if let Some(seconds) = self.max_silence {
             worker = worker.max_silence(Duration::from_secs_f64(seconds));
+        }
+        if let Some(seconds) = self.retry_for {
+            worker = worker.retry_for(Duration::from_secs_f64(seconds));
+        }
+        if self.fair {
+            worker = worker.fair();
         }
         if self.start.as_deref() == Some("new") {
             worker = worker.only_new();

@@ -14,6 +14,7 @@ mod remote;
 mod report;
 mod results;
 pub(crate) mod rules;
+mod scout;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use waljet_stream::Broker;
 
 use self::remote::RemoteWorkers;
 pub use self::report::{Failures, HandlerReport, Hindrance, Report};
+use self::rules::{Beginning, Dispatch};
 use crate::owner::database::Abandoned;
 pub use crate::owner::database::Census;
 use crate::owner::engine::Halt;
@@ -141,7 +143,7 @@ impl Dispatcher {
     }
 
     async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
-        let Self { consumer: last_read, client, broker, mut stop, role, .. } = self;
+        let Self { consumer: last_read, client, broker, max_moved_events, mut stop, role } = self;
         let consumer = last_read.borrow().clone();
         let mut service = Service {
             start: consumer.start(),
@@ -175,12 +177,18 @@ impl Dispatcher {
             if !types.lacking(&last_read.borrow().types).0.is_empty() {
                 return Ok(End::TakenOver);
             }
+            let Reply::Handover(handover) = keeper.clone().perform(Job::ReadHandover(owned)).await? else {
+                return Ok(End::TakenOver);
+            };
+            // One that cannot be read costs only the pauses in it.
+            let handover = handover.and_then(|(json, age)| Some((serde_json::from_str(&json).ok()?, age)));
+            let beginning = Beginning { declaration, handover, max_moved_events, now: ownership.since.elapsed() };
             let post = post::Post::open(client, consumer.subject, issuer).await?;
             let workers = RemoteWorkers::new(
                 post,
-                (&mut flow, declaration),
+                Dispatch::new(&mut flow, beginning),
                 Arc::clone(&ownership),
-                service.broker.clone(),
+                (service.broker.clone(), takeover.created),
                 role,
                 results::ResultLog::new(service.name.clone()),
             );

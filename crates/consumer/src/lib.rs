@@ -210,7 +210,7 @@ pub use library::delivery::Delivery;
 #[cfg(feature = "tokio-postgres")]
 pub use library::driver::tokio_postgres::pool::Database;
 pub use library::events::Events;
-pub use library::failure::Rejected;
+pub use library::failure::{Rejected, RetryLater};
 pub use library::nats::Nats;
 pub use owner::database::SCHEMA;
 pub use sql::{Pool, Transaction};

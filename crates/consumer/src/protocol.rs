@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use waljet_event::Rate;
 
 /// The most tasks that a worker runs at once, and the most events of a task.
 pub(crate) const MOST: usize = 1000;
@@ -15,8 +16,15 @@ pub(crate) const LONGEST_TIMEOUT_MS: u64 = 86_400_000;
 pub(crate) const DEFAULT_SILENCE: Duration = Duration::from_secs(6);
 /// The longest silence that a worker can ask for.
 pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(3600);
-/// The revision of the protocol that this dispatcher speaks. Revision 2 has added `max_silence_ms`.
-pub(crate) const REVISION: u32 = 2;
+/// The highest `max_running`.
+pub(crate) const MOST_RUNNING: usize = 1_000_000;
+/// The longest `retry_for`, and the longest time after which a handler can want its event again.
+pub(crate) const LONGEST_RETRY_FOR: Duration = Duration::from_secs(365 * 86_400);
+pub(crate) const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30 * 86_400);
+/// The revision of the protocol that has added `max_silence_ms`.
+pub(crate) const REVISION_WITH_SILENCE: u32 = 2;
+/// The one that has added limits, `retry_for_ms`, `retry_later` and `recall`.
+pub(crate) const REVISION_WITH_LIMITS: u32 = 3;
 
 /// What a worker sends.
 #[derive(Debug, Deserialize, Serialize)]
@@ -26,6 +34,12 @@ pub(crate) struct Request<'a> {
     pub(crate) concurrency: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) max_silence_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) retry_for_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) attempts: Option<u32>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) fair: bool,
     pub(crate) handlers: Vec<Handler>,
     #[serde(default)]
     pub(crate) working: Vec<String>,
@@ -33,11 +47,26 @@ pub(crate) struct Request<'a> {
     pub(crate) answers: Vec<Answer>,
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Handler {
     pub(crate) types: Vec<String>,
     pub(crate) timeout_ms: Option<u64>,
     pub(crate) batch: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rate: Option<Rate>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) max_running: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) per: Option<Per>,
+}
+
+/// For whom the limits of a handler count separately.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Per {
+    Tenant,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -48,6 +77,16 @@ pub(crate) struct Answer {
     pub(crate) reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sqlstate: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) retry_after_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) pause: bool,
+}
+
+impl Answer {
+    pub(crate) fn new(task: String, outcome: Outcome, reason: Option<String>) -> Self {
+        Self { task, outcome, reason, sqlstate: None, retry_after_ms: None, pause: false }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -58,6 +97,7 @@ pub(crate) enum Outcome {
     TimedOut,
     Interrupted,
     Returned,
+    RetryLater,
     /// Also what a later version of the protocol adds.
     #[serde(other)]
     Failed,
@@ -73,6 +113,9 @@ pub(crate) struct Reply<T> {
     pub(crate) revision: u32,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) declare: bool,
+    /// The worker has to return the tasks that it has not started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) recall: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
 }
@@ -121,11 +164,21 @@ impl Request<'_> {
                 [self.max_silence(), DEFAULT_SILENCE, LONGEST_SILENCE].map(|time| time.as_millis());
             return Err(format!("max_silence_ms is {found}, expected {least} to {most}"));
         }
+        let longest = LONGEST_RETRY_FOR.as_millis() as u64;
+        if let Some(time) = self.retry_for_ms.filter(|time| !(1..=longest).contains(time)) {
+            return Err(format!("retry_for_ms is {time}, expected 1 to {longest}"));
+        }
+        if self.attempts == Some(0) {
+            return Err("attempts is 0, expected at least 1".to_owned());
+        }
         let types: usize = self.handlers.iter().map(|handler| handler.types.len().max(1)).sum();
         if types > MOST {
             return Err(format!("the handlers have {types} types, expected at most {MOST}"));
         }
-        for Handler { timeout_ms, batch, .. } in &self.handlers {
+        for Handler { timeout_ms, batch, max_running, .. } in &self.handlers {
+            if let Some(calls) = max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
+                return Err(format!("max_running is {calls}, expected 1 to {MOST_RUNNING}"));
+            }
             if let Some(timeout) = timeout_ms.filter(|timeout| !(1..=LONGEST_TIMEOUT_MS).contains(timeout)) {
                 return Err(format!("timeout_ms is {timeout}, expected 1 to {LONGEST_TIMEOUT_MS}"));
             }
@@ -135,11 +188,22 @@ impl Request<'_> {
         }
         Ok(())
     }
+
+    /// Leaves only what a dispatcher before [`REVISION_WITH_LIMITS`] reads.
+    pub(crate) fn remove_limits(&mut self) {
+        (self.retry_for_ms, self.attempts, self.fair) = (None, None, false);
+        for handler in &mut self.handlers {
+            (handler.rate, handler.max_running, handler.per) = (None, None, None);
+        }
+        for answer in self.answers.iter_mut().filter(|answer| answer.outcome == Outcome::RetryLater) {
+            answer.outcome = Outcome::Failed;
+        }
+    }
 }
 
 impl<T: Serialize> Reply<T> {
-    pub(crate) fn new(tasks: Vec<T>) -> Self {
-        Self { tasks, revision: REVISION, declare: false, error: None }
+    pub(crate) fn new(tasks: Vec<T>, revision: u32) -> Self {
+        Self { tasks, revision, declare: false, recall: false, error: None }
     }
 
     /// Returns the body of the message.
@@ -183,6 +247,13 @@ mod tests {
         assert_eq!(with(r#", "batch": 1000, "timeout_ms": 86400000, "later": true"#), Ok(()));
         assert!(with(r#", "batch": 0"#).unwrap_err().contains("batch is 0"));
         assert!(with(r#", "timeout_ms": 86400001"#).unwrap_err().contains("timeout_ms"));
+        assert_eq!(with(r#", "rate": "10/s", "max_running": 4, "per": "tenant", "name": "mail""#), Ok(()));
+        assert!(with(r#", "rate": "0/s""#).unwrap_err().contains("expected a rate such as"));
+        assert!(with(r#", "max_running": 0"#).unwrap_err().contains("max_running is 0"));
+        assert!(with(r#", "per": "customer""#).unwrap_err().contains("expected `tenant`"));
+        assert!(
+            check(r#"{"concurrency": 1, "handlers": [], "retry_for_ms": 0}"#).unwrap_err().contains("retry_for_ms")
+        );
         assert!(check(r#"{"concurrency": 1001, "handlers": []}"#).unwrap_err().contains("at most 1000"));
     }
 
@@ -198,7 +269,7 @@ mod tests {
     fn a_reply_without_a_revision_has_the_first_one() {
         let revision = |body: Bytes| Reply::decode(&body).unwrap().0.revision;
         assert_eq!(revision("{\"tasks\":[]}\n".into()), 1);
-        assert_eq!(revision(Reply::<()>::new(Vec::new()).encode(std::iter::empty())), 2);
+        assert_eq!(revision(Reply::<()>::new(Vec::new(), 2).encode(std::iter::empty())), 2);
     }
 
     #[test]

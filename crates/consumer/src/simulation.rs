@@ -11,6 +11,7 @@ mod directed;
 mod dispatcher;
 mod process;
 mod stream;
+mod timed;
 mod world;
 
 use std::collections::BTreeMap;
@@ -38,9 +39,13 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+fn seeds(usual: u64) -> std::ops::Range<u64> {
+    number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
+}
+
 /// Runs the seeds, and shows each finished world to `add`. Returns whether they were at least the usual number.
 fn run(usual: u64, new: impl Fn(u64) -> World, mut add: impl FnMut(&World)) -> bool {
-    let seeds = number("WALJET_SIM_SEED").map_or(0..number("WALJET_SIM_SEEDS").unwrap_or(usual), |seed| seed..seed + 1);
+    let seeds = seeds(usual);
     for seed in seeds.clone() {
         let _named = Named(seed);
         let mut world = new(seed);

@@ -129,6 +129,11 @@ pub(crate) fn is_temporary_state(state: &str) -> bool {
     TEMPORARY.iter().any(|begin| state.starts_with(begin))
 }
 
+/// Returns whether an SQLSTATE is that of a serialization failure or a deadlock.
+pub(crate) fn is_conflict_state(state: &str) -> bool {
+    matches!(state, "40001" | "40P01")
+}
+
 /// Returns the SQLSTATE of an error, or of one of its causes.
 pub(crate) fn first_state(error: &(dyn Error + 'static)) -> Option<String> {
     causes(error).find_map(state)

@@ -11,12 +11,16 @@ use waljet_event::headers;
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
-use super::rules::{Answer, Assignment, Handler, Request, WorkerAddress};
+use super::rules::{
+    Answer, Assignment, Handler, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions, stable_hash,
+};
 use crate::error::BROKER;
 use crate::owner::database::Issuer;
 use crate::owner::rules::{Failure, Retries, Work};
-use crate::protocol::{self, EventHead, Outcome, Reply, Task};
-use crate::sql::is_temporary_state;
+use crate::protocol::{
+    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, Reply, Task,
+};
+use crate::sql::{is_conflict_state, is_temporary_state};
 
 /// The bytes of a reply around its tasks.
 const ENVELOPE: usize = 64;
@@ -40,7 +44,9 @@ pub(super) enum Mail {
 pub(super) struct Post {
     client: Client,
     pub(super) issuer: Issuer,
-    /// Tells this owner's tasks from those of others.
+    /// The revision of the protocol that the consumer's tables allow.
+    revision: u32,
+    /// Tells this owner's tasks from those of others. The id of a task is `PREFIX-NUMBER`, or `PREFIX-NUMBER-LABEL`.
     task_prefix: String,
     requests: Subscriber,
     /// The beginning of the subjects of `signals`.
@@ -57,7 +63,8 @@ impl Post {
         let signals = client.subscribe(format!("{signal_prefix}.*")).await.map_err(failed)?;
         let requests = client.subscribe(subject).await.map_err(failed)?;
         let (task_prefix, max_payload) = (format!("{:x}-", issuer.token as u32), client.server_info().max_payload);
-        Ok(Self { client, issuer, task_prefix, requests, signal_prefix, signals, max_payload })
+        let revision = if issuer.owned.has_limits { REVISION_WITH_LIMITS } else { REVISION_WITH_SILENCE };
+        Ok(Self { client, issuer, revision, task_prefix, requests, signal_prefix, signals, max_payload })
     }
 
     /// Waits for the next message. Cancel safe. `None` if the connection is closed for good.
@@ -75,7 +82,7 @@ impl Post {
 
     fn request(&self, message: &Message) -> Option<Mail> {
         let address = WorkerAddress::from(message.reply.as_deref()?);
-        Some(match read_request(&message.payload, &self.task_prefix) {
+        Some(match read_request(&message.payload, &self.task_prefix, self.revision) {
             Ok((worker, request)) => Mail::Request(address, worker, request),
             Err(error) => Mail::Refused(address, error),
         })
@@ -89,7 +96,13 @@ impl Post {
 
     /// Sends a reply without tasks.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
-        let reply = Reply::<()> { declare, error, ..Reply::new(Vec::new()) };
+        let reply = Reply::<()> { declare, error, ..Reply::new(Vec::new(), self.revision) };
+        at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
+    }
+
+    /// Tells a worker to return the tasks that it has not started.
+    pub(super) fn recall(&self, address: &str) {
+        let reply = Reply::<()> { recall: true, ..Reply::new(Vec::new(), self.revision) };
         at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
     }
 
@@ -118,7 +131,7 @@ impl Post {
     }
 
     fn send_letter(&self, address: &str, letter: Letter<'_>) {
-        let body = Reply::new(letter.tasks).encode(letter.payloads.into_iter());
+        let body = Reply::new(letter.tasks, self.revision).encode(letter.payloads.into_iter());
         // The server says there if the worker is gone.
         let reply = format!("{}.{}", self.signal_prefix, letter.first.unwrap_or_default());
         at_once(self.client.publish_with_reply(address.to_owned(), reply, body));
@@ -126,8 +139,9 @@ impl Post {
 
     fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
         let places: Vec<_> = assignment.events.iter().map(|work| work.place).collect();
+        let label = assignment.label.map(|label| format!("-{label:x}")).unwrap_or_default();
         Task {
-            id: format!("{}{}", self.task_prefix, assignment.task),
+            id: format!("{}{}{label}", self.task_prefix, assignment.task),
             ticket: self.issuer.ticket(assignment.task, assignment.timeout, &places),
             handler: assignment.handler,
             events: assignment.events.iter().map(head).collect(),
@@ -152,23 +166,34 @@ fn at_once<T>(publish: impl Future<Output = T>) {
 
 /// Returns the name of a worker and what it says, or why its request is refused. Answers to the tasks of other owners
 /// are left out.
-pub(super) fn read_request(body: &[u8], task_prefix: &str) -> Result<(String, Request), String> {
-    let request: protocol::Request<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+pub(super) fn read_request(body: &[u8], task_prefix: &str, revision: u32) -> Result<(String, Request), String> {
+    let mut request: protocol::Request<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     request.check()?;
-    let number = |task: &str| task.strip_prefix(task_prefix)?.parse().ok();
-    let handler = |handler: protocol::Handler| Handler {
-        types: handler.types,
-        timeout: handler.timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis),
-        batch: handler.batch.unwrap_or(1),
-    };
+    if revision < REVISION_WITH_LIMITS {
+        request.remove_limits();
+    }
+    let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
+    let label = |task: &str| u64::from_str_radix(task.split('-').nth(2)?, 16).ok();
+    let patience = request
+        .retry_for_ms
+        .map(|ms| Patience { retry_for: Duration::from_millis(ms), attempts: request.attempts.unwrap_or(u32::MAX) });
+    let (max_silence, is_fair) = (request.max_silence(), request.fair);
+    let handlers = request.handlers.into_iter().map(handler).collect();
     let heard = Request {
         concurrency: request.concurrency,
-        max_silence: request.max_silence(),
-        handlers: request.handlers.into_iter().map(handler).collect(),
-        working: request.working.iter().map(|task| number(task)).collect(),
+        options: WorkerOptions { handlers, max_silence, is_fair, patience },
+        working: request.working.iter().map(|task| Listed { number: number(task), label: label(task) }).collect(),
         answers: request.answers.into_iter().filter_map(|sent| Some((number(&sent.task)?, answer(sent)))).collect(),
     };
     Ok((request.worker.into_owned(), heard))
+}
+
+fn handler(handler: protocol::Handler) -> Handler {
+    let protocol::Handler { types, timeout_ms, batch, name, rate, max_running, per } = handler;
+    let timeout = timeout_ms.map_or(Retries::default().in_memory, Duration::from_millis);
+    let plain = Handler::new(types, timeout, batch.unwrap_or(1));
+    let quota = Quota { rate, max_running, is_per_tenant: per.is_some() };
+    Handler { gate: name.map_or(plain.gate, |name| stable_hash(&name)), quota, ..plain }
 }
 
 fn signal(message: &Message) -> Option<Mail> {
@@ -205,9 +230,18 @@ fn answer(answer: protocol::Answer) -> Answer {
         Outcome::Rejected => Failure::Rejected,
         Outcome::TimedOut => Failure::TimedOut,
         Outcome::Interrupted => Failure::Server,
+        Outcome::RetryLater => {
+            let after = Duration::from_millis(answer.retry_after_ms.unwrap_or_default()).min(LONGEST_RETRY_AFTER);
+            Failure::RetryLater { after, pause: answer.pause }
+        }
+        Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_conflict_state) => Failure::Conflict,
         Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_temporary_state) => Failure::Server,
         Outcome::Failed => Failure::Event,
     };
-    let unsaid = if failure == Failure::TimedOut { "the handler did not finish in time" } else { "the handler failed" };
+    let unsaid = match failure {
+        Failure::TimedOut => "the handler did not finish in time",
+        Failure::RetryLater { .. } => "the handler has asked for a later try",
+        _ => "the handler failed",
+    };
     Answer::Failed(failure, answer.reason.unwrap_or_else(|| unsaid.to_owned()))
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 use waljet_event::matches_pattern;
 
 use super::post::read_request;
-use super::rules::{Assignment, Dispatch, Handler, Request, WorkerAddress};
-use crate::owner::database::{Declaration, DeclaredType};
+use super::rules::{Assignment, Beginning, Dispatch, Handler, Request, WorkerAddress};
+use crate::owner::database::{Declaration, DeclaredType, OperatorPauses};
 use crate::owner::rules::{Arrived, Flow, Limits, Opened, Place, Position, Retries, Time};
+use crate::protocol::REVISION_WITH_LIMITS;
 
 /// The stream has this many events. Each one's message is its sequence, and the aggregates take turns.
 const EVENTS: u64 = 12;
@@ -22,7 +23,9 @@ const AGGREGATES: u64 = 3;
 pub fn check(lines: &[u8]) -> u64 {
     let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
     let types = vec![DeclaredType { pattern: "*".to_owned(), since: None }];
-    let mut rules = Dispatch::new(&mut flow, Declaration { types, attempts: 3 });
+    let declaration = Declaration { types, attempts: 3, pauses: OperatorPauses::default() };
+    let beginning = Beginning { declaration, handover: None, max_moved_events: usize::MAX, now: Time::ZERO };
+    let mut rules = Dispatch::new(&mut flow, beginning);
     (1..=EVENTS).for_each(|sequence| _ = rules.read(&mut flow, arrived(sequence), 0));
     let (mut now, mut handlers) = (Time::ZERO, HashMap::new());
     let (mut sent, mut committed) = (Vec::<Assignment<u64>>::new(), HashSet::new());
@@ -36,10 +39,12 @@ pub fn check(lines: &[u8]) -> u64 {
                     committed.extend(task.events.iter().map(|work| work.place));
                 }
             }
-            let Ok((_, request)) = read_request(body, "t-") else { continue };
+            let Ok((_, request)) = read_request(body, "t-", REVISION_WITH_LIMITS) else { continue };
             check_limits(&request);
-            handlers
-                .insert(address.clone(), if request.concurrency > 0 { request.handlers.clone() } else { Vec::new() });
+            handlers.insert(
+                address.clone(),
+                if request.concurrency > 0 { request.options.handlers.clone() } else { Vec::new() },
+            );
             rules.hear(&mut flow, &address, request, now);
         } else {
             now += Duration::from_secs(1);
@@ -65,6 +70,7 @@ fn arrived(sequence: u64) -> Arrived<u64> {
         key: (sequence % AGGREGATES).to_string().into(),
         short_key: None,
         kind: if sequence.is_multiple_of(4) { "user.deleted" } else { "order.paid" }.into(),
+        tenant: Some((sequence % 2).to_string().into()),
         ignored: false,
         size: 1,
         message: Arc::new(sequence),
@@ -74,8 +80,8 @@ fn arrived(sequence: u64) -> Arrived<u64> {
 /// Checks the limits that `docs/worker-protocol.md` states.
 fn check_limits(request: &Request) {
     assert!(request.concurrency <= 1000);
-    assert!((6000..=3_600_000).contains(&request.max_silence.as_millis()));
-    for Handler { timeout, batch, .. } in &request.handlers {
+    assert!((6000..=3_600_000).contains(&request.options.max_silence.as_millis()));
+    for Handler { timeout, batch, .. } in &request.options.handlers {
         assert!(!timeout.is_zero() && *timeout <= Duration::from_secs(24 * 3600) && (1..=1000).contains(batch));
     }
 }

@@ -8,11 +8,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Interval, sleep_until};
 use waljet_stream::{Broker, Event};
 
-use super::Role;
 use super::post::{Mail, Post};
 use super::results::ResultLog;
 use super::rules::{Answer, Beat, CAUSES_OF_SILENCE, Dispatch};
-use crate::owner::database::{Census, Declaration};
+use super::scout::Scout;
+use super::{HandlerReport, Hindrance, Report, Role};
+use crate::owner::database::Census;
 use crate::owner::keeper::{Job, Reply};
 use crate::owner::outlet::{End, Outlet};
 use crate::owner::ownership::Ownership;
@@ -30,6 +31,7 @@ pub(super) struct RemoteWorkers {
     post: Post,
     ownership: Arc<Ownership>,
     broker: Broker,
+    scout: Scout,
     role: watch::Sender<Role>,
     results: ResultLog,
     ticks: Interval,
@@ -37,7 +39,7 @@ pub(super) struct RemoteWorkers {
     /// The beats since the declaration was read.
     declaration_age: Beat,
     /// What the database has, and what it is to have.
-    reported: Option<(usize, Vec<String>)>,
+    reported: Option<(usize, Vec<String>, Report)>,
     to_report: Option<Census>,
     is_sweep_due: bool,
 }
@@ -45,19 +47,20 @@ pub(super) struct RemoteWorkers {
 impl RemoteWorkers {
     pub(super) fn new(
         post: Post,
-        (flow, declaration): (&mut Flow<Event>, Declaration),
+        rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
-        broker: Broker,
+        (broker, created): (Broker, i64),
         role: watch::Sender<Role>,
         results: ResultLog,
     ) -> Self {
-        let (rules, last_beat) = (Dispatch::new(flow, declaration), ownership.since - BEAT);
+        let (scout, last_beat) = (Scout::new(broker.clone(), created), ownership.since - BEAT);
         let (reported, to_report) = (None, None);
         Self {
             rules,
             post,
             ownership,
             broker,
+            scout,
             role,
             results,
             ticks: ticks(BEAT),
@@ -81,7 +84,7 @@ impl RemoteWorkers {
                 }
                 // A worker declares again if it hears nothing, though it may only be busy.
                 let needs_reply = self.rules.is_first_in_beat(&address);
-                let declare = needs_reply && !self.rules.knows(&request.handlers);
+                let declare = needs_reply && !self.rules.knows(&request.options.handlers);
                 // Commands rely on the report when they refuse to remove what a worker needs.
                 if self.rules.hear(flow, &address, request, now) {
                     self.report();
@@ -116,8 +119,9 @@ impl RemoteWorkers {
 
     fn report(&mut self) {
         let census = self.rules.census();
-        let report = Some((census.workers, census.unserved_types.clone()));
+        let report = Some((census.workers, census.unserved_types.clone(), census.report.clone()));
         if self.reported != report {
+            log_outages(self.reported.as_ref().map(|(.., before)| before), &census.report);
             (self.reported, self.to_report) = (report, Some(census.clone()));
         }
         if self.ownership.holds() {
@@ -132,7 +136,8 @@ impl Outlet for RemoteWorkers {
         if self.rules.is_worn_out(flow) {
             return Err(End::TakenOver);
         }
-        let resumption = flow.next_resumption().filter(|_| may_start);
+        let resumption = self.rules.next_assignment(flow).filter(|_| may_start);
+        self.scout.run_after(self.rules.scout_after(flow), flow.done_to());
         tokio::select! {
             mail = self.post.next() => {
                 self.take(flow, mail.ok_or(End::TakenOver)?);
@@ -141,6 +146,7 @@ impl Outlet for RemoteWorkers {
                     self.take(flow, mail);
                 }
             }
+            sightings = self.scout.next() => sightings.for_each(|sighting| self.rules.sight(flow, sighting)),
             _ = self.ticks.tick() => self.post.echo(),
             () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
         }
@@ -148,6 +154,7 @@ impl Outlet for RemoteWorkers {
     }
 
     fn start(&mut self, flow: &mut Flow<Event>, may_start: bool) {
+        self.rules.take_recalls().iter().for_each(|address| self.post.recall(address));
         if !may_start {
             return self.rules.stop_assigning();
         }
@@ -176,6 +183,9 @@ impl Outlet for RemoteWorkers {
 
     fn job(&mut self, flow: &Flow<Event>) -> Option<Job> {
         let issuer = self.post.issuer;
+        if let Some(handover) = self.rules.take_handover(self.ownership.since.elapsed()) {
+            return Some(Job::HandOver(issuer.owned, serde_json::json!(handover).to_string()));
+        }
         if let Some(census) = self.to_report.take() {
             return Some(Job::Report { owned: issuer.owned, census, gap: None });
         }
@@ -198,6 +208,8 @@ impl Outlet for RemoteWorkers {
                     let hint = "deploy workers before producers; after a restore, see Guarantees in docs/workers.md";
                     tracing::warn!(pattern, hint, "skipping events that are older than their type's declaration");
                 }
+                // The commands `pause` and `resume` wait for this.
+                self.report();
             }
             Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
             _ => {}
@@ -206,5 +218,21 @@ impl Outlet for RemoteWorkers {
 
     fn rows_to_keep(&mut self, to: Position) -> Vec<u64> {
         self.rules.rows_to_keep(to.sequence)
+    }
+}
+
+/// Logs the handlers that have gone down or come back between two reports.
+fn log_outages(before: Option<&Report>, now: &Report) {
+    let is_down = |handler: &HandlerReport| handler.hindrance == Some(Hindrance::Down);
+    for handler in &now.handlers {
+        let mut earlier = before.iter().flat_map(|report| &report.handlers);
+        let was_down = earlier.any(|earlier| earlier.types == handler.types && is_down(earlier));
+        let types = handler.types.join(", ");
+        if is_down(handler) && !was_down {
+            let hint = "its workers' log has the error; it gets one event at a time until one succeeds";
+            tracing::warn!(types, hint, "a handler is down: it has failed for ten aggregates in a row");
+        } else if was_down && !is_down(handler) {
+            tracing::info!(types, "a handler that was down works again");
+        }
     }
 }

@@ -50,6 +50,10 @@ fn lines(events: &[(String, u32)], answer: &Answer) -> Vec<String> {
         ([], _) | (_, Answer::Returned | Answer::Silence) => Vec::new(),
         (_, Answer::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
         ([(event, _)], Answer::Failed(Failure::Rejected, reason)) => vec![format!("{event}  rejected: {reason}")],
+        (_, Answer::Failed(Failure::RetryLater { after, .. }, _)) => {
+            events.iter().map(|(event, _)| format!("{event}  comes again in {after:?}")).collect()
+        }
+        ([(event, _)], Answer::Failed(Failure::Conflict, reason)) => vec![format!("{event}  comes again: {reason}")],
         ([(event, attempt)], Answer::Failed(_, reason)) => vec![format!("{event}  attempt {attempt} failed: {reason}")],
         // It is not known yet which event is to blame.
         (_, Answer::Failed(_, reason)) => {

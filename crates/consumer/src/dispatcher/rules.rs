@@ -11,10 +11,20 @@
 //! - **The database says whether an event is done**, not the worker: see [`verdict`].
 //! - **The record that an event is done stays while an old ticket for it may still be claimed**: see
 //!   [`Dispatch::rows_to_keep`].
+//!
+//! The other rules decide only when an event starts, and so cannot lose or repeat one: [`gate`] has the limits, pauses
+//! and outages of a handler, and [`lookahead`] with [`supply`] keeps one handler from holding back another.
 
 mod assignment;
+mod census;
+mod choice;
 mod demand;
+mod gate;
+mod handlers;
+mod handover;
 mod intake;
+mod lookahead;
+mod supply;
 mod verdict;
 mod workers;
 
@@ -22,16 +32,24 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_event::matches_pattern;
-
 pub(crate) use self::assignment::Assignment;
+use self::assignment::Leftovers;
+use self::census::Tally;
+use self::gate::{CounterId, Gate};
+pub(crate) use self::gate::{GateId, Label, Quota};
+pub(crate) use self::handlers::Patience;
+pub(crate) use self::handover::Handover;
+use self::handover::HandoverState;
 use self::intake::Intake;
+use self::lookahead::Lookahead;
+pub(crate) use self::lookahead::Sighting;
+use self::supply::Supply;
 use self::verdict::FailureHistory;
 pub(crate) use self::verdict::{Answer, CAUSES_OF_SILENCE};
 use self::workers::{HEARTBEAT, Workers};
-pub(crate) use self::workers::{Handler, WorkerAddress};
-use crate::owner::database::{Census, Declaration};
-use crate::owner::rules::{Arrived, Flow, Place, Read, Time};
+pub(crate) use self::workers::{Handler, WorkerAddress, WorkerOptions};
+use crate::owner::database::Declaration;
+use crate::owner::rules::{Arrived, Failure, Flow, Place, Read, Time};
 
 /// About a second in which messages got through the broker. Silence is counted in beats, so that neither an outage of
 /// the broker nor a dispatcher that was frozen makes a worker look dead.
@@ -51,22 +69,50 @@ const MARGIN: Beat = 25;
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) concurrency: usize,
-    /// For how long it keeps its tasks without a request.
-    pub(crate) max_silence: Duration,
-    pub(crate) handlers: Vec<Handler>,
-    /// The tasks that it has not answered; `None` for one of another owner.
-    pub(crate) working: Vec<Option<u64>>,
+    pub(crate) options: WorkerOptions,
+    /// The tasks that it has not answered.
+    pub(crate) working: Vec<Listed>,
     pub(crate) answers: Vec<(u64, Answer)>,
 }
 
-/// Events that a worker has a ticket for.
+/// What the id of a task says.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Listed {
+    /// `None` for a task of another owner.
+    pub(crate) number: Option<u64>,
+    pub(crate) label: Option<Label>,
+}
+
+/// What a new owner begins with.
 #[derive(Debug)]
+pub(crate) struct Beginning {
+    pub(crate) declaration: Declaration,
+    /// What the last owner has left, and how old that is.
+    pub(crate) handover: Option<(Handover, Duration)>,
+    /// The most events that are moved into the database, so that others can start.
+    pub(crate) max_moved_events: usize,
+    pub(crate) now: Time,
+}
+
+/// Events that a worker has a ticket for.
+#[derive(Debug, Default)]
 struct Task {
+    number: u64,
     address: WorkerAddress,
     runs: Vec<Run>,
     /// Whether its event may have ended another worker: see [`FailureHistory::is_suspect`].
     is_suspect: bool,
+    /// Its handler, and what it counts for there.
+    gate: GateId,
+    counter: CounterId,
+    /// How many calls of its handler ran when it started, with itself.
+    calls_at_start: usize,
+    /// Whether it is to show if a handler that is down works again.
+    is_trial: bool,
     timeout: Duration,
+    started: Time,
+    /// The time until its answer, once it has ended.
+    took: Duration,
     sent: Beat,
     /// When its worker last said that it has it.
     listed: Beat,
@@ -86,6 +132,23 @@ pub(crate) struct Dispatch<M> {
     /// The types that were reported as declared after some of their events.
     late_types: BTreeSet<String>,
     workers: Workers,
+    gates: BTreeMap<GateId, Gate>,
+    /// How many calls with each label run that are no open tasks of this owner.
+    inherited: HashMap<Label, usize>,
+    /// What the workers ask for together, and what the declaration says.
+    is_fair: bool,
+    patience: Option<Patience>,
+    declared_attempts: u32,
+    /// The pauses of operators, and how many runs of `waljet consumers resume` were acted on.
+    paused_types: Vec<String>,
+    resumes: i32,
+    max_moved_events: usize,
+    lookahead: Lookahead,
+    supply: Supply,
+    leftovers: Leftovers,
+    handover: HandoverState,
+    /// The workers that have to return the tasks in their queues.
+    recalled: BTreeSet<WorkerAddress>,
     tasks: BTreeMap<u64, Task>,
     last_task: u64,
     /// The tasks about which the database has to be asked, and those about which it is being asked.
@@ -101,21 +164,38 @@ pub(crate) struct Dispatch<M> {
     /// How many rows [`Dispatch::rows_to_keep`] has returned so far.
     kept_rows: usize,
     beat: Beat,
+    /// The time of the last request, beat or assignment.
+    now: Time,
     /// When a worker last left, or none was there. A worker that only restarts comes back soon after this.
     last_departure: Beat,
     succeeded: u64,
-    failed: u64,
+    /// How many tasks in a row have failed because of a server or a worker.
+    unavailable_in_a_row: u32,
+    tally: Tally,
     /// Whether any task has ended whose transaction may still be open.
     has_given_up: bool,
 }
 
 impl<M> Dispatch<M> {
-    pub(crate) fn new(flow: &mut Flow<M>, declaration: Declaration) -> Self {
-        flow.limits.retries.attempts = declaration.attempts;
-        Self {
+    pub(crate) fn new(flow: &mut Flow<M>, beginning: Beginning) -> Self {
+        let Beginning { declaration, handover, max_moved_events, now } = beginning;
+        let mut rules = Self {
             intake: Intake::new(declaration.types),
             late_types: BTreeSet::new(),
             workers: Workers::default(),
+            gates: BTreeMap::new(),
+            inherited: HashMap::new(),
+            is_fair: false,
+            patience: None,
+            declared_attempts: declaration.attempts,
+            paused_types: Vec::new(),
+            resumes: 0,
+            max_moved_events,
+            lookahead: Lookahead::default(),
+            supply: Supply::default(),
+            leftovers: Leftovers::default(),
+            handover: HandoverState::default(),
+            recalled: BTreeSet::new(),
             tasks: BTreeMap::new(),
             last_task: 0,
             ended: Vec::new(),
@@ -126,11 +206,19 @@ impl<M> Dispatch<M> {
             may_be_claimed_late: BTreeSet::new(),
             kept_rows: 0,
             beat: 0,
+            now,
             last_departure: 0,
             succeeded: 0,
-            failed: 0,
+            unavailable_in_a_row: 0,
+            tally: Tally::default(),
             has_given_up: false,
+        };
+        if let Some((handover, age)) = handover {
+            rules.inherit(handover, age);
         }
+        rules.set_retries(flow);
+        rules.follow_operator(flow, declaration.pauses);
+        rules
     }
 
     /// Takes a message from the stream, with the time of its event's commit.
@@ -140,7 +228,9 @@ impl<M> Dispatch<M> {
 
     /// Returns whether the declaration has to be read now. If so, answer with [`Dispatch::declared`].
     pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat) -> bool {
-        let needs = self.intake.is_urgent(flow) || beats_since >= if self.intake.is_empty() { 3 } else { 1 };
+        // While events wait or run, an operator's pause and its end are noticed within a beat.
+        let is_idle = self.intake.is_empty() && flow.running() + flow.ready_lanes() == 0;
+        let needs = self.intake.is_urgent(flow) || beats_since >= if is_idle { 3 } else { 1 };
         if needs {
             self.intake.ask();
         }
@@ -149,7 +239,9 @@ impl<M> Dispatch<M> {
 
     /// Takes the declaration. Returns the types whose older events are skipped, each only once.
     pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
-        flow.limits.retries.attempts = declaration.attempts;
+        self.declared_attempts = declaration.attempts;
+        self.set_retries(flow);
+        self.follow_operator(flow, declaration.pauses);
         // Events of a dropped type must not wait for a worker any more.
         if self.intake.types.iter().any(|known| !declaration.types.contains(known)) {
             flow.wake();
@@ -171,8 +263,9 @@ impl<M> Dispatch<M> {
 
     /// Takes a worker's request. Returns whether the worker is new, is back, or stops.
     pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
+        self.now = now;
         let known = self.workers.all.get(address);
-        let was_running = known.is_some_and(workers::Worker::is_running);
+        let (is_new, was_running) = (known.is_none(), known.is_some_and(workers::Worker::is_running));
         if known.is_some_and(|worker| self.beat - worker.heard > HEARTBEAT) {
             // The worker was blocked. What was sent to it meanwhile lies in its socket, so this request cannot list it.
             self.tasks.values_mut().filter(|task| task.address == *address).for_each(|task| task.listed = self.beat);
@@ -180,11 +273,18 @@ impl<M> Dispatch<M> {
         if self.workers.hear(address, &request, self.beat) {
             flow.wake();
         }
-        let (listed, mut other_tasks) = (request.working.len(), 0);
-        for number in request.working {
+        self.follow_workers(flow);
+        if is_new {
+            self.welcome(flow, address);
+        }
+        let (listed, mut other_tasks, mut inherited) = (request.working.len(), 0, Vec::new());
+        for Listed { number, label } in request.working {
             match number.and_then(|number| self.tasks.get_mut(&number)) {
                 Some(task) => task.listed = self.beat,
-                None => other_tasks += 1,
+                None => {
+                    other_tasks += 1;
+                    inherited.extend(label);
+                }
             }
         }
         let mut finished = 0;
@@ -200,7 +300,12 @@ impl<M> Dispatch<M> {
         if worker.is_stopping() {
             self.last_departure = self.beat;
         }
-        was_running == worker.is_stopping()
+        let has_changed = was_running == worker.is_stopping();
+        if worker.inherited != inherited {
+            worker.inherited = inherited;
+            self.count_inherited_calls();
+        }
+        has_changed
     }
 
     /// Nobody has received this task, nor the later ones of its worker.
@@ -221,11 +326,11 @@ impl<M> Dispatch<M> {
         self.tasks.values_mut().for_each(|task| task.listed = self.beat);
     }
 
-    /// Gives up on silent workers and lost tasks, and makes room if workers are idle because nothing can be read.
+    /// Gives up on silent workers and lost tasks, and notices that events are held back.
     ///
     /// Returns how many workers have become silent with tasks.
     pub(crate) fn beat(&mut self, flow: &mut Flow<M>, now: Time) -> usize {
-        self.beat += 1;
+        (self.beat, self.now) = (self.beat + 1, now);
         let beat = self.beat;
         let lost = self.workers.all.values().filter(|worker| worker.is_given_up(beat) && worker.tasks > 0).count();
         let overdue = self.tasks.iter().filter_map(|(number, task)| Some((*number, self.overdue(task)?)));
@@ -235,11 +340,9 @@ impl<M> Dispatch<M> {
         if self.workers.notice_silence(beat) || self.workers.running().next().is_none() {
             self.last_departure = beat;
         }
-        // If all workers are ailing, this could move the whole stream into the database. The flow makes room slowly.
-        let has_free_place = |worker: &workers::Worker| worker.load(beat, now).is_some_and(|load| load < 1000);
-        if flow.is_full() && self.workers.running().any(|(_, worker)| has_free_place(worker) && !worker.is_ailing()) {
-            flow.clear_the_way();
-        }
+        self.follow_workers(flow);
+        self.tend_gates(flow);
+        self.watch_progress(flow);
         lost
     }
 
@@ -262,12 +365,33 @@ impl<M> Dispatch<M> {
 
     /// Takes an answer. What it means is decided when the database was asked.
     pub(crate) fn end(&mut self, number: u64, answer: Answer) {
-        let Some(task) = self.tasks.remove(&number) else { return };
+        let Some(mut task) = self.tasks.remove(&number) else { return };
         if let Some(worker) = self.workers.all.get_mut(&task.address) {
             worker.tasks -= 1;
             worker.suspects -= usize::from(task.is_suspect);
         }
+        task.took = self.now.saturating_sub(task.started);
+        if let Some(gate) = self.gates.get_mut(&task.gate) {
+            gate.end(task.counter);
+            // The provider has asked for the pause, so it does not wait for the database.
+            if let Answer::Failed(Failure::RetryLater { after, pause: true }, _) = answer {
+                gate.pause(task.counter, self.now + after);
+                self.close(task.gate);
+            }
+        }
         self.ended.push((task, answer));
+    }
+
+    /// A gate has closed unexpectedly. Its tasks that have not started have to come back, and a successor has to know.
+    fn close(&mut self, gate: GateId) {
+        let own = self.tasks.values().filter(|task| task.gate == gate);
+        self.recalled.extend(own.map(|task| task.address.clone()));
+        (self.handover.is_outdated, self.supply.is_wanted) = (true, true);
+    }
+
+    /// Returns the workers that have to return the tasks in their queues, before they get further ones.
+    pub(crate) fn take_recalls(&mut self) -> BTreeSet<WorkerAddress> {
+        std::mem::take(&mut self.recalled)
     }
 
     /// Returns the sequences whose rows in `waljet.consumer_done` have to stay when the position moves to `to`.
@@ -298,19 +422,9 @@ impl<M> Dispatch<M> {
     pub(crate) fn last_task(&self) -> u64 {
         self.last_task
     }
+}
 
-    pub(crate) fn census(&self) -> Census {
-        // A pattern covers another one if it matches its text.
-        let is_served = |declared: &str| self.workers.patterns().any(|pattern| matches_pattern(pattern, declared));
-        let declared = self.intake.types.iter().map(|declared| &declared.pattern);
-        Census {
-            workers: self.workers.running().count(),
-            idle_workers: self.workers.running().filter(|(_, worker)| worker.tasks + worker.other_tasks == 0).count(),
-            tasks: self.tasks.len(),
-            unserved_types: declared.filter(|pattern| !is_served(pattern)).cloned().collect(),
-            succeeded: self.succeeded,
-            failed: self.failed,
-            ..Census::default()
-        }
-    }
+/// Returns a hash that is the same in all processes and versions: FNV-1a.
+pub(crate) fn stable_hash(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

@@ -1,6 +1,7 @@
 //! How a consumer is set up.
 
 mod check;
+mod limits;
 
 use std::fmt;
 use std::future::Future;
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
 
+use self::limits::HandlerLimits;
 use super::claim::ClaimLog;
 use super::delivery::Delivery;
 use super::events::Events;
@@ -62,6 +64,9 @@ pub struct Consumer<P> {
     batch: Option<usize>,
     has_inbox: bool,
     max_silence: Option<Duration>,
+    handler_limits: HandlerLimits,
+    is_fair: bool,
+    attempts: Option<u32>,
     team: Team,
     claims: Arc<ClaimLog>,
     limits: Limits,
@@ -91,6 +96,9 @@ impl<P: Pool + Clone> Consumer<P> {
             batch: None,
             has_inbox: false,
             max_silence: None,
+            handler_limits: HandlerLimits::default(),
+            is_fair: false,
+            attempts: None,
             team: Team::new(),
             claims: Arc::new(ClaimLog::new(Instant::now())),
             limits: Limits::new(DEFAULT_LANES, retries),
@@ -127,9 +135,9 @@ impl<P: Pool + Clone> Consumer<P> {
 
     /// Returns a further handler of this [worker](Self::worker_for), for events of another type.
     ///
-    /// It has its own types and [`timeout`](Self::timeout), and begins with its own `run`, `run_batches`, `call` or
-    /// `events`. All other settings are those of the first handler, and all handlers share its lanes. The worker starts
-    /// when all have begun, and stops if one is dropped.
+    /// It has its own types, [`timeout`](Self::timeout) and limits, such as [`rate`](Self::rate). It begins with its own
+    /// `run`, `run_batches`, `call` or `events`. All other settings are those of the first handler, and all handlers
+    /// share its lanes. The worker starts when all have begun, and stops if one is dropped.
     ///
     /// ```no_run
     /// # async fn send_mail(key: &str) -> anyhow::Result<()> { Ok(()) }
@@ -208,9 +216,19 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets after how many attempts an event is a dead letter, 15 unless set: about half an hour.
+    /// Sets after how many attempts an event is a dead letter.
+    ///
+    /// Without this and [`retry_for`](Self::retry_for), a [worker](Self::worker_for) tries an event for 3 days. A
+    /// consumer without a dispatcher makes 15 attempts, which take about half an hour.
     pub fn attempts(mut self, attempts: u32) -> Self {
-        self.limits.retries.attempts = attempts;
+        self.attempts = Some(attempts);
+        self
+    }
+
+    /// Sets for how long a failing event is tried before it is a dead letter, at most a year. The pauses between its
+    /// attempts are then at most 5 minutes. If [`attempts`](Self::attempts) is set too, the first that ends decides.
+    pub fn retry_for(mut self, time: Duration) -> Self {
+        self.limits.retries.retry_for = Some(time);
         self
     }
 
@@ -301,9 +319,11 @@ impl<P: Pool + Clone> Consumer<P> {
         let broker = Broker::find(self.requests, self.stream, subjects).await?;
         let keeper = Keeper::new(self.pool);
         keeper.prepare(hints::PREPARE).await?;
+        let retries = self.limits.retries;
+        let attempts = self.attempts.unwrap_or(if retries.retry_for.is_some() { u32::MAX } else { retries.attempts });
         let service = Service {
             name: self.name,
-            limits: self.limits,
+            limits: Limits { retries: Retries { attempts, ..retries }, ..self.limits },
             start: if self.only_new { Start::New } else { Start::First },
             origin: None,
             abandoned: Abandoned::Old,
@@ -320,17 +340,23 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Returns the task that runs the worker. There is none for a further handler, or if the service has stopped.
     async fn start_worker(self, deliveries: mpsc::Sender<Delivery>) -> Result<Option<Engine>, Fault> {
         let timeout_ms = Some((self.timeout.as_millis() as u64).max(1));
-        let handler = Handler { types: self.types, timeout_ms, batch: Some(self.batch.unwrap_or(1)) };
+        let handler = Handler {
+            types: self.types,
+            timeout_ms,
+            batch: Some(self.batch.unwrap_or(1)),
+            ..self.handler_limits.read()?
+        };
         let Some(members) = self.team.join(Member { handler, deliveries }).await? else { return Ok(None) };
         let declarer = Declarer {
             pool: Arc::new(self.pool),
             name: self.name,
             types: members.iter().flat_map(|member| member.handler.types.clone()).collect(),
             only_new: self.only_new,
-            attempts: self.limits.retries.attempts,
+            attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };
         let (concurrency, has_inbox, max_silence) = (self.limits.lanes, self.has_inbox, self.max_silence);
-        let options = Options { members, concurrency, has_inbox, max_silence };
+        let (attempts, retry_for, is_fair) = (self.attempts, self.limits.retries.retry_for, self.is_fair);
+        let options = Options { members, concurrency, has_inbox, max_silence, attempts, retry_for, is_fair };
         let mut stop = listen(self.stop);
         let worker = tokio::select! {
             worker = Worker::declare(self.requests.client().clone(), declarer, options) => worker?,

@@ -38,6 +38,8 @@ use crate::sql::{SqlError, Transaction, error_text};
 
 /// The longest reason that a worker sends, in characters.
 const LONGEST_REASON: usize = 1000;
+/// The SQLSTATE that stands for any conflict between transactions. The reason has the real one.
+const SERIALIZATION_FAILURE: &str = "40001";
 
 /// What became of an event.
 #[derive(Debug)]
@@ -232,22 +234,28 @@ async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<Claim, SqlE
 
 /// Translates an outcome into the protocol for workers.
 fn answer(task: &mut Task, outcome: Outcome) -> Answer {
-    let (outcome, reason) = match outcome {
-        Outcome::Succeeded => (protocol::Outcome::Done, None),
-        Outcome::TakenOver => (protocol::Outcome::Returned, Some("the ticket was refused".to_owned())),
-        Outcome::Failed(failure, reason) => {
-            let outcome = match failure {
-                Failure::Event => protocol::Outcome::Failed,
-                // Only if the handler has run can the event have caused the server's failure.
-                Failure::Server if task.has_reached_handler => protocol::Outcome::Interrupted,
-                Failure::Server | Failure::Worker => protocol::Outcome::Returned,
-                Failure::TimedOut => protocol::Outcome::TimedOut,
-                Failure::Rejected => protocol::Outcome::Rejected,
-            };
-            (outcome, Some(reason.chars().take(LONGEST_REASON).collect()))
-        }
+    let id = std::mem::take(&mut task.id);
+    let (failure, reason) = match outcome {
+        Outcome::Succeeded => return Answer::new(id, protocol::Outcome::Done, None),
+        Outcome::TakenOver => (Failure::Worker, "the ticket was refused".to_owned()),
+        Outcome::Failed(failure, reason) => (failure, reason),
     };
-    Answer { task: std::mem::take(&mut task.id), outcome, reason, sqlstate: None }
+    let with = |outcome| Answer::new(id, outcome, Some(reason.chars().take(LONGEST_REASON).collect()));
+    match failure {
+        Failure::Event => with(protocol::Outcome::Failed),
+        // Only if the handler has run can the event have caused the server's failure.
+        Failure::Server if task.has_reached_handler => with(protocol::Outcome::Interrupted),
+        Failure::Server | Failure::Worker => with(protocol::Outcome::Returned),
+        Failure::Conflict => {
+            Answer { sqlstate: Some(SERIALIZATION_FAILURE.to_owned()), ..with(protocol::Outcome::Failed) }
+        }
+        Failure::TimedOut => with(protocol::Outcome::TimedOut),
+        Failure::Rejected => with(protocol::Outcome::Rejected),
+        Failure::RetryLater { after, pause } => {
+            let retry_after_ms = Some(after.as_micros().div_ceil(1000) as u64);
+            Answer { retry_after_ms, pause, ..with(protocol::Outcome::RetryLater) }
+        }
+    }
 }
 
 impl Drop for Delivery {

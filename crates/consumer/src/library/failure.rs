@@ -4,9 +4,11 @@ use std::any::Any;
 use std::error::Error;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use crate::owner::rules::Failure;
-use crate::sql::{causes, error_text, first_state, is_temporary};
+use crate::protocol::LONGEST_RETRY_AFTER;
+use crate::sql::{causes, error_text, first_state, is_conflict_state, is_temporary};
 
 /// Says that an event can never be processed: it becomes a dead letter at once.
 ///
@@ -53,6 +55,69 @@ impl fmt::Display for Reason {
 }
 
 impl Error for Reason {}
+
+/// Asks for the event again after a time, as when a provider answers with status 429.
+///
+/// Return it from a handler, alone or as the cause of another error. The transaction is rolled back, and later events
+/// of the aggregate wait. It is no attempt, but [`retry_for`](crate::Consumer::retry_for) runs.
+///
+/// ```
+/// use std::time::Duration;
+/// use waljet_consumer::RetryLater;
+///
+/// fn check(status: u16, retry_after: Duration) -> anyhow::Result<()> {
+///     if status == 429 {
+///         anyhow::bail!(RetryLater::after(retry_after).pause());
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug)]
+pub struct RetryLater(Delay);
+
+/// The cause, so that it is found however the error is wrapped.
+#[derive(Clone, Copy, Debug)]
+struct Delay {
+    after: Duration,
+    pause: bool,
+}
+
+impl RetryLater {
+    /// The event comes again after this time, and not earlier. More than 30 days count as 30 days.
+    #[must_use]
+    pub fn after(time: Duration) -> Self {
+        Self(Delay { after: time.min(LONGEST_RETRY_AFTER), pause: false })
+    }
+
+    /// The handler of a [worker](crate::Consumer::worker_for) gets no other event until then, in any process. With
+    /// [`per_tenant`](crate::Consumer::per_tenant), it gets none of this event's tenant.
+    ///
+    /// In a consumer without a dispatcher, only the event's aggregate waits.
+    #[must_use]
+    pub fn pause(self) -> Self {
+        Self(Delay { pause: true, ..self.0 })
+    }
+}
+
+impl fmt::Display for RetryLater {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the handler has asked for a later try")
+    }
+}
+
+impl Error for RetryLater {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}
+
+impl fmt::Display for Delay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "after {:?}", self.after)
+    }
+}
+
+impl Error for Delay {}
 
 /// Why there is no effect.
 #[derive(Debug)]
@@ -104,6 +169,10 @@ impl Failed {
 fn whose(error: &(dyn Error + 'static)) -> Failure {
     if causes(error).any(|cause| cause.is::<Reason>()) {
         Failure::Rejected
+    } else if let Some(&Delay { after, pause }) = causes(error).find_map(|cause| cause.downcast_ref()) {
+        Failure::RetryLater { after, pause }
+    } else if first_state(error).as_deref().is_some_and(is_conflict_state) {
+        Failure::Conflict
     } else if is_temporary(error) {
         Failure::Server
     } else {
@@ -126,6 +195,12 @@ mod tests {
             assert!(reason.ends_with("the event can never be processed: no currency"), "{reason}");
         }
         assert_eq!(Failed::of(std::io::Error::other("the provider is unavailable")).failure, Failure::Event);
+    }
+
+    #[test]
+    fn so_is_the_wish_for_a_later_try() {
+        let later = anyhow::Error::from(RetryLater::after(Duration::MAX).pause()).context("send the mail");
+        assert_eq!(Failed::of(later).failure, Failure::RetryLater { after: LONGEST_RETRY_AFTER, pause: true });
     }
 
     #[derive(Debug, PartialEq)]

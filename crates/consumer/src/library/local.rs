@@ -11,7 +11,7 @@ use super::delivery::{Delivery, Outcome};
 use crate::owner::keeper::Job;
 use crate::owner::outlet::{End, Outlet};
 use crate::owner::ownership::Ownership;
-use crate::owner::rules::Flow;
+use crate::owner::rules::{Failure, Flow, Setback};
 use crate::owner::service::{Service, stopped};
 
 /// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
@@ -73,7 +73,11 @@ impl Outlet for LocalHandlers {
         tokio::select! {
             Some((key, outcome)) = self.outcomes.recv() => match outcome {
                 Outcome::Succeeded => flow.succeeded(&key, 1),
-                Outcome::Failed(failure, reason) => flow.failed(&key, failure, reason, since.elapsed()),
+                Outcome::Failed(failure, reason) => {
+                    // Only a dispatcher lowers the concurrency. Without that, endless conflicts have to count.
+                    let failure = if failure == Failure::Conflict { Failure::Server } else { failure };
+                    flow.failed(&key, Setback::new(failure, reason), since.elapsed());
+                }
                 Outcome::TakenOver => return Err(End::TakenOver),
             },
             permit = self.deliveries.reserve(), if can_start => {

@@ -240,7 +240,9 @@ impl<P: Pool> Handlers<P> {
         let Err(failed) = ended else { return delivery.done() };
         log(|| {
             let (event, batch, reason) = (delivery.id(), delivery.batch().len(), &failed.reason);
-            if failed.failure != Failure::Worker {
+            if matches!(failed.failure, Failure::RetryLater { .. }) {
+                tracing::debug!(event, batch, reason, "the event comes again later");
+            } else if failed.failure != Failure::Worker {
                 tracing::warn!(event, batch, reason, "the event has no effect yet");
             } else if failed.blames_connection() {
                 self.claims.failed(&failed, Instant::now());

@@ -3,7 +3,7 @@
 pub(super) mod declaration;
 pub(super) mod team;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,9 @@ use super::task::Task;
 use crate::error::{BROKER, SETTINGS};
 use crate::owner::service::stopped;
 use crate::owner::session::ready;
-use crate::protocol::{Answer, DEFAULT_SILENCE, Outcome, Reply, Request};
+use crate::protocol::{
+    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, Reply, Request,
+};
 use crate::sql::SqlError;
 use crate::ticks::ticks;
 
@@ -32,8 +34,8 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 const UNANSWERED: Duration = Duration::from_secs(5);
 /// A task that has waited for longer is returned.
 const QUEUED: Duration = Duration::from_secs(1);
-/// The first revision of the protocol in which a dispatcher reads `max_silence_ms`.
-const REVISION_WITH_SILENCE: u32 = 2;
+/// For how long a failing event is tried, unless the service sets that or the number of attempts.
+const DEFAULT_RETRY_FOR: Duration = Duration::from_secs(3 * 86_400);
 
 /// How a worker runs its tasks.
 pub(crate) struct Options {
@@ -42,6 +44,29 @@ pub(crate) struct Options {
     pub(crate) concurrency: usize,
     pub(crate) has_inbox: bool,
     pub(crate) max_silence: Option<Duration>,
+    pub(crate) attempts: Option<u32>,
+    pub(crate) retry_for: Option<Duration>,
+    pub(crate) is_fair: bool,
+}
+
+impl Options {
+    /// Returns an option that a dispatcher with this revision of the protocol ignores.
+    fn unknown_to(&self, revision: u32) -> Option<&'static str> {
+        let any = |has: fn(&Handler) -> bool| self.members.iter().any(|member| has(&member.handler));
+        let options = [
+            ("max_silence", self.max_silence.is_some(), REVISION_WITH_SILENCE),
+            ("retry_for", self.retry_for.is_some(), REVISION_WITH_LIMITS),
+            ("fair", self.is_fair, REVISION_WITH_LIMITS),
+            ("rate", any(|handler| handler.rate.is_some()), REVISION_WITH_LIMITS),
+            ("max_running", any(|handler| handler.max_running.is_some()), REVISION_WITH_LIMITS),
+            ("per_tenant", any(|handler| handler.per.is_some()), REVISION_WITH_LIMITS),
+        ];
+        options.into_iter().find(|(_, is_set, since)| *is_set && revision < *since).map(|(name, ..)| name)
+    }
+
+    fn retry_for_or_default(&self) -> Option<Duration> {
+        self.retry_for.or(self.attempts.is_none().then_some(DEFAULT_RETRY_FOR))
+    }
 }
 
 /// Asks for tasks, and gives them to the handlers of this process.
@@ -58,12 +83,15 @@ pub(crate) struct Worker {
     inbox_name: Option<Arc<str>>,
     /// The tasks that have not started, and when they came.
     queue: VecDeque<(Task, Instant)>,
-    running: BTreeSet<String>,
+    /// The tasks that have started, each with the index of its handler.
+    running: BTreeMap<String, usize>,
     answers: Vec<Answer>,
     /// When the last request was sent.
     asked: Instant,
     /// When the last reply has come; `None` if it has asked to declare again.
     heard: Option<Instant>,
+    /// The revision of the protocol in the last reply.
+    revision: u32,
     /// Why the worker stops by itself.
     fault: Option<Fault>,
 }
@@ -86,10 +114,11 @@ impl Worker {
             options,
             name: process_name(),
             queue: VecDeque::new(),
-            running: BTreeSet::new(),
+            running: BTreeMap::new(),
             answers: Vec::new(),
             asked: Instant::now(),
             heard: Some(Instant::now()),
+            revision: REVISION_WITH_LIMITS,
             fault: None,
         })
     }
@@ -106,9 +135,7 @@ impl Worker {
             let (concurrency, mut is_due) = (self.options.concurrency, false);
             tokio::select! {
                 Some(reply) = self.replies.next() => self.receive(&reply.payload),
-                1.. = answers.recv_many(&mut self.answers, most_answers) => {
-                    self.answers.iter().for_each(|answer| _ = self.running.remove(&answer.task));
-                }
+                1.. = answers.recv_many(&mut self.answers, most_answers) => self.note_answers(),
                 _ = heartbeat.tick() => {
                     self.return_older_than(QUEUED);
                     if declaring.is_none() && self.heard.is_none_or(|heard| heard.elapsed() >= UNANSWERED) {
@@ -146,14 +173,40 @@ impl Worker {
         if let Some(error) = reply.error {
             tracing::error!(code = %SETTINGS, error, "the dispatcher has refused a request");
         }
-        if self.options.max_silence.is_some() && reply.revision < REVISION_WITH_SILENCE {
-            let message = "the dispatcher ignores `max_silence`, expected waljet 0.3.0 or later";
-            self.fault = Some(Fault::new(SETTINGS, message).hint("upgrade the dispatcher, or remove the option"));
+        let is_other_revision = std::mem::replace(&mut self.revision, reply.revision) != reply.revision;
+        if let Some(option) = self.options.unknown_to(reply.revision) {
+            let message = format!("the dispatcher ignores `{option}`, expected waljet 0.3.0 or later");
+            let hint = "upgrade the dispatcher and run `waljet init` for this database, or remove the option";
+            self.fault = Some(Fault::new(SETTINGS, message).hint(hint));
             self.options.concurrency = 0;
+        } else if is_other_revision && reply.revision < REVISION_WITH_LIMITS && self.options.attempts.is_none() {
+            let hint = "waljet 0.3.0 tries it for 3 days, once `waljet init` has upgraded the database";
+            tracing::info!(hint, "with this dispatcher, an event is a dead letter after 15 attempts");
+        }
+        if reply.recall {
+            self.return_older_than(Duration::ZERO);
         }
         let now = Instant::now();
         for task in reply.tasks {
             self.queue.push_back((Task::new(task, &mut payloads, self.inbox_name.clone()), now));
+        }
+    }
+
+    /// Takes note of the tasks that have just ended.
+    fn note_answers(&mut self) {
+        let mut pausing = Vec::new();
+        for answer in &self.answers {
+            pausing.extend(self.running.remove(&answer.task).filter(|_| answer.pause));
+            if answer.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS {
+                tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
+            }
+        }
+        // The dispatcher's recall would come after the next of these has started.
+        if !pausing.is_empty() {
+            let (paused, others): (VecDeque<_>, _) =
+                self.queue.drain(..).partition(|(task, _)| pausing.contains(&task.handler));
+            self.answers.extend(paused.into_iter().map(returned));
+            self.queue = others;
         }
     }
 
@@ -164,7 +217,7 @@ impl Worker {
         while self.running.len() < self.options.concurrency
             && let Some((task, _)) = self.queue.pop_front()
         {
-            self.running.insert(task.id.clone());
+            self.running.insert(task.id.clone(), task.handler);
             let member = self.options.members.get(task.handler);
             // There is room. If no handler takes the delivery, dropping it answers.
             let delivery = Delivery::of_worker(task, answering.clone());
@@ -176,9 +229,7 @@ impl Worker {
 
     fn return_older_than(&mut self, age: Duration) {
         let old = self.queue.iter().take_while(|(_, since)| since.elapsed() >= age).count();
-        let answer =
-            |(task, _): (Task, _)| Answer { task: task.id, outcome: Outcome::Returned, reason: None, sqlstate: None };
-        self.answers.extend(self.queue.drain(..old).map(answer));
+        self.answers.extend(self.queue.drain(..old).map(returned));
     }
 
     async fn request(&mut self) {
@@ -192,8 +243,11 @@ impl Worker {
             worker: self.name.as_str().into(),
             concurrency: self.options.concurrency,
             max_silence_ms: self.options.max_silence.map(|silence| silence.as_millis() as u64),
+            retry_for_ms: self.options.retry_for_or_default().map(|time| time.as_millis() as u64),
+            attempts: self.options.attempts.filter(|_| self.options.retry_for.is_some()),
+            fair: self.options.is_fair,
             handlers: self.options.members.iter().map(|member| member.handler.clone()).collect(),
-            working: self.running.iter().chain(self.queue.iter().map(|(task, _)| &task.id)).cloned().collect(),
+            working: self.running.keys().chain(self.queue.iter().map(|(task, _)| &task.id)).cloned().collect(),
             answers: std::mem::take(&mut self.answers),
         };
         // Texts and numbers have no values that JSON cannot hold.
@@ -203,4 +257,8 @@ impl Worker {
             timeout(HEARTBEAT, self.client.publish_with_reply(self.subject.clone(), self.reply_subject.clone(), body))
                 .await;
     }
+}
+
+fn returned((task, _): (Task, Instant)) -> Answer {
+    Answer::new(task.id, Outcome::Returned, None)
 }

@@ -3,20 +3,21 @@
 //!
 //! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
 
+mod due;
 mod ownership;
 mod tickets;
 mod waiting;
 pub(crate) mod watchdog;
 mod workers;
 
+pub(crate) use self::due::{DueCursor, DuePage, Inventory};
 pub(crate) use self::ownership::{
     Abandoned, Claim, LOCK_NOT_AVAILABLE, Listing, Owned, STAND_BY, Takeover, add, begin, begin_statement, look,
     prepare, take_over,
 };
 pub(crate) use self::tickets::Issuer;
-pub(crate) use self::waiting::{DUE_AT_ONCE, WAKE};
 pub use self::workers::Census;
-pub(crate) use self::workers::{Declaration, DeclaredType};
+pub(crate) use self::workers::{Declaration, DeclaredType, OperatorPauses};
 
 /// What the crate creates in the database, as SQL.
 ///

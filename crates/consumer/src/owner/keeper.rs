@@ -11,7 +11,8 @@ use waljet_fault::{Fault, Repeats};
 use waljet_stream::Event;
 
 use super::database::{
-    Abandoned, Census, Declaration, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned, Takeover, add, look, prepare, take_over,
+    Abandoned, Census, Declaration, DueCursor, DuePage, Inventory, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned,
+    Takeover, add, look, prepare, take_over,
 };
 use super::rules::{Command, Loaded, Opened, Place, Position};
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
@@ -56,12 +57,17 @@ pub(crate) enum Job {
         keep: Vec<u64>,
     },
     Command(Owned, Command<Event>),
-    /// Look for stored events whose time has come; with `true`, also for those whose predecessor is gone.
-    Due(Owned, bool),
+    /// Look for stored events whose time has come.
+    Due(Owned, DueCursor),
+    /// Count the stored events, and wake those whose predecessor is gone.
+    Inventory(Owned),
     Release(Owned),
     /// Become able to issue tickets, beginning at this position.
     Issue(Owned, Position),
     Declaration(Owned),
+    /// Read what the last owner has left for its successor.
+    ReadHandover(Owned),
+    HandOver(Owned, String),
     /// Find out which of these events are done.
     Check(Owned, Vec<Place>),
     /// End the transactions of the tasks up to `last` that are not `open`.
@@ -86,8 +92,11 @@ pub(crate) enum Reply {
     /// The position that the database has now.
     Heartbeat(Position),
     Stored,
-    Loaded(Arc<str>, Loaded<Event>),
-    Due(Vec<Arc<str>>),
+    Loaded(Vec<Loaded<Event>>),
+    Due(DuePage),
+    Inventory(Inventory),
+    /// Its JSON, and its age.
+    Handover(Option<(String, Duration)>),
     Issuer(Issuer),
     Declaration(Declaration),
     Committed(HashSet<Place>),
@@ -197,7 +206,7 @@ impl Job {
         for dead in tried.into_iter().filter(|tried| tried.next.is_none()) {
             let hint = "waljet dead-letters list --consumer NAME";
             let code = "consumer-handler";
-            tracing::error!(code, attempts = dead.attempts, hint, "an event is a dead letter of a consumer");
+            tracing::error!(code, attempts = dead.record.attempts, hint, "an event is a dead letter of a consumer");
         }
     }
 
@@ -210,6 +219,9 @@ impl Job {
             | Self::Heartbeat { owned, .. }
             | Self::Command(owned, _)
             | Self::Due(owned, _)
+            | Self::Inventory(owned)
+            | Self::ReadHandover(owned)
+            | Self::HandOver(owned, _)
             | Self::Release(owned)
             | Self::Issue(owned, _)
             | Self::Declaration(owned)
@@ -221,7 +233,8 @@ impl Job {
 
     /// Returns whether it needs no transaction. What a former owner reads does no harm: none of its claims succeeds.
     fn only_reads(&self) -> bool {
-        matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..) | Self::Command(_, Command::Load(_)))
+        let is_load = matches!(self, Self::Command(_, Command::Load { .. }));
+        is_load || matches!(self, Self::Look(_) | Self::Declaration(_) | Self::Check(..))
     }
 }
 
@@ -263,15 +276,14 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         }
         Job::Command(owned, Command::Store(events)) => owned.store(tx, events).await.map(|()| Reply::Stored),
         Job::Command(owned, Command::Postpone(number, tried)) => owned.postpone(tx, *number, tried).await.map(done),
-        Job::Command(owned, Command::Load(key)) => Ok(Reply::Loaded(key.clone(), owned.load(tx, key).await?)),
+        Job::Command(owned, Command::Load { keys, depth }) => owned.load(tx, keys, *depth).await.map(Reply::Loaded),
+        Job::Command(owned, Command::Hurry(hurry)) => owned.hurry(tx, hurry).await.map(done),
         Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),
         Job::Command(owned, Command::Wake) => owned.wake_unserved(tx).await.map(done),
-        Job::Due(owned, wake) => {
-            if *wake {
-                owned.wake(tx).await?;
-            }
-            owned.due(tx).await.map(Reply::Due)
-        }
+        Job::Due(owned, after) => owned.due(tx, *after).await.map(Reply::Due),
+        Job::Inventory(owned) => owned.take_inventory(tx).await.map(Reply::Inventory),
+        Job::ReadHandover(owned) => owned.handover(tx).await.map(Reply::Handover),
+        Job::HandOver(owned, handover) => owned.hand_over(tx, handover).await.map(done),
         Job::Release(owned) => owned.release(tx).await.map(done),
         Job::Issue(owned, position) => Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer),
         Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),

@@ -22,19 +22,20 @@ mod flow;
 mod lane;
 mod lease;
 mod origin;
-mod ready;
+mod queues;
 mod recent;
 mod retry;
 mod window;
 
 use std::time::Duration;
 
-pub(crate) use flow::{Command, Flow, Limits, NO_HANDLER, Opened, Read, Work};
+pub(crate) use flow::{Command, Flow, Hurry, Limits, NO_HANDLER, Opened, Read, Work};
 pub(crate) use lane::{Arrived, Item, Loaded, Place, StoredEvent, Waiting};
 pub(crate) use lease::{LEASE, Lease};
 pub(crate) use origin::Origin;
+pub(crate) use queues::{Queue, Spot, Tenant};
 pub(crate) use recent::REMEMBERED;
-pub(crate) use retry::{Failure, Retries, Tried, Tries};
+pub(crate) use retry::{Failure, Record, Retries, Setback, Tried, Tries};
 pub(crate) use waljet_stream::StreamPosition as Position;
 pub(crate) use waljet_stream::gap;
 

@@ -9,6 +9,8 @@
 //! 2. An inspection of the stream shows that nothing is missing up to there (`verified`).
 //! 3. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
+mod search;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +20,8 @@ use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, EventKey, Message, Refused};
 
-use super::database::{DUE_AT_ONCE, Takeover, WAKE};
+use self::search::Search;
+use super::database::Takeover;
 use super::hints::Situation;
 use super::keeper::{Job, Reply};
 use super::outlet::{End, Outlet};
@@ -85,10 +88,7 @@ pub(crate) struct Session<O> {
     /// The position for the next heartbeat.
     verified: Position,
     last_heartbeat: Heartbeat,
-    /// When the database is next asked for stored events whose time has come.
-    next_due_query: Instant,
-    /// When that query last included the events whose predecessor is gone.
-    last_wake: Instant,
+    search: Search,
     job: Option<RunningJob>,
     blocked: Option<BlockedJob>,
     /// Whether the outlet has had the last job.
@@ -133,8 +133,7 @@ impl<O: Outlet> Session<O> {
             created: takeover.created,
             verified: takeover.position,
             last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
-            next_due_query: since,
-            last_wake: since,
+            search: Search::new(since),
             job: None,
             blocked: None,
             has_served_outlet: false,
@@ -154,7 +153,7 @@ impl<O: Outlet> Session<O> {
     pub(crate) async fn run(mut self, service: &mut Service) -> Result<End, Fault> {
         let mut tick = ticks(TICK);
         loop {
-            if self.stopping && self.flow.running() == 0 && self.job.is_none() {
+            if self.stopping && self.flow.running() == 0 && self.job.is_none() && !self.has_writes() {
                 return Ok(self.finish(service).await);
             }
             let may_start = !self.stopping && self.ownership.holds();
@@ -203,6 +202,11 @@ impl<O: Outlet> Session<O> {
         End::Stopped
     }
 
+    /// Returns whether something is still to be written before a stop, such as the time that a handler has asked for.
+    fn has_writes(&self) -> bool {
+        self.blocked.is_none() && self.flow.has_writes()
+    }
+
     fn can_read(&mut self) -> bool {
         !self.stopping && self.flow.make_room(self.now()) && self.outlet.wants_message(&self.flow)
     }
@@ -225,7 +229,8 @@ impl<O: Outlet> Session<O> {
         let is_copy = event.replay().is_some_and(|run| !service.replays.iter().any(|accepted| *accepted == *run));
         let ignored = is_copy || event.header(waljet_event::headers::MARKER_REASON).is_some();
         let (id, kind, size) = (event.shared_id(), event.full_type().into(), event.size());
-        let arrived = Arrived { position, id, key, short_key, kind, ignored, size, message: Arc::new(event) };
+        let tenant = event.tenant_id().map(Arc::from);
+        let arrived = Arrived { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) };
         let read = self.outlet.read(&mut self.flow, arrived);
         if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_logged_copies, true) {
             tracing::info!(
@@ -266,17 +271,12 @@ impl<O: Outlet> Session<O> {
 
     fn storage_job(&mut self) -> Option<Job> {
         let (owned, now) = (self.ownership.owned, Instant::now());
-        if self.stopping {
+        if self.stopping && !self.has_writes() {
             None
         } else if self.blocked.is_some() {
             self.blocked.take_if(|blocked| blocked.retry_at <= now).map(|blocked| *blocked.job)
-        } else if self.flow.has_stored() && self.next_due_query <= now {
-            self.next_due_query = now + UNTIL_TICK;
-            let wake = self.last_wake.elapsed() >= WAKE;
-            if wake {
-                self.last_wake = now;
-            }
-            Some(Job::Due(owned, wake))
+        } else if let Some(job) = self.flow.has_stored().then(|| self.search.job(owned)).flatten() {
+            Some(job)
         } else {
             self.flow.command().map(|command| Job::Command(owned, command))
         }
@@ -291,13 +291,14 @@ impl<O: Outlet> Session<O> {
                 self.last_heartbeat = Heartbeat { position, confirmed_at: Instant::now() };
             }
             Reply::Stored => self.flow.stored(),
-            Reply::Loaded(key, loaded) => self.flow.loaded(&key, loaded),
-            Reply::Due(keys) => {
-                // A full answer means that more events may be due.
-                if keys.len() >= DUE_AT_ONCE && !self.flow.is_full() {
-                    self.next_due_query = Instant::now() + TICK / 10;
-                }
-                keys.iter().for_each(|key| self.flow.due(key));
+            Reply::Loaded(answers) => self.flow.loaded(answers),
+            Reply::Due(page) => {
+                self.search.found(&page);
+                page.keys.iter().for_each(|key| self.flow.due(key));
+            }
+            Reply::Inventory(inventory) => {
+                self.search.took_inventory(&inventory, self.now().saturating_sub(sent));
+                self.flow.counted(inventory.rows);
             }
             Reply::Locked(job) => {
                 self.blocked = job.map(|job| BlockedJob { retry_at: Instant::now() + UNTIL_TICK, job });

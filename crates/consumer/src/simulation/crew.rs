@@ -7,9 +7,10 @@ use fastrand::Rng;
 
 use super::database::{Claim, Database, Transaction};
 use super::stream::Message;
-use crate::dispatcher::rules::{Answer, Assignment, Handler, Request, WorkerAddress};
+use crate::dispatcher::rules::{
+    Answer, Assignment, Handler, Label, Listed, Patience, Quota, Request, WorkerAddress, WorkerOptions,
+};
 use crate::owner::rules::Failure;
-use crate::protocol::DEFAULT_SILENCE;
 
 const WORKERS: usize = 3;
 
@@ -27,6 +28,9 @@ pub(super) enum Incident {
     RefusedAsDone,
     RefusedAsStale,
     TransactionEnded,
+    AskedForLaterTry,
+    Conflict,
+    Recalled,
     LostMessage,
 }
 
@@ -38,6 +42,7 @@ impl Incident {
 struct Task {
     /// Its owner's epoch, and its number.
     id: (u64, u64),
+    label: Option<Label>,
     claims: Vec<Transaction>,
     events: Vec<(usize, u32)>,
     is_claimed: bool,
@@ -49,8 +54,7 @@ struct Task {
 struct Worker {
     address: WorkerAddress,
     concurrency: usize,
-    max_silence: Duration,
-    handlers: Vec<Handler>,
+    options: WorkerOptions,
     tasks: Vec<Task>,
     /// The tasks that have arrived while it was frozen. It reads them after its next request.
     unread: Vec<Task>,
@@ -77,37 +81,43 @@ impl Crew {
     pub(super) fn calm_down(&mut self) {
         self.is_calm = true;
         self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
-        self.start(
-            2,
-            DEFAULT_SILENCE,
-            vec![Handler { types: vec!["*".to_owned()], timeout: Duration::from_secs(30), batch: 1 }],
-        );
+        let handlers = vec![Handler::new(vec!["*".to_owned()], Duration::from_secs(30), 1)];
+        self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
     }
 
     fn start_any(&mut self, random: &mut Rng) {
         let mut handlers = Vec::new();
         for pattern in ["order.paid", "order.*", "user.created", "late"] {
             let timeout = Duration::from_secs(if random.u8(..12) == 0 { 600 } else { 5 });
-            let handler = Handler { types: vec![pattern.to_owned()], timeout, batch: random.usize(1..5) };
+            let quota = Quota {
+                rate: (random.u8(..6) == 0).then(|| ["30/m", "20/s"][random.usize(..2)].parse().unwrap()),
+                max_running: (random.u8(..6) == 0).then(|| random.usize(1..3)),
+                is_per_tenant: random.u8(..8) == 0,
+            };
+            let handler = Handler { quota, ..Handler::new(vec![pattern.to_owned()], timeout, random.usize(1..5)) };
             handlers.extend((random.u8(..5) < 3).then_some(handler));
         }
         let max_silence = Duration::from_secs([6, 6, 6, 20, 20, 60][random.usize(..6)]);
-        self.start(random.usize(1..4), max_silence, handlers);
+        let patience =
+            random.bool().then(|| Patience { retry_for: Duration::from_secs(random.u64(1..20)), attempts: 9 });
+        let options = WorkerOptions { handlers, max_silence, is_fair: random.u8(..8) == 0, patience };
+        self.start(random.usize(1..4), options);
     }
 
-    fn start(&mut self, concurrency: usize, max_silence: Duration, handlers: Vec<Handler>) {
+    fn start(&mut self, concurrency: usize, options: WorkerOptions) {
         self.started += 1;
         let (address, tasks, unread, answers) = (self.started.to_string().into(), Vec::new(), Vec::new(), Vec::new());
-        self.workers.push(Worker {
-            address,
-            concurrency,
-            max_silence,
-            handlers,
-            tasks,
-            unread,
-            answers,
-            is_frozen: false,
-        });
+        self.workers.push(Worker { address, concurrency, options, tasks, unread, answers, is_frozen: false });
+    }
+
+    /// A worker returns the tasks that it has not started.
+    pub(super) fn recall(&mut self, address: &WorkerAddress) {
+        for worker in self.workers.iter_mut().filter(|worker| worker.address == *address && !worker.is_frozen) {
+            for task in worker.tasks.extract_if(.., |task| !task.is_claimed && !task.is_abandoned) {
+                worker.answers.push((task.id, Answer::Returned));
+                self.incidents.push(Incident::Recalled);
+            }
+        }
     }
 
     /// Something happens to a worker.
@@ -136,14 +146,14 @@ impl Crew {
     /// Returns the requests that reach the owner with this epoch.
     pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, Request)> {
         let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
+        let listed = |task: &Task| Listed { number: number(task.id), label: task.label };
         let mut requests = Vec::new();
         for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
             let answers = take(&mut worker.answers).into_iter().filter_map(|(id, answer)| Some((number(id)?, answer)));
             let request = Request {
                 concurrency: worker.concurrency,
-                max_silence: worker.max_silence,
-                handlers: worker.handlers.clone(),
-                working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(|task| number(task.id)).collect(),
+                options: worker.options.clone(),
+                working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(listed).collect(),
                 answers: answers.collect(),
             };
             self.incidents.extend((!worker.unread.is_empty()).then_some(Incident::WokeUpWithUnreadTasks));
@@ -160,7 +170,7 @@ impl Crew {
         let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) else {
             return random.bool();
         };
-        let (Assignment { task, events, .. }, handler) = (assignment, &worker.handlers[assignment.handler]);
+        let (Assignment { task, events, .. }, handler) = (assignment, &worker.options.handlers[assignment.handler]);
         assert!(events.len() <= handler.batch);
         assert!(events.iter().all(|work| waljet_event::matches_pattern(&handler.types[0], &work.kind)));
         if !self.is_calm && random.u8(..40) == 0 {
@@ -170,6 +180,7 @@ impl Crew {
         let tasks = if worker.is_frozen { &mut worker.unread } else { &mut worker.tasks };
         tasks.push(Task {
             id: (epoch, *task),
+            label: assignment.label,
             claims: events.iter().map(|work| Transaction { epoch, task: *task, place: work.place }).collect(),
             events: events.iter().filter_map(|work| work.message.event).collect(),
             is_claimed: false,
@@ -221,13 +232,17 @@ impl Task {
         // One event in seven cannot be processed until the chaos is over.
         let is_poison =
             dice < u8::MAX && self.events.iter().any(|event| (event.0 + event.1 as usize).is_multiple_of(7));
-        if is_poison || (3..7).contains(&dice) {
+        if is_poison || (3..7).contains(&dice) || (8..11).contains(&dice) {
             self.claims.iter().for_each(|claim| _ = database.roll_back(*claim));
             incidents.extend((dice == 3).then_some(Incident::FalseDone));
+            incidents.extend((dice == 8).then_some(Incident::Conflict));
+            incidents.extend((dice == 9).then_some(Incident::AskedForLaterTry));
             return match dice {
                 3 => Some(Answer::Done),
                 4 => failed(Failure::Server),
                 5 => failed(Failure::Rejected),
+                8 => failed(Failure::Conflict),
+                9 | 10 => failed(Failure::RetryLater { after: Duration::from_millis(300), pause: dice == 10 }),
                 _ => failed(Failure::Event),
             };
         }

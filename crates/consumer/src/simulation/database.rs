@@ -1,27 +1,43 @@
 //! The database, with the rules that the SQL of the crate has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::stream::{Message, kind};
-use crate::owner::database::DeclaredType;
-use crate::owner::rules::{Command, Loaded, NO_HANDLER, Opened, Place, Position, StoredEvent, Time, Tried, Waiting};
+use super::stream::Message;
+use crate::dispatcher::rules::{Beginning, Handover};
+use crate::owner::database::{Declaration, DeclaredType, OperatorPauses};
+use crate::owner::rules::{
+    Command, Flow, Loaded, NO_HANDLER, Opened, Place, Position, Record, StoredEvent, Time, Tried, Waiting,
+};
+
+/// After so many events, a load answers for no further key, as it does after so many bytes.
+const LOADED_AT_ONCE: usize = 150;
 
 /// A stored event.
 #[derive(Debug)]
 struct Row {
     key: Arc<str>,
     message: Arc<Message>,
-    attempts: u32,
+    record: Record,
     due: Option<Time>,
     dead: bool,
-    reason: String,
+    reason: Option<String>,
+    /// The epoch of the owner that was told that it is due. An owner must not need to be told twice.
+    told: u64,
 }
 
 impl Row {
     fn tried(&mut self, tried: &Tried, now: Time) {
-        (self.attempts, self.reason) = (tried.attempts, tried.reason.clone());
-        (self.due, self.dead) = (tried.next.map(|pause| now + pause), tried.next.is_none());
+        (self.record, self.reason, self.dead) = (tried.record, tried.reason.clone(), tried.next.is_none());
+        (self.due, self.told) = (tried.next.map(|pause| now + pause), 0);
+    }
+
+    fn make_due(&mut self, now: Time) {
+        (self.due, self.told) = (Some(now), 0);
+    }
+
+    fn is_blocked(&self, now: Time) -> bool {
+        self.dead || self.due.is_some_and(|due| due > now)
     }
 }
 
@@ -50,8 +66,16 @@ pub(super) struct Database {
     pub(super) created: i64,
     pub(super) position: Position,
     pub(super) types: Vec<DeclaredType>,
+    pub(super) attempts: u32,
+    pub(super) pauses: OperatorPauses,
+    /// A setting of the dispatchers.
+    pub(super) max_moved_events: usize,
+    /// The JSON that the last owner has left, and when.
+    handover: Option<(String, Time)>,
     done: BTreeSet<Position>,
     rows: BTreeMap<i64, Row>,
+    /// The keys with the numbers of their rows.
+    index: BTreeSet<(Arc<str>, i64)>,
     last_row: i64,
     open: Vec<Transaction>,
     /// The effects, in the order of their commits.
@@ -61,7 +85,28 @@ pub(super) struct Database {
 impl Database {
     /// A consumer that reads a stream from its beginning.
     pub(super) fn new(created: i64) -> Self {
-        Self { created, ..Self::default() }
+        Self { created, attempts: 5, max_moved_events: usize::MAX, ..Self::default() }
+    }
+
+    pub(super) fn declaration(&self) -> Declaration {
+        Declaration { types: self.types.clone(), attempts: self.attempts, pauses: self.pauses.clone() }
+    }
+
+    pub(super) fn beginning(&self, now: Time) -> Beginning {
+        let handover = self.handover.as_ref().map(|(json, at)| (serde_json::from_str(json).unwrap(), now - *at));
+        Beginning { declaration: self.declaration(), handover, max_moved_events: self.max_moved_events, now }
+    }
+
+    pub(super) fn hand_over(&mut self, epoch: u64, handover: &Handover, now: Time) {
+        if epoch == self.epoch {
+            self.handover = Some((serde_json::to_string(handover).unwrap(), now));
+        }
+    }
+
+    /// An operator runs `waljet consumers resume` for a pattern.
+    pub(super) fn resume(&mut self, pattern: &str) {
+        let resumes = self.pauses.resumes + 1;
+        self.pauses = OperatorPauses { paused_types: Vec::new(), resumes, resumed_type: pattern.to_owned() };
     }
 
     pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
@@ -108,24 +153,55 @@ impl Database {
         match command {
             Command::Store(events) => events.iter().any(|event| self.is_claimed(Place::Stream(event.position))),
             Command::Postpone(row, _) | Command::Delete(row) => self.is_claimed(Place::Stored(*row)),
-            Command::Load(_) | Command::Wake => false,
+            Command::Load { .. } | Command::Wake | Command::Hurry(_) => false,
         }
     }
 
     /// Does a command, unless there is another owner. Returns what it has loaded.
-    pub(super) fn perform(&mut self, epoch: u64, command: &Command<Message>, now: Time) -> Option<Loaded<Message>> {
+    pub(super) fn perform(&mut self, epoch: u64, command: &Command<Message>, now: Time) -> Vec<Loaded<Message>> {
+        let is_waiting = |row: &&mut Row| row.due.is_some_and(|due| due > now);
         match command {
-            Command::Load(key) => return Some(self.load(key, now)),
+            Command::Load { keys, depth } => {
+                return keys
+                    .iter()
+                    .take((LOADED_AT_ONCE / depth).max(1))
+                    .map(|key| self.load(key, *depth, now))
+                    .collect();
+            }
             _ if epoch != self.epoch => {}
             Command::Store(events) => self.store(events, now),
             Command::Postpone(row, tried) => self.rows.get_mut(row).into_iter().for_each(|row| row.tried(tried, now)),
-            Command::Delete(row) => drop(self.rows.remove(row)),
+            Command::Delete(row) => self.delete(*row),
             Command::Wake => {
-                let waiting = self.rows.values_mut().filter(|row| !row.dead && row.reason.starts_with(NO_HANDLER));
-                waiting.for_each(|row| row.due = Some(now));
+                let has_no_handler =
+                    |row: &&mut Row| row.reason.as_ref().is_some_and(|why| why.starts_with(NO_HANDLER));
+                self.rows.values_mut().filter(is_waiting).filter(has_no_handler).for_each(|row| row.make_due(now));
+            }
+            Command::Hurry(hurry) => {
+                for row in self.rows.values_mut().filter(is_waiting) {
+                    if hurry.includes(row.message.kind) && row.record.bring_forward(hurry.is_after_outage) {
+                        row.make_due(now);
+                    }
+                }
             }
         }
-        None
+        Vec::new()
+    }
+
+    /// Does a command, and gives the answer to the flow.
+    pub(super) fn answer(&mut self, epoch: u64, command: &Command<Message>, flow: &mut Flow<Message>, now: Time) {
+        let loaded = self.perform(epoch, command, now);
+        match command {
+            Command::Load { .. } => flow.loaded(loaded),
+            Command::Store(_) => flow.stored(),
+            _ => {}
+        }
+    }
+
+    fn delete(&mut self, number: i64) {
+        if let Some(row) = self.rows.remove(&number) {
+            self.index.remove(&(row.key, number));
+        }
     }
 
     /// Commits, unless the transaction was ended before.
@@ -134,7 +210,7 @@ impl Database {
         if was_open {
             match transaction.place {
                 Place::Stream(position) => drop(self.done.insert(position)),
-                Place::Stored(row) => drop(self.rows.remove(&row)),
+                Place::Stored(row) => self.delete(row),
             }
             self.effects.push(effect);
         }
@@ -171,49 +247,50 @@ impl Database {
         for event in events.iter().filter(|event| self.done.insert(event.position)) {
             self.last_row += 1;
             let (key, message) = (event.key.clone(), event.message.clone());
-            let mut row = Row { key, message, attempts: 0, due: None, dead: false, reason: String::new() };
+            let mut row =
+                Row { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
+            self.index.insert((event.key.clone(), self.last_row));
             event.tried.iter().for_each(|tried| row.tried(tried, now));
             self.rows.insert(self.last_row, row);
         }
     }
 
-    fn load(&self, key: &Arc<str>, now: Time) -> Loaded<Message> {
-        let mut rows = self.rows.iter().filter(|(_, row)| row.key == *key).peekable();
+    fn load(&self, key: &Arc<str>, depth: usize, now: Time) -> Loaded<Message> {
+        let numbers = self.index.range((key.clone(), 0)..(key.clone(), i64::MAX));
+        let mut rows = numbers.map(|(_, number)| (*number, &self.rows[number])).peekable();
+        let event = |(row, Row { record, message, .. }): (i64, &Row)| {
+            let (kind, tenant) = (message.kind.into(), message.tenant());
+            StoredEvent { row, record: *record, kind, tenant, size: 1, message: message.clone() }
+        };
         match rows.peek() {
             None => Loaded::Nothing,
-            Some((_, first)) if first.dead || first.due.is_some_and(|due| due > now) => Loaded::Blocked,
-            Some(_) => Loaded::Events(
-                rows.take_while(|(_, row)| !row.dead)
-                    .take(3)
-                    .map(|(number, row)| StoredEvent {
-                        row: *number,
-                        attempts: row.attempts,
-                        kind: kind(row.message.event.unwrap_or_default()).into(),
-                        size: 1,
-                        message: row.message.clone(),
-                    })
-                    .collect(),
-            ),
+            Some((_, first)) if first.is_blocked(now) => Loaded::Blocked,
+            Some(_) => {
+                Loaded::Events(rows.take_while(|(_, row)| !row.is_blocked(now)).take(depth).map(event).collect())
+            }
         }
     }
 
-    /// Returns the keys whose first event can be tried.
-    pub(super) fn due(&mut self, now: Time) -> Vec<Arc<str>> {
-        let mut keys = BTreeSet::new();
-        for row in self.rows.values_mut().filter(|row| keys.insert(row.key.clone())) {
+    /// Returns the keys whose first event has become due since an owner last asked.
+    pub(super) fn due(&mut self, epoch: u64, now: Time) -> Vec<Arc<str>> {
+        let (mut keys, mut due) = (HashSet::new(), Vec::new());
+        for row in self.rows.values_mut().filter(|row| epoch == self.epoch && keys.insert(row.key.clone())) {
             if row.due.is_none() && !row.dead {
-                row.due = Some(now);
+                row.make_due(now);
+            }
+            if !row.is_blocked(now) && std::mem::replace(&mut row.told, epoch) != epoch {
+                due.push(row.key.clone());
             }
         }
-        let due = |row: &&Row| row.due.is_some_and(|due| due <= now);
-        self.rows.values().filter(due).map(|row| row.key.clone()).collect()
+        due
     }
 
     /// An operator wants all dead letters to be tried again.
     pub(super) fn retry_dead_letters(&mut self, now: Time) -> u64 {
         let mut count = 0;
         for row in self.rows.values_mut().filter(|row| row.dead) {
-            (row.dead, row.due, row.attempts) = (false, Some(now), 0);
+            (row.dead, row.record) = (false, Record::default());
+            row.make_due(now);
             count += 1;
         }
         count
@@ -221,7 +298,7 @@ impl Database {
 
     /// Returns the attempts of the dead letters.
     pub(super) fn dead_letters(&self) -> Vec<u32> {
-        self.rows.values().filter(|row| row.dead).map(|row| row.attempts).collect()
+        self.rows.values().filter(|row| row.dead).map(|row| row.record.attempts).collect()
     }
 
     pub(super) fn stored(&self) -> usize {

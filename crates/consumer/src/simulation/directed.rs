@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use super::database::{Claim, Database, Transaction};
 use super::stream::{Message, Stream};
-use crate::dispatcher::rules::{Answer, Assignment, Dispatch, Handler, Request};
-use crate::owner::database::{Declaration, DeclaredType};
-use crate::owner::rules::{Command, Failure, Flow, Limits, Loaded, Retries, Time};
+use crate::dispatcher::rules::{Answer, Assignment, Dispatch, Handler, Listed, Request, WorkerOptions};
+use crate::owner::database::DeclaredType;
+use crate::owner::rules::{Failure, Flow, Limits, Retries, Setback, Time};
 use crate::protocol::DEFAULT_SILENCE;
 
 /// One dispatcher whose servers answer at once.
@@ -27,14 +27,12 @@ struct Scene {
     /// The tasks that were given out and that the test has not taken.
     given: Vec<Assignment<Message>>,
     unanswered: Vec<(String, u64)>,
-    /// How many events were read from the database.
-    loaded: usize,
     now: Time,
     keeps_rows: bool,
 }
 
 fn handler(pattern: &str, batch: usize, seconds: u64) -> Handler {
-    Handler { types: vec![pattern.to_owned()], timeout: Duration::from_secs(seconds), batch }
+    Handler::new(vec![pattern.to_owned()], Duration::from_secs(seconds), batch)
 }
 
 fn failure() -> Answer {
@@ -46,9 +44,9 @@ impl Scene {
         let mut database = Database::new(1);
         let limits = Limits { lanes: usize::MAX, retries: Retries::default(), queued: 100, window: 200 };
         let mut flow = Flow::new(database.take_over().1, limits);
-        let types = vec![DeclaredType { pattern: "*".to_owned(), since: None }];
+        (database.types, database.attempts) = (vec![DeclaredType { pattern: "*".to_owned(), since: None }], attempts);
         Self {
-            rules: Dispatch::new(&mut flow, Declaration { types, attempts }),
+            rules: Dispatch::new(&mut flow, database.beginning(Time::ZERO)),
             stream: Stream::new(300),
             read: 0,
             database,
@@ -57,7 +55,6 @@ impl Scene {
             max_silence: DEFAULT_SILENCE,
             given: Vec::new(),
             unanswered: Vec::new(),
-            loaded: 0,
             now: Time::ZERO,
             keeps_rows: true,
         }
@@ -70,9 +67,8 @@ impl Scene {
     /// Lets so many seconds pass.
     fn pass(&mut self, seconds: u32) {
         for _ in 0..seconds {
-            self.now += Time::from_secs(1);
             self.rules.beat(&mut self.flow, self.now);
-            self.database.due(self.now).iter().for_each(|key| self.flow.due(key));
+            self.database.due(1, self.now).iter().for_each(|key| self.flow.due(key));
             (0..10).for_each(|_| self.turn());
             let position = self.flow.done_to();
             let keep = if self.keeps_rows { self.rules.rows_to_keep(position.sequence) } else { Vec::new() };
@@ -81,10 +77,13 @@ impl Scene {
     }
 
     fn turn(&mut self) {
+        self.now += Time::from_millis(100);
         for (address, concurrency, handler) in self.workers.clone() {
-            let working = self.unanswered.iter().filter(|task| task.0 == address).map(|task| Some(task.1)).collect();
-            let (max_silence, handlers) = (self.max_silence, vec![handler]);
-            let request = Request { concurrency, max_silence, handlers, working, answers: Vec::new() };
+            let working = self.unanswered.iter().filter(|task| task.0 == address);
+            let working = working.map(|task| Listed { number: Some(task.1), label: None }).collect();
+            let options =
+                WorkerOptions { handlers: vec![handler], max_silence: self.max_silence, ..Default::default() };
+            let request = Request { concurrency, options, working, answers: Vec::new() };
             self.rules.hear(&mut self.flow, &address.into(), request, self.now);
         }
         if let Some(places) = self.rules.begin_check(&self.flow) {
@@ -98,17 +97,11 @@ impl Scene {
             self.read = message.position.sequence;
             self.rules.read(&mut self.flow, message.arrived(), 0);
         }
+        while let Some(message) = self.rules.scout_after(&self.flow).and_then(|after| self.stream.next(after)) {
+            self.rules.sight(&self.flow, message.sighting());
+        }
         while let Some(command) = self.flow.command() {
-            match (self.database.perform(1, &command, self.now), command) {
-                (Some(loaded), Command::Load(key)) => {
-                    if let Loaded::Events(events) = &loaded {
-                        self.loaded += events.len();
-                    }
-                    self.flow.loaded(&key, loaded);
-                }
-                (_, Command::Store(_)) => self.flow.stored(),
-                _ => {}
-            }
+            self.database.answer(1, &command, &mut self.flow, self.now);
         }
         let given = self.rules.assign(&mut self.flow, self.now, usize::MAX);
         self.unanswered.extend(given.iter().map(|task| (task.address.to_string(), task.task)));
@@ -165,7 +158,6 @@ impl Scene {
         (0..events).for_each(|_| self.publish(aggregates.clone()));
         self.pass(10);
         assert_eq!(self.database.stored(), stored);
-        self.loaded = 0;
     }
 }
 
@@ -331,7 +323,7 @@ fn nor_do_they_with_handlers_in_the_same_process() {
             flow.stored();
         }
         while let Some(work) = flow.start(now) {
-            flow.failed(&work.key, Failure::Server, String::new(), now);
+            flow.failed(&work.key, Setback::new(Failure::Server, String::new()), now);
         }
     }
     assert_eq!(read, 501);
@@ -351,7 +343,7 @@ fn stored_events_are_loaded_only_as_far_as_there_is_room() {
     scene.store(0..200, 3);
     scene.workers = vec![("a", 1, handler("*", 1, 30))];
     scene.take();
-    assert!(scene.loaded <= 100, "{} are in memory", scene.loaded);
+    assert!(scene.flow.ready_lanes() <= 50, "{} are in memory", scene.flow.ready_lanes());
 }
 
 #[test]
@@ -406,7 +398,7 @@ fn the_waiting_events_of_a_dropped_type_let_their_aggregate_continue() {
     scene.publish([0, 0]);
     scene.pass(10);
     assert_eq!((scene.database.stored(), scene.given.len()), (2, 0));
-    let types = vec![DeclaredType { pattern: "order.paid".to_owned(), since: None }];
-    scene.rules.declared(&mut scene.flow, Declaration { types, attempts: 1 });
+    scene.database.types[0].pattern = "order.paid".to_owned();
+    scene.rules.declared(&mut scene.flow, scene.database.declaration());
     assert_eq!((events(&scene.take()), scene.database.stored()), (vec![(0, 2)], 1));
 }

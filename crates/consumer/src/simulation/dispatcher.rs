@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::crew::Crew;
 use super::database::Database;
-use super::stream::Message;
+use super::stream::{Message, Stream};
 use crate::dispatcher::rules::Dispatch;
 use crate::owner::database::Declaration;
 use crate::owner::rules::{Flow, Place, Time};
@@ -20,19 +20,15 @@ pub(super) struct Dispatcher {
     declaration: Option<Declaration>,
 }
 
-fn declaration(database: &Database) -> Declaration {
-    Declaration { types: database.types.clone(), attempts: 5 }
-}
-
 impl Dispatcher {
-    pub(super) fn new(epoch: u64, flow: &mut Flow<Message>, database: &Database) -> Self {
-        Self { epoch, rules: Dispatch::new(flow, declaration(database)), committed: None, declaration: None }
+    pub(super) fn new(epoch: u64, flow: &mut Flow<Message>, database: &Database, now: Time) -> Self {
+        Self { epoch, rules: Dispatch::new(flow, database.beginning(now)), committed: None, declaration: None }
     }
 
     pub(super) fn step(
         &mut self,
         flow: &mut Flow<Message>,
-        (database, crew): (&mut Database, &mut Crew),
+        (stream, database, crew): (&Stream, &mut Database, &mut Crew),
         now: Time,
         random: &mut fastrand::Rng,
     ) {
@@ -40,6 +36,10 @@ impl Dispatcher {
             0..6 => {
                 for (address, request) in crew.requests(self.epoch, random) {
                     self.rules.hear(flow, &address, request, now);
+                }
+                self.rules.take_recalls().iter().for_each(|address| crew.recall(address));
+                if let Some(message) = self.rules.scout_after(flow).and_then(|after| stream.next(after)) {
+                    self.rules.sight(flow, message.sighting());
                 }
                 for assignment in self.rules.assign(flow, now, BYTES) {
                     if !crew.receive(self.epoch, &assignment, random) {
@@ -56,10 +56,16 @@ impl Dispatcher {
             }
             12..15 => match self.declaration.take() {
                 Some(declaration) => drop(self.rules.declared(flow, declaration)),
-                None => self.declaration = self.rules.needs_declaration(flow, 1).then(|| declaration(database)),
+                None => {
+                    self.declaration =
+                        self.rules.needs_declaration(flow, random.u64(1..4)).then(|| database.declaration())
+                }
             },
             _ => {
                 self.rules.beat(flow, now);
+                if let Some(handover) = self.rules.take_handover(now) {
+                    database.hand_over(self.epoch, &handover, now);
+                }
                 if let Some(open) = self.rules.open_tasks(flow) {
                     database.end_others(self.epoch, &open);
                 }

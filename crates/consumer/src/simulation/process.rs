@@ -8,11 +8,15 @@ use super::database::{Claim, Database, Transaction};
 use super::dispatcher::Dispatcher;
 use super::stream::{Message, Stream};
 use crate::owner::rules::gap::{Reading, Seen, same_stream};
-use crate::owner::rules::{Command, Failure, Flow, Limits, Opened, Place, Position, Read, Retries, Time};
+use crate::owner::rules::{Command, Failure, Flow, Limits, Opened, Place, Position, Read, Retries, Setback, Time};
 
 /// Few lanes and short times, so that every limit is met.
-const LIMITS: Limits =
-    Limits { lanes: 4, retries: Retries { in_memory: Time::from_millis(200), attempts: 5 }, queued: 8, window: 12 };
+const LIMITS: Limits = Limits {
+    lanes: 4,
+    retries: Retries { in_memory: Time::from_millis(200), attempts: 5, retry_for: None },
+    queued: 8,
+    window: 12,
+};
 
 /// Why a process stops.
 #[derive(Debug)]
@@ -73,15 +77,20 @@ impl Process {
     }
 
     /// Lets it give its events to workers.
-    pub(super) fn dispatching(mut self, database: &Database) -> Self {
-        self.dispatcher = Some(Dispatcher::new(self.epoch, &mut self.flow, database));
+    pub(super) fn dispatching(mut self, database: &Database, now: Time) -> Self {
+        self.dispatcher = Some(Dispatcher::new(self.epoch, &mut self.flow, database, now));
         self
     }
 
     /// Does one thing for the workers.
-    pub(super) fn dispatch(&mut self, database: &mut Database, crew: &mut Crew, now: Time, random: &mut fastrand::Rng) {
+    pub(super) fn dispatch(
+        &mut self,
+        world: (&Stream, &mut Database, &mut Crew),
+        now: Time,
+        random: &mut fastrand::Rng,
+    ) {
         if let Some(dispatcher) = &mut self.dispatcher {
-            dispatcher.step(&mut self.flow, (database, crew), now, random);
+            dispatcher.step(&mut self.flow, world, now, random);
         }
     }
 
@@ -194,10 +203,10 @@ impl Process {
         if is_poison || dice < 2 {
             database.roll_back(transaction);
             let failure = if is_poison || dice == 0 { Failure::Event } else { Failure::Server };
-            self.flow.failed(key, failure, String::new(), now);
+            self.flow.failed(key, Setback::new(failure, String::new()), now);
         } else if !database.commit(transaction, event) || dice == 3 {
             counts.lost_replies += 1;
-            self.flow.failed(key, Failure::Server, String::new(), now);
+            self.flow.failed(key, Setback::new(Failure::Server, String::new()), now);
         } else {
             self.flow.succeeded(key, 1);
         }
@@ -213,9 +222,10 @@ impl Process {
         counts: &mut Counts,
     ) -> Result<(), End> {
         let Some(command) = self.unanswered.take().or_else(|| self.flow.command()) else {
-            for key in database.due(now) {
+            for key in database.due(self.epoch, now) {
                 self.flow.due(&key);
             }
+            self.flow.counted(database.stored());
             return Ok(());
         };
         if database.is_locked(&command) {
@@ -233,8 +243,8 @@ impl Process {
                 counts.stored += events.len() as u64;
                 self.flow.stored();
             }
-            Command::Postpone(..) | Command::Delete(_) | Command::Wake => {}
-            Command::Load(key) => self.flow.loaded(&key, loaded.unwrap()),
+            Command::Postpone(..) | Command::Delete(_) | Command::Wake | Command::Hurry(_) => {}
+            Command::Load { .. } => self.flow.loaded(loaded),
         }
         Ok(())
     }

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::dispatcher::rules::Sighting;
 use crate::owner::rules::gap::Seen;
-use crate::owner::rules::{Arrived, Position};
+use crate::owner::rules::{Arrived, Position, Tenant};
 
 /// One message.
 #[derive(Clone, Debug)]
@@ -13,6 +14,8 @@ pub(super) struct Message {
     pub(super) id: Arc<str>,
     /// Which aggregate, and which of its events. Messages for others have none.
     pub(super) event: Option<(usize, u32)>,
+    pub(super) kind: &'static str,
+    pub(super) tenant: Option<usize>,
     /// A copy by `waljet replay`.
     pub(super) copy: bool,
 }
@@ -26,6 +29,16 @@ pub(super) fn kind((aggregate, event): (usize, u32)) -> &'static str {
 }
 
 impl Message {
+    pub(super) fn tenant(&self) -> Tenant {
+        self.tenant.map(|tenant| tenant.to_string().into())
+    }
+
+    /// Returns it as the scout passes it on.
+    pub(super) fn sighting(&self) -> Sighting {
+        let Arrived { position, key, kind, tenant, .. } = self.arrived();
+        Sighting { sequence: position.sequence, key, kind, tenant, committed: position.stored_at }
+    }
+
     /// Returns it as the reader passes it on.
     pub(super) fn arrived(&self) -> Arrived<Self> {
         let event = self.event.unwrap_or_default();
@@ -34,7 +47,8 @@ impl Message {
             id: self.id.clone(),
             key: event.0.to_string().into(),
             short_key: None,
-            kind: kind(event).into(),
+            kind: self.kind.into(),
+            tenant: self.tenant(),
             ignored: self.copy,
             size: 1,
             message: Arc::new(self.clone()),
@@ -69,13 +83,23 @@ impl Stream {
     fn store(&mut self, id: Arc<str>, event: Option<(usize, u32)>, copy: bool) {
         self.clock += 1;
         self.last = Position { sequence: self.last.sequence + 1, stored_at: self.clock };
-        self.messages.push_back(Message { position: self.last, id, event, copy });
+        let (kind, tenant) =
+            (kind(event.unwrap_or_default()), event.map(|event| event.0 % 3).filter(|tenant| *tenant > 0));
+        self.messages.push_back(Message { position: self.last, id, event, kind, tenant, copy });
     }
 
     pub(super) fn publish(&mut self, aggregate: usize) {
         self.events[aggregate] += 1;
         let event = (aggregate, self.events[aggregate]);
         self.store(format!("{}-{}", event.0, event.1).into(), Some(event), false);
+    }
+
+    /// Stores an event of any aggregate, with this type and tenant.
+    pub(super) fn publish_as(&mut self, aggregate: usize, kind: &'static str, tenant: Option<usize>) {
+        self.events.resize(self.events.len().max(aggregate + 1), 0);
+        self.publish(aggregate);
+        let message = self.messages.back_mut().unwrap();
+        (message.kind, message.tenant) = (kind, tenant);
     }
 
     /// Stores a message that this consumer does not read.
@@ -138,7 +162,8 @@ impl Stream {
 
     /// Returns the next message for the consumer.
     pub(super) fn next(&self, after: u64) -> Option<&Message> {
-        self.messages.iter().find(|message| message.position.sequence > after && message.event.is_some())
+        let first = self.messages.partition_point(|message| message.position.sequence <= after);
+        self.messages.range(first..).find(|message| message.event.is_some())
     }
 
     /// Returns the last position that was stored no later than this one.

@@ -60,6 +60,7 @@ impl World {
     pub(super) fn with_workers(mut self) -> Self {
         let declared = |pattern: &str| DeclaredType { pattern: pattern.to_owned(), since: None };
         self.database.types = vec![declared("order.*"), declared("user.created")];
+        self.database.max_moved_events = [3, 20, usize::MAX][self.random.usize(..3)];
         self.crew = Some(Crew::new(&mut self.random));
         self
     }
@@ -77,6 +78,7 @@ impl World {
         }
         if let Some(crew) = &mut self.crew {
             crew.calm_down();
+            self.database.resume("*");
         }
         for _ in 0..STEPS_TO_THE_END {
             self.now += Time::from_millis(100);
@@ -128,6 +130,8 @@ impl World {
                 self.database.types.push(DeclaredType { pattern, since });
             }
             533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
+            600..604 => self.database.pauses.paused_types.push(KINDS[self.random.usize(..3)].to_owned()),
+            604..612 => self.database.resume(KINDS[self.random.usize(..3)]),
             _ => {}
         }
     }
@@ -160,7 +164,7 @@ impl World {
             return;
         }
         if let Some(crew) = &mut self.crew {
-            process.dispatch(&mut self.database, crew, self.now, &mut self.random);
+            process.dispatch((&self.stream, &mut self.database, crew), self.now, &mut self.random);
         }
         let (stream, database) = (&self.stream, &mut self.database);
         let end = process.step(stream, database, self.now, &mut self.random, chaos, &mut self.counts);
@@ -183,7 +187,7 @@ impl World {
             (epoch, opened) = self.database.take_over();
         }
         let process = Process::new(epoch, &self.stream, opened);
-        self.processes.push(if self.crew.is_some() { process.dispatching(&self.database) } else { process });
+        self.processes.push(if self.crew.is_some() { process.dispatching(&self.database, self.now) } else { process });
         self.counts.taken_over += 1;
     }
 

@@ -1,167 +1,255 @@
-//! Which worker gets which events.
+//! Which event starts next.
+//!
+//! The handler with the fewest running tasks goes first, so a slow one cannot take all places of the workers. It gets a
+//! task only while its [gate](super::gate) is open. [`super::choice`] then finds a worker.
 
-use std::collections::VecDeque;
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::workers::{Offer, Worker};
-use super::{Beat, Dispatch, Run, Task, WorkerAddress};
-use crate::owner::rules::{Flow, Item, Place, Time, Work};
+use super::choice::{Choice, Chooser};
+use super::gate::{ALL_TENANTS, Trial};
+use super::handover::SETTLING;
+use super::workers::{Offer, Route};
+use super::{Beat, Dispatch, GateId, Label, Run, Task, WorkerAddress};
+use crate::owner::rules::{Flow, Item, Queue, Tenant, Time, Work};
 
-/// An event that a worker may keep for longer is stored first. In the stream, it would hold back the position.
-const SLOW: Duration = Duration::from_secs(30);
 /// How long an event waits in memory for a worker with its type, as in a restart.
 const RESTART: Beat = 3;
-/// How long an event that has failed waits for the best worker, while another one could take it.
-const PATIENCE: Beat = 10;
+/// If so many tenants of a queue were closed, and none was open, the next search waits for so long for each.
+const MANY_TENANTS: u32 = 100;
+const REST_FOR_EACH_TENANT: Duration = Duration::from_micros(5);
 
 /// A task to send.
 #[derive(Debug)]
 pub(crate) struct Assignment<M> {
     pub(crate) address: WorkerAddress,
     pub(crate) task: u64,
+    pub(crate) label: Option<Label>,
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
     pub(crate) events: Vec<Work<M>>,
 }
 
-/// Who gets an event.
-enum Choice<'a> {
-    Worker(&'a Offer),
-    /// None for this event, but maybe one for the next.
-    Later,
-    AllBusy,
+/// What the last call of [`Dispatch::assign`] could not give out.
+#[derive(Debug, Default)]
+pub(super) struct Leftovers {
+    /// When a gate opens that has events waiting.
+    pub(super) next_opening: Option<Time>,
+    /// The handlers whose events wait because their workers are busy.
+    pub(super) busy: Vec<GateId>,
+    /// The workers at which a handler waits for a free place. They get no tasks ahead of time, or it would never come.
+    reserved: Vec<WorkerAddress>,
+    /// The queues that are not searched again before a time.
+    resting: BTreeMap<Queue, Time>,
 }
 
 impl<M> Dispatch<M> {
     /// Gives the events that can start to workers. The events of a task have at most so many bytes, or there is one.
     pub(crate) fn assign(&mut self, flow: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
+        self.now = now;
         flow.resume(now);
-        let mut kinds = flow.ready_kinds();
-        while kinds.iter().filter(|kind| self.divert(flow, kind)).count() > 0 {
-            kinds = flow.ready_kinds();
-        }
-        let mut assignments = Vec::new();
-        for kind in &kinds {
-            let (offers, mut index) = (self.workers.offers(kind), 0);
-            while let Some((key, _)) = flow.ready_lane(kind, index) {
-                let key = key.clone();
-                match self.choose(&key, &offers, now) {
-                    Choice::Worker(offer) => assignments.push(self.open_task(flow, &key, offer, (&kinds, bytes))),
-                    Choice::Later => index += 1,
-                    Choice::AllBusy => break,
-                }
-            }
+        self.note_limits(flow);
+        let mut assignments = self.assign_ready(flow, bytes);
+        // Only now, so that an event which can start is not moved into the database with those that cannot.
+        if self.review(flow) {
+            assignments.extend(self.assign_ready(flow, bytes));
         }
         self.note_demand(now);
         assignments
     }
 
-    /// Takes out the events of a type that do not go to a worker from here. Returns whether there were any.
-    fn divert(&mut self, flow: &mut Flow<M>, kind: &Arc<str>) -> bool {
-        let offers = self.workers.offers(kind);
-        let is_dropped = !self.intake.is_declared(kind);
-        // Without any worker, the stream is the better place to wait.
-        let has_waited = self.beat - self.last_departure >= RESTART || flow.is_full();
-        let is_unserved = offers.is_empty() && has_waited && self.workers.running().next().is_some();
-        if !is_dropped && !is_unserved && offers.iter().all(|offer| offer.timeout.max(offer.max_silence) <= SLOW) {
-            return false;
-        }
-        let (mut index, mut has_any) = (0, false);
-        while let Some((key, events)) = flow.ready_lane(kind, index) {
-            let (key, is_stored) = (key.clone(), matches!(events.front(), Some(Item { place: Place::Stored(_), .. })));
-            if is_dropped {
-                flow.discard_first(&key);
-            } else if is_unserved {
-                flow.wait_for_handler(&key, kind);
-            } else if is_stored {
-                index += 1;
-                continue;
-            } else {
-                flow.move_out_of_the_way(&key);
-            }
-            has_any = true;
-        }
-        has_any
+    /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
+    pub(crate) fn next_assignment(&self, flow: &Flow<M>) -> Option<Time> {
+        [flow.next_resumption(), self.leftovers.next_opening, self.supply.next_review()].into_iter().flatten().min()
     }
 
-    /// Chooses the least busy worker, and for an event that has failed, one at which it has not.
-    fn choose<'a>(&mut self, key: &str, offers: &'a [Offer], now: Time) -> Choice<'a> {
-        let beat = self.beat;
-        let all = || offers.iter().filter_map(|offer| Some((offer, self.workers.all.get(&offer.address)?)));
-        let has_healthy = all().any(|(_, worker)| !worker.is_ailing());
-        let is_trusted = |worker: &Worker| !has_healthy || !worker.is_ailing();
-        let least_busy = |is_fit: &dyn Fn(&Offer, &Worker) -> bool| {
-            let fit = all().filter(|(offer, worker)| is_fit(offer, worker));
-            let loads = fit.filter_map(|(offer, worker)| Some((offer, (worker.load(beat, now)?, worker.served))));
-            loads.min_by_key(|(_, load)| *load).map(|(offer, _)| offer)
+    /// Returns who processes a type. `None` if nobody does, or if it is paused.
+    pub(super) fn route(&mut self, kind: &Arc<str>) -> Option<Arc<Route>> {
+        self.workers.route(kind).filter(|_| !self.is_paused(kind))
+    }
+
+    fn assign_ready(&mut self, flow: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
+        let mut queues = flow.ready_queues();
+        while queues.iter().filter(|queue| self.divert(flow, queue)).count() > 0 {
+            queues = flow.ready_queues();
+        }
+        let mut resting = std::mem::take(&mut self.leftovers.resting);
+        resting.retain(|_, until| *until > self.now);
+        self.leftovers = Leftovers { next_opening: resting.values().min().copied(), resting, ..Leftovers::default() };
+        queues.retain(|queue| !self.is_paused(&queue.kind) && !self.leftovers.resting.contains_key(queue));
+
+        let mut open: Vec<_> = queues.iter().filter_map(|queue| Some((queue, self.route(&queue.kind)?))).collect();
+        let mut assignments = Vec::new();
+        while let Some(index) = self.most_urgent(flow, &open) {
+            let (queue, route) = &open[index];
+            match self.next_start(flow, queue, route) {
+                Some((key, offer)) => {
+                    let runs = self.start_runs(flow, &key, (route, offer), (&queues, bytes));
+                    assignments.push(self.open_task(flow, runs, route.gate, offer));
+                }
+                None => drop(open.swap_remove(index)),
+            }
+        }
+        assignments
+    }
+
+    /// Takes out the events of a queue that go to no worker. Returns whether there were any.
+    fn divert(&mut self, flow: &mut Flow<M>, queue: &Queue) -> bool {
+        let is_dropped = !self.intake.is_declared(&queue.kind);
+        // Without any worker, the stream is the better place to wait.
+        let has_waited = self.beat - self.last_departure >= RESTART || flow.is_full();
+        let is_unserved =
+            self.workers.route(&queue.kind).is_none() && has_waited && self.workers.running().next().is_some();
+        if !is_dropped && !is_unserved {
+            return false;
+        }
+        let keys: Vec<_> = flow.ready_lanes_of(queue, |_| true).cloned().collect();
+        for key in &keys {
+            if is_dropped { flow.discard_first(key) } else { flow.wait_for_handler(key) }
+        }
+        !keys.is_empty()
+    }
+
+    /// Returns the index of the queue that is served next.
+    fn most_urgent(&self, flow: &Flow<M>, open: &[(&Queue, Arc<Route>)]) -> Option<usize> {
+        let rank = |(queue, route): &(&Queue, Arc<Route>)| {
+            (self.gates.get(&route.gate).map(|gate| (gate.running, gate.last_task)), flow.precedence(queue))
         };
-        // One event in each beat shows whether a worker has recovered.
-        let Some(any) = least_busy(&|_, worker| is_trusted(worker) || worker.served != Some(beat)) else {
-            return Choice::AllBusy;
+        (0..open.len()).min_by_key(|index| rank(&open[*index]))
+    }
+
+    /// Returns the lane of a queue that can start now, and its worker. If there is none, it notes why.
+    fn next_start<'a>(&mut self, flow: &Flow<M>, queue: &Queue, route: &'a Route) -> Option<(Arc<str>, &'a Offer)> {
+        let (gate, now) = (self.gates.get(&route.gate)?, self.now);
+        let (next_opening, closed_tenants) = (Cell::new(None::<Time>), Cell::new(0));
+        let is_open = |counter| {
+            let opens_at = gate.opens_at(counter, now);
+            if opens_at > now {
+                next_opening.set(Some(next_opening.get().map_or(opens_at, |other| other.min(opens_at))));
+            }
+            let is_open = opens_at <= now && gate.has_place(counter, &self.inherited, now);
+            closed_tenants.set(closed_tenants.get() + u32::from(!is_open));
+            is_open
         };
-        let Some(history) = self.failure_histories.get_mut(key) else { return Choice::Worker(any) };
-        let is_patient = beat - *history.first_offered.get_or_insert(beat) < PATIENCE;
-        let is_untried = |offer: &Offer| !history.failed_at.contains(&offer.address);
-        let has_untried = all().any(|(offer, worker)| is_trusted(worker) && is_untried(offer));
-        // If a worker ends with only one suspect, that one is to blame.
-        let is_best = |offer: &Offer, worker: &Worker| {
-            (!has_untried || is_untried(offer)) && (!history.is_suspect || worker.suspects == 0)
-        };
-        least_busy(&|offer, worker| is_trusted(worker) && is_best(offer, worker))
-            .or_else(|| least_busy(&|_, worker| is_trusted(worker) && !is_patient))
-            .map_or(Choice::Later, Choice::Worker)
+        let is_open_for = |tenant: &Tenant| !gate.quota.is_per_tenant || is_open(gate.counter_of(tenant));
+        let (mut trial, mut usual) = (None, None);
+        if is_open(ALL_TENANTS) && gate.outage.is_down() {
+            let chosen =
+                gate.outage.candidate.as_ref().filter(|(chosen, spot)| chosen == queue && is_open_for(&spot.tenant));
+            trial = chosen.and_then(|(_, spot)| flow.ready_lane_at(queue, spot));
+        } else if closed_tenants.get() == 0 {
+            usual = Some(flow.ready_lanes_of(queue, is_open_for));
+        }
+
+        let Leftovers { busy, reserved, resting, .. } = &mut self.leftovers;
+        let needs_free_place = gate.needs_free_place();
+        let chooser = Chooser { workers: &self.workers, beat: self.beat, now, needs_free_place, reserved };
+        for key in trial.into_iter().chain(usual.into_iter().flatten()) {
+            if route.must_store && flow.first(key).is_some_and(|first| !first.is_stored()) {
+                self.supply.is_wanted = true;
+                return None;
+            }
+            match chooser.choose(&route.offers, self.failure_histories.get_mut(key)) {
+                Choice::Worker(offer) => return Some((key.clone(), offer)),
+                Choice::Later => {}
+                Choice::AllBusy => {
+                    busy.push(route.gate);
+                    reserved
+                        .extend(route.offers.iter().filter(|_| needs_free_place).map(|offer| offer.address.clone()));
+                    return None;
+                }
+            }
+        }
+        if closed_tenants.get() >= MANY_TENANTS {
+            let until = now + REST_FOR_EACH_TENANT * closed_tenants.get();
+            resting.insert(queue.clone(), until);
+            next_opening.set(next_opening.get().map(|at| at.max(until)));
+        }
+        self.leftovers.next_opening = self.leftovers.next_opening.into_iter().chain(next_opening.get()).min();
+        None
     }
 
     /// Starts the first event of a lane. For a batch, it adds those that follow, and those of other lanes.
-    fn open_task(
-        &mut self,
+    fn start_runs(
+        &self,
         flow: &mut Flow<M>,
         key: &Arc<str>,
-        offer: &Offer,
-        (kinds, bytes): (&[Arc<str>], usize),
-    ) -> Assignment<M> {
-        let worker = self.workers.all.entry(offer.address.clone()).or_default();
-        let is_suspect = self.failure_histories.get(key).is_some_and(|history| history.is_suspect);
-        let is_single = |key: &str, first: &Item<M>| first.is_single || self.failure_histories.contains_key(key);
-        let mut runs = Vec::new();
-        if offer.batch > 1 && flow.first(key).is_some_and(|first| !is_single(key, first)) {
-            let is_handled = |kind: &str| worker.handler(kind) == Some(offer.handler);
-            let mut room = Room { events: offer.batch, bytes };
-            let own = flow.first(key).map(|first| first.kind.clone());
-            for kind in own.iter().chain(kinds).filter(|kind| is_handled(kind)) {
-                let mut index = 0;
-                while let Some((key, events)) = flow.ready_lane(kind, index).filter(|_| room.events > 0) {
-                    if events.front().is_some_and(|first| is_single(key, first)) {
-                        index += 1;
-                        continue;
-                    }
-                    let (key, run) = (key.clone(), room.take(events, is_handled));
-                    if run == 0 {
-                        break;
-                    }
-                    runs.push(flow.start_run(&key, run));
-                }
-                if runs.is_empty() {
-                    break;
-                }
+        (route, offer): (&Route, &Offer),
+        (queues, bytes): (&[Queue], usize),
+    ) -> Vec<Vec<Work<M>>> {
+        let is_single = |flow: &Flow<M>, key: &str| {
+            self.failure_histories.contains_key(key) || flow.first(key).is_none_or(|first| first.is_single)
+        };
+        let gate = self.gates.get(&route.gate).filter(|gate| !gate.outage.is_down());
+        let (Some(gate), Some(worker), Some(first)) = (gate, self.workers.all.get(&offer.address), flow.first(key))
+        else {
+            return vec![flow.start_run(key, 1)];
+        };
+        if offer.batch == 1 || is_single(flow, key) {
+            return vec![flow.start_run(key, 1)];
+        }
+        // A call counts for one tenant.
+        let own_tenant = first.tenant.clone();
+        let has_tenant = |tenant: &Tenant| !gate.quota.is_per_tenant || *tenant == own_tenant;
+        let has_type = |kind: &str| worker.handler(kind) == Some(offer.handler) && !self.is_paused(kind);
+        let belongs = |item: &Item<M>| has_type(&item.kind) && has_tenant(&item.tenant);
+        let mut room = Room { events: offer.batch, bytes };
+        let mut runs = vec![flow.start_run(key, room.take(flow.events_of(key), belongs).max(1))];
+        for queue in queues.iter().filter(|queue| has_type(&queue.kind)) {
+            let lanes = flow.ready_lanes_of(queue, has_tenant).filter(|key| !is_single(flow, key));
+            let lanes = lanes.take_while(|key| !route.must_store || flow.first(key).is_some_and(Item::is_stored));
+            let taken = lanes.map(|key| (key.clone(), room.take(flow.events_of(key), belongs)));
+            for (key, events) in taken.take_while(|(_, events)| *events > 0).collect::<Vec<_>>() {
+                runs.push(flow.start_run(&key, events));
             }
         }
-        if runs.is_empty() {
-            runs.push(flow.start_run(key, 1));
-        }
-        (worker.tasks, worker.served) = (worker.tasks + 1, Some(self.beat));
-        worker.suspects += usize::from(is_suspect);
+        runs
+    }
+
+    /// Gives events that have started to a worker.
+    fn open_task(&mut self, flow: &mut Flow<M>, runs: Vec<Vec<Work<M>>>, id: GateId, offer: &Offer) -> Assignment<M> {
         self.last_task += 1;
         let run = |events: &Vec<Work<M>>| {
             Some(Run { key: events.first()?.key.clone(), places: events.iter().map(|work| work.place).collect() })
         };
         let Offer { address, handler, timeout, .. } = offer.clone();
-        let (sent, listed) = (self.beat, self.beat);
-        let task = Task { address, runs: runs.iter().filter_map(run).collect(), is_suspect, timeout, sent, listed };
-        self.tasks.insert(self.last_task, task);
+        let mut task = Task {
+            number: self.last_task,
+            address: address.clone(),
+            runs: runs.iter().filter_map(run).collect(),
+            gate: id,
+            timeout,
+            started: self.now,
+            sent: self.beat,
+            listed: self.beat,
+            ..Task::default()
+        };
+        let key = task.runs.first().map(|run| run.key.clone()).unwrap_or_default();
+        task.is_suspect = self.failure_histories.get(&key).is_some_and(|history| history.is_suspect);
+
+        let mut label = None;
+        if let (Some(gate), Some(first)) = (self.gates.get_mut(&id), flow.first(&key)) {
+            task.counter = gate.counter_of(&first.tenant);
+            gate.start(task.number, task.counter, self.now);
+            (label, task.calls_at_start) = (gate.label(task.counter), gate.running);
+            self.handover.is_outdated |= gate.quota.rate.is_some_and(|rate| rate.interval() > SETTLING);
+            if let Some(trial) = gate.outage.wanted() {
+                if trial == Trial::Repeated && first.tries.record.attempts > 0 {
+                    flow.set_early(&key, true);
+                }
+                gate.outage.begin_trial(self.now);
+                task.is_trial = true;
+            }
+        }
+        if let Some(worker) = self.workers.all.get_mut(&address) {
+            (worker.tasks, worker.served) = (worker.tasks + 1, Some(self.beat));
+            worker.suspects += usize::from(task.is_suspect);
+        }
+        self.tasks.insert(task.number, task);
         let events = runs.into_iter().flatten().collect();
-        Assignment { address: offer.address.clone(), task: self.last_task, handler, timeout, events }
+        Assignment { address, task: self.last_task, label, handler, timeout, events }
     }
 }
 
@@ -173,10 +261,18 @@ struct Room {
 
 impl Room {
     /// Returns how many of the first events of a lane join the batch.
-    fn take<M>(&mut self, events: &VecDeque<Item<M>>, is_handled: impl Fn(&str) -> bool) -> usize {
+    fn take<'a, M: 'a>(
+        &mut self,
+        events: impl Iterator<Item = &'a Item<M>>,
+        belongs: impl Fn(&Item<M>) -> bool,
+    ) -> usize {
         let mut taken = 0;
-        for item in events.iter().take(self.events) {
-            if item.is_single || item.size > self.bytes || !is_handled(&item.kind) {
+        for item in events.take(self.events) {
+            if item.size > self.bytes {
+                // Nothing else fits beside an event that is too large.
+                self.events = taken;
+            }
+            if item.is_single || item.size > self.bytes || !belongs(item) {
                 break;
             }
             self.bytes -= item.size;

@@ -93,7 +93,7 @@ impl<M> Intake<M> {
         self.undecided.push((arrived, committed));
     }
 
-    fn is_wanted(&self, kind: &str, committed: i64) -> bool {
+    pub(super) fn is_wanted(&self, kind: &str, committed: i64) -> bool {
         self.types.iter().any(|declared| declared.since <= Some(committed) && matches_pattern(&declared.pattern, kind))
     }
 }

@@ -13,10 +13,11 @@
 //! | --- | --- |
 //! | the database has the first events as done | they leave the lane, whatever the answer; any others start again |
 //! | the task was returned | its events start again at once |
-//! | a batch has failed, and not by [`Failure::Worker`] | its events start again singly, to find the one at fault |
+//! | a batch has failed, and one of its events may be the cause | its events start again singly, to find the one at fault |
 //! | anything else | the first event has failed: see [`Dispatch::fail`] |
 //!
 //! [`Failure::Worker`] means that the worker is at fault and not the event, for example because it has no database.
+//! That, a conflict between transactions, and a handler's wish for a later try say nothing about a single event.
 //! Only the last row can count as an *attempt*. An event that has used up its attempts is a dead letter.
 
 use std::collections::HashSet;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Beat, Dispatch, Run, Task, WorkerAddress};
-use crate::owner::rules::{Failure, Flow, Place, Time};
+use crate::owner::rules::{Failure, Flow, Hurry, Place, Setback, Time};
 
 /// At how many workers the failures of an event are remembered.
 const REMEMBERED_WORKERS: usize = 16;
@@ -54,8 +55,8 @@ impl Answer {
 
 /// How the first event of a lane has failed so far, so that its next task goes to a suitable worker.
 ///
-/// It stays in memory while the event waits in the database. It ends when an event of the lane is done, or when a
-/// rejection or the last attempt of the handler makes a dead letter.
+/// It stays in memory while the event waits in the database. It ends when an event of the lane is done, or is a
+/// dead letter.
 #[derive(Debug, Default)]
 pub(super) struct FailureHistory {
     /// The workers at which the event has failed, the latest one first.
@@ -100,6 +101,7 @@ impl<M> Dispatch<M> {
 
     /// Takes those events of [`Dispatch::begin_check`] that the database has as done, and decides about each task.
     pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<Place>, now: Time) {
+        self.now = now;
         for (task, answer) in take(&mut self.checking) {
             let stands_for_all = self.representative(&task, &answer).is_some_and(|one| committed.contains(&one));
             let is_done = |place: &Place| stands_for_all || committed.contains(place);
@@ -108,9 +110,11 @@ impl<M> Dispatch<M> {
                 self.remember_possibly_running(&task);
             }
             self.count_result(&task.address, &answer, are_all_done);
+            self.tell_gate(flow, &task, &answer, are_all_done);
 
             let is_batch = task.places().nth(1).is_some();
-            let could_not_begin = matches!(answer, Answer::Failed(Failure::Worker, _));
+            let blames_no_event =
+                matches!(answer, Answer::Failed(Failure::Worker | Failure::Conflict | Failure::RetryLater { .. }, _));
             for Run { key, places } in &task.runs {
                 let done = places.iter().take_while(|place| is_done(place)).count();
                 if done > 0 {
@@ -119,11 +123,11 @@ impl<M> Dispatch<M> {
                     flow.succeeded(key, done);
                 } else if answer == Answer::Returned {
                     flow.start_again(key);
-                } else if is_batch && !could_not_begin {
+                } else if is_batch && !blames_no_event {
                     flow.split_run(key);
                     flow.start_again(key);
                 } else {
-                    self.fail(flow, key, &task.address, &answer, now);
+                    self.fail(flow, key, &task, &answer);
                 }
             }
         }
@@ -144,10 +148,36 @@ impl<M> Dispatch<M> {
 
     /// Counts a failed task for the status, and the failures in a row after which other workers are preferred.
     fn count_result(&mut self, address: &WorkerAddress, answer: &Answer, are_all_done: bool) {
-        let has_failed = !are_all_done && matches!(answer, Answer::Done | Answer::Failed(..));
-        self.failed += u64::from(has_failed);
+        // A wish for a later try is no failure. A conflict is none of the worker.
+        let has_failed = match answer {
+            Answer::Failed(Failure::RetryLater { .. } | Failure::Conflict, _) => false,
+            Answer::Done | Answer::Failed(..) => !are_all_done,
+            Answer::Returned | Answer::Silence => false,
+        };
+        self.tally.failed_tasks += u64::from(has_failed);
+        self.tally.note(answer, self.beat);
+        let is_unavailable = !are_all_done && matches!(answer, Answer::Failed(Failure::Server | Failure::Worker, _));
+        self.unavailable_in_a_row = if is_unavailable { self.unavailable_in_a_row.saturating_add(1) } else { 0 };
         if let Some(worker) = self.workers.all.get_mut(address) {
             worker.failures = if are_all_done { 0 } else { worker.failures.saturating_add(has_failed.into()) };
+        }
+    }
+
+    /// Lets a task's end open or narrow the gate of its handler.
+    fn tell_gate(&mut self, flow: &mut Flow<M>, task: &Task, answer: &Answer, are_all_done: bool) {
+        let Some(gate) = self.gates.get_mut(&task.gate) else { return };
+        if task.is_trial {
+            gate.outage.end_trial();
+            self.supply.is_wanted = true;
+        }
+        if are_all_done {
+            gate.contention.succeeded();
+            if gate.outage.succeeded() {
+                flow.hurry(Hurry { types: gate.types.clone(), is_after_outage: true });
+                (self.handover.is_outdated, self.supply.is_wanted) = (true, true);
+            }
+        } else if matches!(answer, Answer::Failed(Failure::Conflict, _)) {
+            gate.contention.conflict(task.number, task.calls_at_start, self.last_task);
         }
     }
 
@@ -155,18 +185,56 @@ impl<M> Dispatch<M> {
     ///
     /// The flow counts [`Failure::Event`] and [`Failure::TimedOut`] as attempts, and makes a dead letter at once after
     /// [`Failure::Rejected`]. It counts [`Failure::Server`] only if that keeps happening while other events succeed,
-    /// and [`Failure::Worker`] never. The worker gets the blame instead of the event in two cases:
+    /// and the other failures never.
+    fn fail(&mut self, flow: &mut Flow<M>, key: &Arc<str>, task: &Task, answer: &Answer) {
+        let Some(first) = flow.first(key) else { return };
+        let (kind, record) = (first.kind.clone(), first.tries.record);
+        let (failure, reason) = match answer {
+            Answer::Failed(failure @ (Failure::Conflict | Failure::RetryLater { .. }), reason) => {
+                (*failure, reason.clone())
+            }
+            _ => self.blame(flow, key, &task.address, answer),
+        };
+        if *answer == Answer::Silence {
+            // Each new worker brings the event forward. If it ends each of them, that has to count.
+            flow.set_early(key, false);
+        }
+        let has_handler_failed = matches!(answer, Answer::Done | Answer::Failed(Failure::Event | Failure::TimedOut, _));
+        let mut is_outage = false;
+        if let Some(gate) = self.gates.get_mut(&task.gate) {
+            is_outage = gate.outage.is_down();
+            if has_handler_failed && record.attempts == 0 && gate.outage.first_attempt_failed(key, self.now) {
+                self.close(task.gate);
+            }
+        }
+        let is_dead = flow.failed(key, Setback { failure, reason, took: task.took, is_outage }, self.now);
+        if is_dead {
+            // If an operator retries the event, it begins without a history.
+            self.failure_histories.remove(key);
+        }
+        if is_dead || has_handler_failed {
+            let failures = self.tally.failures_of(&kind);
+            failures.failed += 1;
+            failures.dead_letters += u64::from(is_dead);
+        }
+    }
+
+    /// Returns the failure that counts for the event, and notes the worker at which it has happened.
+    ///
+    /// The worker gets the blame instead of the event in two cases:
     ///
     /// - It is the first worker that becomes silent with this event alone. Most workers end for other reasons.
     /// - The failure would be the last attempt, but no earlier failure is remembered, and another worker has a handler
     ///   for the event. With a limit of one attempt, for example, a broken worker would otherwise make a dead letter of
     ///   each event that it gets.
-    fn fail(&mut self, flow: &mut Flow<M>, key: &Arc<str>, worker: &WorkerAddress, answer: &Answer, now: Time) {
-        let Some(first) = flow.first(key) else { return };
-        let is_last_attempt = first.tries.attempts + 1 >= flow.limits.retries.attempts;
-        let has_other_worker = self.workers.offers(&first.kind).iter().any(|offer| offer.address != *worker);
+    fn blame(&mut self, flow: &Flow<M>, key: &Arc<str>, worker: &WorkerAddress, answer: &Answer) -> (Failure, String) {
+        let first = flow.first(key);
+        let is_last_attempt =
+            first.is_some_and(|first| first.tries.record.attempts + 1 >= flow.limits.retries.attempts);
+        let route = first.and_then(|first| self.workers.route(&first.kind));
+        let has_other_worker = route.is_some_and(|route| route.offers.iter().any(|offer| offer.address != *worker));
         let history = self.failure_histories.entry(key.clone()).or_default();
-        let (mut failure, reason) = match answer {
+        let (failure, reason) = match answer {
             Answer::Failed(failure, reason) => (*failure, reason.clone()),
             Answer::Done => {
                 (Failure::Event, "the worker answered done, but its transaction was not committed".to_owned())
@@ -177,20 +245,14 @@ impl<M> Dispatch<M> {
                 if was_suspect {
                     (Failure::Event, format!("its worker became silent, and so did one before: {CAUSES_OF_SILENCE}"))
                 } else {
-                    (Failure::Worker, String::new())
+                    (Failure::Worker, format!("its worker became silent: {CAUSES_OF_SILENCE}"))
                 }
             }
         };
         let uses_up_attempts = is_last_attempt && matches!(failure, Failure::Event | Failure::TimedOut);
         let deserves_another_worker = uses_up_attempts && has_other_worker && history.failed_at.is_empty();
         history.add(worker);
-        if deserves_another_worker {
-            failure = Failure::Worker;
-        } else if uses_up_attempts || failure == Failure::Rejected {
-            // The event becomes a dead letter. If an operator retries it, it begins without a history.
-            self.failure_histories.remove(key);
-        }
-        flow.failed(key, failure, reason, now);
+        (if deserves_another_worker { Failure::Worker } else { failure }, reason)
     }
 }
 

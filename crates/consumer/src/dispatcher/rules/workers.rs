@@ -1,12 +1,13 @@
 //! The workers of a consumer: which ones there are, what they handle, and how much they can take.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_event::matches_pattern;
+use waljet_event::{Rate, matches_pattern};
 
-use super::{Beat, Request};
+use super::{Beat, GateId, Label, Patience, Quota, Request, stable_hash};
 use crate::owner::rules::Time;
 use crate::protocol::DEFAULT_SILENCE;
 
@@ -25,7 +26,9 @@ const PERIOD: Duration = Duration::from_millis(50);
 const AHEAD: usize = 2;
 /// But at most so many tasks for each that it runs.
 const MOST_AHEAD: usize = 4;
-/// For how many types the offers are remembered.
+/// An event that a worker may keep for longer is stored first. In the stream, it would hold back the position.
+const SLOW: Duration = Duration::from_secs(30);
+/// For how many types the routes are remembered.
 const REMEMBERED_KINDS: usize = 1_000;
 
 /// The reply subject of a worker's requests. Tasks are sent there, and it tells one worker from another.
@@ -38,6 +41,43 @@ pub(crate) struct Handler {
     pub(crate) timeout: Duration,
     /// The most events of a task.
     pub(crate) batch: usize,
+    /// Handlers with the same name have the same gate, and so share their limits.
+    pub(crate) gate: GateId,
+    pub(crate) quota: Quota,
+}
+
+impl Handler {
+    /// Returns one without limits, which is known by its types.
+    pub(crate) fn new(types: Vec<String>, timeout: Duration, batch: usize) -> Self {
+        Self { gate: stable_hash(&types.join(", ")), types, timeout, batch, quota: Quota::default() }
+    }
+}
+
+/// What a worker asks for in each of its requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WorkerOptions {
+    pub(crate) handlers: Vec<Handler>,
+    /// For how long it keeps its tasks without a request.
+    pub(crate) max_silence: Duration,
+    pub(crate) is_fair: bool,
+    /// Without it, the attempts of the declaration count.
+    pub(crate) patience: Option<Patience>,
+}
+
+impl Default for WorkerOptions {
+    fn default() -> Self {
+        Self { handlers: Vec::new(), max_silence: DEFAULT_SILENCE, is_fair: false, patience: None }
+    }
+}
+
+/// Who processes a type.
+#[derive(Debug)]
+pub(super) struct Route {
+    /// The workers that have a handler for it, busy or not. There is at least one.
+    pub(super) offers: Vec<Offer>,
+    pub(super) gate: GateId,
+    /// Whether its events are stored before they start.
+    pub(super) must_store: bool,
 }
 
 /// The handler with which a worker would process a type.
@@ -47,15 +87,12 @@ pub(super) struct Offer {
     pub(super) handler: usize,
     pub(super) timeout: Duration,
     pub(super) batch: usize,
-    pub(super) max_silence: Duration,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Worker {
-    handlers: Vec<Handler>,
-    concurrency: usize,
-    /// For how long it keeps its tasks without a request.
-    max_silence: Duration,
+    pub(super) options: WorkerOptions,
+    pub(super) concurrency: usize,
     /// The beat of its last request.
     pub(super) heard: Beat,
     /// It has been silent for more than [`SILENT`], and is remembered only because it may keep its tasks for longer.
@@ -66,6 +103,8 @@ pub(super) struct Worker {
     pub(super) tasks: usize,
     /// Tasks that it still works on, and that a former owner has sent or this one has given up.
     pub(super) other_tasks: usize,
+    /// The labels of those of them that have one.
+    pub(super) inherited: Vec<Label>,
     /// How many tasks its last request has listed.
     pub(super) listed: usize,
     /// Those of its tasks whose event may have ended another worker.
@@ -81,7 +120,10 @@ pub(super) struct Worker {
 impl Worker {
     /// Returns the index of the handler for a type.
     pub(super) fn handler(&self, kind: &str) -> Option<usize> {
-        self.handlers.iter().position(|handler| handler.types.iter().any(|pattern| matches_pattern(pattern, kind)))
+        self.options
+            .handlers
+            .iter()
+            .position(|handler| handler.types.iter().any(|pattern| matches_pattern(pattern, kind)))
     }
 
     pub(super) fn is_ailing(&self) -> bool {
@@ -99,7 +141,7 @@ impl Worker {
 
     /// Returns by how many beats it may be silent for longer than other workers.
     pub(super) fn extra_silence(&self) -> Beat {
-        (self.max_silence.as_millis().div_ceil(1000) as Beat).saturating_sub(SILENT)
+        (self.options.max_silence.as_millis().div_ceil(1000) as Beat).saturating_sub(SILENT)
     }
 
     /// Returns whether it has been silent for so long that it loses its tasks.
@@ -119,6 +161,11 @@ impl Worker {
         let tasks = self.tasks + self.other_tasks;
         let is_present = !self.is_unreachable && beat - self.heard <= ABSENT;
         (is_present && tasks < self.concurrency + ahead).then(|| 1000 * tasks / self.concurrency)
+    }
+
+    /// Returns whether it would start a further task at once.
+    pub(super) fn has_free_place(&self, beat: Beat, now: Time) -> bool {
+        self.load(beat, now).is_some_and(|load| load < 1000)
     }
 
     pub(super) fn has_finished_a_task(&mut self, now: Time) {
@@ -144,24 +191,25 @@ fn period(now: Time) -> u128 {
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     pub(super) all: BTreeMap<WorkerAddress, Worker>,
-    offers: HashMap<Arc<str>, Arc<[Offer]>>,
+    routes: HashMap<Arc<str>, Option<Arc<Route>>>,
+    /// Whether the running workers or their options have changed since [`Workers::take_change`].
+    has_changed: bool,
 }
 
 impl Workers {
     /// Records what a request says about its worker. Returns whether it has a type that no other one has.
     pub(super) fn hear(&mut self, address: &WorkerAddress, request: &Request, beat: Beat) -> bool {
-        let &Request { concurrency, max_silence, ref handlers, .. } = request;
-        let is_same = self.all.get(address).is_some_and(|worker| {
-            worker.handlers == *handlers
-                && worker.max_silence == max_silence
-                && worker.is_running() == (concurrency > 0)
-        });
+        let &Request { concurrency, ref options, .. } = request;
+        let is_same = |worker: &Worker| worker.options == *options && worker.is_running() == (concurrency > 0);
+        let is_same = self.all.get(address).is_some_and(is_same);
         let is_new = |pattern: &String| !self.patterns().any(|known| known == pattern);
-        let adds_a_type = !is_same && concurrency > 0 && handlers.iter().flat_map(|handler| &handler.types).any(is_new);
+        let mut types = options.handlers.iter().flat_map(|handler| &handler.types);
+        let adds_a_type = !is_same && concurrency > 0 && types.any(is_new);
         let worker = self.all.entry(address.clone()).or_default();
         if !is_same {
-            (worker.handlers, worker.max_silence) = (handlers.clone(), max_silence);
-            self.offers.clear();
+            worker.options = options.clone();
+            self.routes.clear();
+            self.has_changed = true;
         }
         (worker.concurrency, worker.heard) = (concurrency, beat);
         (worker.is_away, worker.is_unreachable) = (false, false);
@@ -178,9 +226,14 @@ impl Workers {
             !worker.is_away || worker.tasks > 0
         });
         if has_any_left {
-            self.offers.clear();
+            self.routes.clear();
+            self.has_changed = true;
         }
         has_any_left
+    }
+
+    pub(super) fn take_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
     /// Returns those that neither stop nor are silent.
@@ -190,29 +243,45 @@ impl Workers {
 
     /// Returns whether a handler of one of them takes several events at once.
     pub(super) fn have_batches(&self) -> bool {
-        self.running().flat_map(|(_, worker)| &worker.handlers).any(|handler| handler.batch > 1)
+        self.running().flat_map(|(_, worker)| &worker.options.handlers).any(|handler| handler.batch > 1)
     }
 
     /// Returns the types of their handlers.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &String> {
-        self.running().flat_map(|(_, worker)| &worker.handlers).flat_map(|handler| &handler.types)
+        self.running().flat_map(|(_, worker)| &worker.options.handlers).flat_map(|handler| &handler.types)
     }
 
-    /// Returns who has a handler for a type, busy or not.
-    pub(super) fn offers(&mut self, kind: &Arc<str>) -> Arc<[Offer]> {
-        if let Some(offers) = self.offers.get(kind) {
-            return offers.clone();
+    /// Returns who processes a type, if anybody does.
+    pub(super) fn route(&mut self, kind: &Arc<str>) -> Option<Arc<Route>> {
+        if let Some(route) = self.routes.get(kind) {
+            return route.clone();
         }
-        let offer = |(address, worker): (&WorkerAddress, &Worker)| {
-            let handler = worker.handler(kind)?;
-            let Handler { timeout, batch, .. } = *worker.handlers.get(handler)?;
-            Some(Offer { address: address.clone(), handler, timeout, batch, max_silence: worker.max_silence })
+        if self.routes.len() >= REMEMBERED_KINDS {
+            self.routes.clear();
+        }
+        let route = self.find_route(kind).map(Arc::new);
+        self.routes.insert(kind.clone(), route.clone());
+        route
+    }
+
+    fn find_route(&self, kind: &str) -> Option<Route> {
+        let (mut offers, mut handlers, mut must_store) = (Vec::new(), Vec::new(), false);
+        for (address, worker) in self.running() {
+            let Some(index) = worker.handler(kind) else { continue };
+            let handler = &worker.options.handlers[index];
+            offers.push(Offer {
+                address: address.clone(),
+                handler: index,
+                timeout: handler.timeout,
+                batch: handler.batch,
+            });
+            must_store |= handler.timeout.max(worker.options.max_silence) > SLOW;
+            handlers.push(handler);
+        }
+        // During a deployment, the workers may have different handlers for the type. The strictest one decides.
+        let strictness = |Handler { quota, gate, .. }: &&Handler| {
+            (quota.rate.map(Rate::interval), quota.max_running.map(Reverse), *gate)
         };
-        let offers: Arc<[Offer]> = self.running().filter_map(offer).collect();
-        if self.offers.len() >= REMEMBERED_KINDS {
-            self.offers.clear();
-        }
-        self.offers.insert(kind.clone(), offers.clone());
-        offers
+        Some(Route { offers, gate: handlers.into_iter().max_by_key(strictness)?.gate, must_store })
     }
 }

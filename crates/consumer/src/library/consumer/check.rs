@@ -6,8 +6,7 @@ use waljet_fault::Fault;
 
 use super::{Consumer, DEFAULT_LANES, MOST_LANES};
 use crate::error::SETTINGS;
-use crate::owner::rules::Retries;
-use crate::protocol::{DEFAULT_SILENCE, LONGEST_SILENCE, MOST};
+use crate::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
 
 /// The longest time limit of a handler.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(86_400);
@@ -17,21 +16,26 @@ const LONGEST_NAME: usize = 200;
 impl<P> Consumer<P> {
     pub(super) fn check(&self) -> Result<(), Fault> {
         let name = self.name.len();
-        let needs_worker =
-            self.batch.is_some() || self.has_inbox || self.max_silence.is_some() || self.team.has_others();
+        let has_limits = self.handler_limits.is_any_set() || self.is_fair;
+        let retry_for = self.limits.retries.retry_for;
+        let needs_worker = has_limits
+            || self.batch.is_some()
+            || self.has_inbox
+            || self.max_silence.is_some()
+            || self.team.has_others();
         let names_stream = !self.subjects.is_empty() || self.stream.is_some();
         let reads_stream = names_stream || !self.replays.is_empty() || !self.accepted.is_empty();
         let wrong = if !self.team.is_first() && self.has_common_settings() {
-            "a handler from `another_handler` has only its types and `timeout`, expected all other settings at the \
-             first handler"
+            "a handler from `another_handler` has only its types, `timeout` and limits, expected all other settings \
+             at the first handler"
                 .to_owned()
         } else if self.team.is_first() && (name == 0 || name > LONGEST_NAME || self.name.contains('\0')) {
             format!("the consumer's name has {name} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`")
         } else if reads_stream && !self.types.is_empty() {
             "a worker does not read the stream, expected none of `subject`, `stream`, `replay`, `accept_gap`".to_owned()
         } else if self.types.is_empty() && needs_worker {
-            "only a worker has `run_batches`, `inbox`, `max_silence` and `another_handler`, expected for example \
-             `.worker_for(\"order.*\")`"
+            "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair` and limits, expected \
+             for example `.worker_for(\"order.*\")`"
                 .to_owned()
         } else if let Some(time) = self.max_silence.filter(|time| !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(time)) {
             format!("`max_silence` is {time:?}, expected {DEFAULT_SILENCE:?} to an hour")
@@ -43,18 +47,20 @@ impl<P> Consumer<P> {
             format!("`lanes` is {}, expected 1 to {MOST_LANES}", self.limits.lanes)
         } else if self.timeout.is_zero() || self.timeout > LONGEST_TIMEOUT {
             format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
-        } else if self.limits.retries.attempts == 0 {
+        } else if let Some(time) = retry_for.filter(|time| time.as_millis() == 0 || *time > LONGEST_RETRY_FOR) {
+            format!("`retry_for` is {time:?}, expected a millisecond to a year")
+        } else if self.attempts == Some(0) {
             "`attempts` is 0, expected at least 1".to_owned()
         } else {
-            return Ok(());
+            return self.handler_limits.read().map(drop);
         };
         Err(Fault::new(SETTINGS, wrong))
     }
 
     /// Returns whether anything is set that counts for all handlers of a worker.
     fn has_common_settings(&self) -> bool {
-        let has_limits =
-            self.limits.lanes != DEFAULT_LANES || self.limits.retries.attempts != Retries::default().attempts;
+        let has_retries = self.attempts.is_some() || self.limits.retries.retry_for.is_some();
+        let has_limits = self.limits.lanes != DEFAULT_LANES || has_retries || self.is_fair;
         let has_options = self.has_inbox || self.only_new || self.max_silence.is_some() || self.stop.is_some();
         !self.name.is_empty() || has_limits || has_options
     }

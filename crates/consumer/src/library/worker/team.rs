@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     fn member(pattern: &str) -> Member {
-        let handler = Handler { types: vec![pattern.to_owned()], timeout_ms: None, batch: None };
+        let handler = Handler { types: vec![pattern.to_owned()], ..Handler::default() };
         Member { handler, deliveries: mpsc::channel(1).0 }
     }
 

@@ -20,6 +20,13 @@ pub(crate) const LOCK_NOT_AVAILABLE: &str = "55P03";
 /// The last version of the tables that has nothing for workers.
 const WITHOUT_WORKERS: usize = 2;
 
+/// How many keys with stored events a new owner reads at once.
+const KEYS_AT_ONCE: usize = 10_000;
+
+/// Whether the tables have the columns of [`Owned::has_limits`].
+pub(super) const HAS_LIMITS: &str = "EXISTS (SELECT FROM pg_attribute
+    WHERE attrelid = 'waljet.consumer_event'::regclass AND attname = 'retried_for' AND NOT attisdropped)";
+
 /// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
 /// ($2).
 const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
@@ -55,6 +62,8 @@ pub(crate) struct Listing {
 pub(crate) struct Owned {
     pub(crate) consumer: i32,
     pub(crate) epoch: i64,
+    /// Whether the tables have the columns for limits, pauses and `retry_for`, which came with their version 6.
+    pub(crate) has_limits: bool,
 }
 
 /// Whether an event is to be processed.
@@ -171,7 +180,8 @@ pub(crate) async fn take_over(
         "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
         FROM waljet.consumer_position p
         WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
-        RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text"
+        RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
+            {HAS_LIMITS}::text"
     );
     let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
@@ -181,7 +191,7 @@ pub(crate) async fn take_over(
     );
     tx.rows(&seen, &[]).await?;
     let position = Position { sequence: row.get(3)?, stored_at: row.get(4)? };
-    let owned = Owned { consumer, epoch: row.get(0)? };
+    let owned = Owned { consumer, epoch: row.get(0)?, has_limits: row.get(5)? };
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position }))
 }
 
@@ -198,7 +208,7 @@ impl Owned {
     /// Returns whether this is the owner. If so, it stays the owner until the transaction ends. The other methods rely
     /// on this.
     pub(crate) async fn lock(self, tx: &mut dyn Connection) -> Result<bool, SqlError> {
-        let Self { consumer, epoch } = self;
+        let Self { consumer, epoch, .. } = self;
         tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer})"), &[]).await?;
         // A statement of its own, so that it sees what the last holder of the lock has written.
         let statement = format!("SELECT 1 FROM waljet.consumer WHERE id = {consumer} AND epoch = {epoch}");
@@ -213,9 +223,18 @@ impl Owned {
         for row in tx.rows(&statement, &[]).await? {
             done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)? });
         }
-        let statement = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
-        let held = tx.rows(&statement, &[]).await?.into_iter().flat_map(|row| row.0).map(Arc::from).collect();
-        Ok(Opened { done_to: position, done, held })
+        // In one piece, the rows of the result would need several times the memory of the keys.
+        let keys = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
+        tx.rows(&format!("DECLARE held NO SCROLL CURSOR FOR {keys}"), &[]).await?;
+        let mut held = Vec::new();
+        loop {
+            let rows = tx.rows(&format!("FETCH {KEYS_AT_ONCE} FROM held"), &[]).await?;
+            let is_last = rows.len() < KEYS_AT_ONCE;
+            held.extend(rows.into_iter().flat_map(|row| row.0).map(Arc::from));
+            if is_last {
+                return Ok(Opened { done_to: position, done, held });
+            }
+        }
     }
 
     /// Reports that the owner is alive, advances its position, and deletes discarded events whose time is over.

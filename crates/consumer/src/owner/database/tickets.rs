@@ -38,7 +38,7 @@ impl Issuer {
 
     /// Returns the argument of `waljet.claim`.
     pub(crate) fn ticket(self, task: u64, timeout: Duration, events: &[Place]) -> String {
-        let (Owned { consumer, epoch }, limit) = (self.owned, (timeout + SERVER_MARGIN).as_millis());
+        let (Owned { consumer, epoch, .. }, limit) = (self.owned, (timeout + SERVER_MARGIN).as_millis());
         let (streamed, stored) = split(events);
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
         let events = list(sequences.chain(streamed.iter().map(|position| position.stored_at)).chain(stored));

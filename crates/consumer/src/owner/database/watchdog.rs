@@ -33,7 +33,7 @@ pub(crate) async fn guard(pool: Arc<dyn Pool>, owned: Owned) {
 }
 
 /// Returns false if the loop is not needed.
-async fn watch(pool: &dyn Pool, Owned { consumer, epoch }: Owned) -> Result<bool, SqlError> {
+async fn watch(pool: &dyn Pool, Owned { consumer, epoch, .. }: Owned) -> Result<bool, SqlError> {
     let mut connection = pool.dedicated().await?;
     if connection.rows(IN_GROUP, &[]).await?.is_empty() {
         return Ok(false);

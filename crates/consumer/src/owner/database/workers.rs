@@ -1,10 +1,13 @@
 //! What the database knows about the workers of a consumer: what they have declared, and how many there are.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use serde::Deserialize;
 use serde_json::json;
 
 use super::Owned;
+use super::ownership::HAS_LIMITS;
 use crate::dispatcher::{Failures, Report};
 use crate::sql::{Connection, SqlError};
 
@@ -13,6 +16,17 @@ use crate::sql::{Connection, SqlError};
 pub(crate) struct Declaration {
     pub(crate) types: Vec<DeclaredType>,
     pub(crate) attempts: u32,
+    pub(crate) pauses: OperatorPauses,
+}
+
+/// What `waljet consumers pause` and `resume` have written.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub(crate) struct OperatorPauses {
+    /// The patterns of the types whose events do not start.
+    pub(crate) paused_types: Vec<String>,
+    /// How often `resume` was run, and for which pattern it was run last.
+    pub(crate) resumes: i32,
+    pub(crate) resumed_type: String,
 }
 
 /// A type, or a pattern for types, that a worker has declared.
@@ -45,15 +59,22 @@ pub struct Census {
 }
 
 impl Owned {
-    /// Reads what workers have declared. `None` if the consumer was removed.
+    /// Reads what workers have declared. `None` if the consumer was removed, or its tables were upgraded: the owner has
+    /// to begin again then.
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
+        let Self { consumer, has_limits, .. } = self;
+        let pauses = if has_limits {
+            "json_build_object('paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)"
+        } else {
+            "''"
+        };
+        let is_same_version = if has_limits { "true".to_owned() } else { format!("NOT {HAS_LIMITS}") };
         let statement = format!(
             "SELECT d.attempts, coalesce(t.pattern, ''),
-                coalesce((extract(epoch FROM t.since - '2000-01-01 00:00+00') * 1e6)::bigint::text, '')
+                coalesce((extract(epoch FROM t.since - '2000-01-01 00:00+00') * 1e6)::bigint::text, ''), {pauses}::text
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 LEFT JOIN waljet.consumer_type t USING (name)
-            WHERE c.id = {} ORDER BY t.pattern",
-            self.consumer
+            WHERE c.id = {consumer} AND {is_same_version} ORDER BY t.pattern"
         );
         let rows = db.rows(&statement, &[]).await?;
         let Some(first) = rows.first() else { return Ok(None) };
@@ -62,7 +83,35 @@ impl Owned {
             types.push(DeclaredType { pattern: row.get(1)?, since: row.get(2).ok() });
         }
         types.retain(|declared| !declared.pattern.is_empty());
-        Ok(Some(Declaration { types, attempts: first.get(0)? }))
+        let pauses = serde_json::from_str(&first.get::<String>(3)?).unwrap_or_default();
+        Ok(Some(Declaration { types, attempts: first.get(0)?, pauses }))
+    }
+
+    /// Reads the JSON that the last owner has left for its successor, and how old it is.
+    pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
+        if !self.has_limits {
+            return Ok(None);
+        }
+        let statement = format!(
+            "SELECT handover, extract(epoch FROM now() - handover_at) FROM waljet.consumer_dispatch
+            WHERE consumer = {} AND (handover, handover_at) IS NOT NULL",
+            self.consumer
+        );
+        let Some(row) = db.rows(&statement, &[]).await?.pop() else { return Ok(None) };
+        Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
+    }
+
+    /// Leaves JSON for the next owner.
+    pub(crate) async fn hand_over(self, tx: &mut dyn Connection, handover: &str) -> Result<(), SqlError> {
+        if !self.has_limits {
+            return Ok(());
+        }
+        let statement = format!(
+            "INSERT INTO waljet.consumer_dispatch (consumer, handover, handover_at) VALUES ({}, $1::jsonb, now())
+            ON CONFLICT (consumer) DO UPDATE SET handover = excluded.handover, handover_at = excluded.handover_at",
+            self.consumer
+        );
+        tx.rows(&statement, &[handover.to_owned()]).await.map(drop)
     }
 
     /// Records what `waljet consumers` shows, and ties the declaration to the consumer, so that both are removed
@@ -86,6 +135,12 @@ impl Owned {
             DO UPDATE SET workers = excluded.workers, unserved = excluded.unserved, gap = excluded.gap"
         );
         let row = json!({ "workers": census.workers, "unserved": census.unserved_types, "gap": gap });
-        tx.rows(&statement, &[row.to_string()]).await.map(drop)
+        tx.rows(&statement, &[row.to_string()]).await?;
+        if self.has_limits {
+            let statement =
+                format!("UPDATE waljet.consumer_dispatch SET report = $1::jsonb WHERE consumer = {consumer}");
+            tx.rows(&statement, &[json!(Report { epoch: self.epoch, ..census.report.clone() }).to_string()]).await?;
+        }
+        Ok(())
     }
 }

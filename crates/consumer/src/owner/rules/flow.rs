@@ -1,25 +1,30 @@
 //! Which event may start, and what happens after it.
 //!
 //! Each key has a [`Lane`], whose events start one after the other. An event that fails pauses its lane. If it keeps
-//! failing, it goes to the database with all later events of its key ([`storage`]), and the lane is *held* until the
+//! failing, it goes to the database with all later events of its key ([`storage`]), and the key is *held* until the
 //! database has none left. The stream's position moves on over the events that are done or stored ([`Window`]). Memory
-//! is limited, so lanes that are in the way are stored early ([`room`]).
+//! is limited, so lanes that are in the way are stored early ([`room`]). They keep their turn ([`backlog`]).
 
+mod backlog;
+mod loading;
 mod room;
 mod storage;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem::take;
 use std::sync::Arc;
 
+use self::backlog::Turns;
+use self::loading::Loads;
 use self::room::Amount;
-pub(crate) use self::storage::{Command, NO_HANDLER};
+pub(crate) use self::storage::{Command, Hurry, NO_HANDLER};
 use super::lane::{Held, Item, Lane, State};
-use super::ready::Ready;
+use super::queues::Queues;
 use super::recent::Recent;
-use super::retry::Next;
+use super::retry::{Moment, Next};
 use super::window::Window;
-use super::{Arrived, Failure, Place, Position, Retries, Time, Tried, Tries, Waiting};
+use super::{Arrived, Place, Position, Retries, Setback, Time, Tries, Waiting};
 
 /// With so many bytes of events in memory, nothing more is read.
 const QUEUED_BYTES: usize = 32 << 20;
@@ -86,7 +91,11 @@ pub(crate) struct Flow<M> {
     /// What an earlier owner has finished and this one has not read yet.
     done: HashSet<Position>,
     lanes: HashMap<Arc<str>, Lane<M>>,
-    ready: Ready,
+    held: HashMap<Arc<str>, Held>,
+    /// The keys whose first event could start, and those of them that have it in memory.
+    waiting: Queues,
+    ready: Queues,
+    turns: Turns,
     /// The lanes whose first event is tried again later.
     paused: BTreeSet<(Time, Arc<str>)>,
     /// What has to be stored, in order, and what is being stored.
@@ -94,9 +103,13 @@ pub(crate) struct Flow<M> {
     storing: Vec<(u64, Arc<str>)>,
     commands: VecDeque<Command<M>>,
     has_stored_last: bool,
-    /// The lanes whose stored events wait for room in memory, and the stored events there that have not started.
-    to_load: VecDeque<Arc<str>>,
+    /// About how many events the database has, with those that are on their way there.
+    stored_events: usize,
+    loads: Loads,
+    /// The stored events in memory that have not started.
     loaded: Amount,
+    /// Whether events were stored or loaded since [`Flow::take_change`].
+    has_changed: bool,
     /// When [`Flow::make_room`] next looks for events that are in the way.
     next_eviction: Time,
     /// The events in memory, and how many of them are with handlers.
@@ -104,33 +117,34 @@ pub(crate) struct Flow<M> {
     running: usize,
     bytes: usize,
     succeeded: u64,
-    held: usize,
 }
 
 impl<M> Flow<M> {
     pub(crate) fn new(opened: Opened, limits: Limits) -> Self {
-        let held = opened.held.len();
-        let lane = |key| (key, Lane { held: Some(Held::default()), ..Lane::default() });
         Self {
             limits,
             window: Window::new(opened.done_to),
             recent: Recent::default(),
             done: opened.done,
-            lanes: opened.held.into_iter().map(lane).collect(),
-            ready: Ready::default(),
+            lanes: HashMap::new(),
+            stored_events: opened.held.len(),
+            held: opened.held.into_iter().map(|key| (key, Held::default())).collect(),
+            waiting: Queues::default(),
+            ready: Queues::default(),
+            turns: Turns::default(),
             paused: BTreeSet::new(),
             to_store: VecDeque::new(),
             storing: Vec::new(),
             commands: VecDeque::new(),
             has_stored_last: false,
-            to_load: VecDeque::new(),
+            loads: Loads::default(),
             loaded: Amount::default(),
+            has_changed: false,
             next_eviction: Time::ZERO,
             events: 0,
             running: 0,
             bytes: 0,
             succeeded: 0,
-            held,
         }
     }
 
@@ -142,6 +156,16 @@ impl<M> Flow<M> {
     /// Moves the position on to where nothing more has to be read, if everything is finished.
     pub(crate) fn skip_to(&mut self, position: Position) {
         self.window.skip_to(position);
+    }
+
+    /// Returns the sequence of the last message that was read.
+    pub(crate) fn last_read(&self) -> u64 {
+        self.window.last()
+    }
+
+    /// Returns whether a key has events without an effect, so that a further one would have to wait for them.
+    pub(crate) fn has_events_of(&self, key: &str) -> bool {
+        self.lanes.contains_key(key) || self.held.contains_key(key)
     }
 
     /// Returns how many events are with handlers.
@@ -161,14 +185,24 @@ impl<M> Flow<M> {
 
     /// Returns whether the database has events that are tried later, or dead letters.
     pub(crate) fn has_stored(&self) -> bool {
-        self.held > 0
+        !self.held.is_empty()
     }
 
     /// Returns whether nothing more can be read.
     pub(crate) fn is_full(&self) -> bool {
-        self.events - self.running + self.to_load.len() >= self.limits.queued
-            || self.bytes >= QUEUED_BYTES
-            || self.window.len() >= self.limits.window
+        self.has_used_quarters(4)
+    }
+
+    /// Returns whether that will be so in a moment. A full flow has room again whenever an event starts.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.has_used_quarters(3)
+    }
+
+    fn has_used_quarters(&self, quarters: usize) -> bool {
+        let events = self.events - self.running + self.loads.needed.len();
+        let limits =
+            [(events, self.limits.queued), (self.bytes, QUEUED_BYTES), (self.window.len(), self.limits.window)];
+        limits.iter().any(|(used, limit)| 4 * used >= quarters * limit)
     }
 
     /// Takes a message from the stream.
@@ -200,20 +234,23 @@ impl<M> Flow<M> {
 
     /// Puts a new event at the end of its lane.
     pub(crate) fn enqueue(&mut self, arrived: Arrived<M>) {
-        let Arrived { position, key, short_key, kind, size, message, .. } = arrived;
+        let Arrived { position, key, short_key, kind, tenant, size, message, .. } = arrived;
         // Earlier events of the aggregate may have come without its type.
-        let key = short_key.filter(|short| self.lanes.contains_key(short)).unwrap_or(key);
+        let key = short_key.filter(|short| self.has_events_of(short)).unwrap_or(key);
         self.events += 1;
         self.bytes += size;
-        let lane = self.lanes.entry(key.clone()).or_default();
-        if let Some(held) = &mut lane.held {
+        if let Some(held) = self.held.get_mut(&key) {
             held.unstored += 1;
+            self.stored_events += 1;
             self.to_store.push_back(Waiting { position, key, size, message, tried: None });
             return;
         }
+        let lane = self.lanes.entry(key.clone()).or_insert_with(|| Lane::new(self.turns.last()));
         let (place, tries) = (Place::Stream(position), Tries::default());
-        lane.events.push_back(Item { place, kind, size, message, tries, is_single: false });
-        self.go_on(&key);
+        lane.events.push_back(Item { place, kind, tenant, size, message, tries, reason: None, is_single: false });
+        if lane.state == State::Idle {
+            self.make_ready(&key);
+        }
     }
 
     /// Returns when the next event can start: at once, later, or when something else has happened.
@@ -230,42 +267,44 @@ impl<M> Flow<M> {
     /// Returns the next event to process. Never two of one key at once.
     pub(crate) fn start(&mut self, now: Time) -> Option<Work<M>> {
         self.resume(now);
-        let key = self.ready.first().filter(|_| self.running < self.limits.lanes)?.clone();
-        self.start_run(&key, 1).pop()
+        let firsts = self.ready.names().filter_map(|queue| self.ready.all(queue).next());
+        let (_, key) = firsts.min_by_key(|(spot, _)| spot.turn).filter(|_| self.running < self.limits.lanes)?;
+        self.start_run(&key.clone(), 1).pop()
     }
 
     /// Ends the pauses whose time is over.
     pub(crate) fn resume(&mut self, now: Time) {
         while let Some(key) = self.paused.first().filter(|(at, _)| *at <= now).map(|(_, key)| key.clone()) {
-            self.make_idle(&key);
-            self.go_on(&key);
+            self.end_pause(&key);
         }
     }
 
-    /// Returns the types of the events that can start, beginning with the one that has waited longest.
-    pub(crate) fn ready_kinds(&self) -> Vec<Arc<str>> {
-        self.ready.kinds()
-    }
-
-    /// Returns one of the lanes whose first event has this type and can start.
-    pub(crate) fn ready_lane(&self, kind: &str, index: usize) -> Option<(&Arc<str>, &VecDeque<Item<M>>)> {
-        let key = self.ready.get(kind, index)?;
-        Some((key, &self.lanes.get(key)?.events))
+    /// Returns the events of a key that are in memory.
+    pub(crate) fn events_of(&self, key: &str) -> impl Iterator<Item = &Item<M>> + use<'_, M> {
+        self.lanes.get(key).into_iter().flat_map(|lane| &lane.events)
     }
 
     /// Returns the first event of a lane.
     pub(crate) fn first(&self, key: &str) -> Option<&Item<M>> {
-        self.lanes.get(key)?.events.front()
+        self.events_of(key).next()
+    }
+
+    /// Decides whether the current or next try of a lane's first event is one that was brought forward.
+    pub(crate) fn set_early(&mut self, key: &str, is_early: bool) {
+        if let Some(first) = self.lanes.get_mut(key).and_then(|lane| lane.events.front_mut()) {
+            first.tries.record.is_early = is_early;
+        }
     }
 
     /// Starts the first events of a lane that is ready, for one transaction.
     pub(crate) fn start_run(&mut self, key: &Arc<str>, events: usize) -> Vec<Work<M>> {
+        self.note_start(key);
         let Some(lane) = self.make_idle(key) else { return Vec::new() };
         let work = |item: &Item<M>| Work {
             key: key.clone(),
             place: item.place,
             kind: item.kind.clone(),
-            attempt: item.tries.attempts + 1,
+            attempt: item.tries.record.attempts + 1,
             message: item.message.clone(),
         };
         let run: Vec<_> = lane.events.iter().take(events).map(work).collect();
@@ -295,27 +334,32 @@ impl<M> Flow<M> {
         self.remove_first(key, 0);
     }
 
-    /// The first event of a lane has no effect yet.
-    pub(crate) fn failed(&mut self, key: &Arc<str>, failure: Failure, reason: String, now: Time) {
-        let (succeeded, retries) = (self.succeeded, self.limits.retries);
-        let Some(lane) = self.make_idle(key) else { return };
-        let Some(item) = lane.events.front_mut() else { return };
-        let next = item.tries.failed(failure, now, succeeded, retries);
-        let attempts = item.tries.attempts;
+    /// The first event of a lane has no effect yet. Returns whether it is a dead letter now.
+    pub(crate) fn failed(&mut self, key: &Arc<str>, setback: Setback, now: Time) -> bool {
+        // A hash is random enough for jitter, and a simulation can repeat it.
+        let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((key, now)) as u16;
+        let (moment, retries) = (Moment { now, succeeded: self.succeeded, random }, self.limits.retries);
+        let Some(lane) = self.make_idle(key) else { return false };
+        let Some(item) = lane.events.front_mut() else { return false };
+        let next = item.tries.failed(&setback, moment, retries);
+        item.reason = Some(setback.reason);
         match next {
             Next::Again(pause) => {
                 lane.state = State::Paused(now + pause);
                 self.paused.insert((now + pause, key.clone()));
             }
-            Next::Store(pause) => self.set_aside(key, Tried { attempts, next: Some(pause), reason }),
-            Next::Dead => self.set_aside(key, Tried { attempts, next: None, reason }),
+            Next::Store(pause) => self.set_aside(key, Some(pause)),
+            Next::Dead => self.set_aside(key, None),
         }
+        next == Next::Dead
     }
 
     fn remove_first(&mut self, key: &Arc<str>, events: usize) {
         self.make_idle(key);
         let Some(lane) = self.lanes.get_mut(key) else { return };
-        self.loaded -= Amount::of_stored(lane.events.iter().take(events));
+        let stored = Amount::of_stored(lane.events.iter().take(events));
+        self.loaded -= stored;
+        self.stored_events = self.stored_events.saturating_sub(stored.events);
         for item in lane.events.drain(..events.min(lane.events.len())) {
             self.events -= 1;
             self.bytes -= item.size;
@@ -323,10 +367,26 @@ impl<M> Flow<M> {
                 self.window.finish(position.sequence);
             }
         }
-        if take(&mut lane.is_in_the_way) && !lane.events.is_empty() {
-            self.move_out_of_the_way(key);
-        } else {
-            self.go_on(key);
+        if lane.events.is_empty() {
+            self.lanes.remove(key);
+            return self.load_next(key);
+        }
+        if events > 0 {
+            lane.turn = self.turns.last();
+        }
+        let is_in_the_way = take(&mut lane.is_in_the_way);
+        self.make_ready(key);
+        if is_in_the_way {
+            self.move_to_backlog(key);
+        }
+    }
+
+    /// Lets a paused lane wait for its turn, behind all others.
+    fn end_pause(&mut self, key: &Arc<str>) {
+        let turn = self.turns.last();
+        if let Some(lane) = self.make_idle(key) {
+            lane.turn = turn;
+            self.make_ready(key);
         }
     }
 
@@ -335,7 +395,11 @@ impl<M> Flow<M> {
         let lane = self.lanes.get_mut(key)?;
         match take(&mut lane.state) {
             State::Idle => {}
-            State::Ready => self.ready.remove(&lane.events.front()?.kind, key),
+            State::Ready => {
+                let (queue, spot) = self.turns.place_of(lane)?;
+                self.waiting.remove(&queue, &spot);
+                self.ready.remove(&queue, &spot);
+            }
             State::Running(events) => {
                 self.running -= events;
                 self.loaded += Amount::of_stored(lane.events.iter().take(events));
@@ -345,16 +409,12 @@ impl<M> Flow<M> {
         Some(lane)
     }
 
-    /// Lets the next event of a key start, if it has one.
-    fn go_on(&mut self, key: &Arc<str>) {
-        let Some(lane) = self.lanes.get_mut(key).filter(|lane| lane.state == State::Idle) else { return };
-        if let Some(first) = lane.events.front() {
-            lane.state = State::Ready;
-            self.ready.push(&first.kind, key.clone());
-        } else if lane.held.is_some() {
-            self.load(key);
-        } else {
-            self.lanes.remove(key);
-        }
+    /// Lets an idle lane wait for its turn.
+    fn make_ready(&mut self, key: &Arc<str>) {
+        let Some(lane) = self.lanes.get_mut(key) else { return };
+        let Some((queue, spot)) = self.turns.place_of(lane) else { return };
+        lane.state = State::Ready;
+        self.waiting.insert(queue.clone(), spot.clone(), key.clone());
+        self.ready.insert(queue, spot, key.clone());
     }
 }

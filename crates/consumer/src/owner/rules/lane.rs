@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Position, Tried, Tries};
+use super::{Position, Record, Tenant, Tried, Tries};
 
 /// Where an event is, which also tells how the database records that the event is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -25,6 +25,7 @@ pub(crate) struct Arrived<M> {
     pub(crate) short_key: Option<Arc<str>>,
     /// Its type, such as `order.created`.
     pub(crate) kind: Arc<str>,
+    pub(crate) tenant: Tenant,
     /// A copy by `waljet replay` that nobody asked for.
     pub(crate) ignored: bool,
     pub(crate) size: usize,
@@ -46,8 +47,9 @@ pub(crate) struct Waiting<M> {
 #[derive(Debug)]
 pub(crate) struct StoredEvent<M> {
     pub(crate) row: i64,
-    pub(crate) attempts: u32,
+    pub(crate) record: Record,
     pub(crate) kind: Arc<str>,
+    pub(crate) tenant: Tenant,
     pub(crate) size: usize,
     pub(crate) message: Arc<M>,
 }
@@ -68,11 +70,20 @@ pub(crate) enum Loaded<M> {
 pub(crate) struct Item<M> {
     pub(crate) place: Place,
     pub(crate) kind: Arc<str>,
+    pub(crate) tenant: Tenant,
     pub(crate) size: usize,
     pub(crate) message: Arc<M>,
     pub(crate) tries: Tries,
+    /// Why its last try in this process has had no effect.
+    pub(super) reason: Option<String>,
     /// It was in a batch that failed.
     pub(crate) is_single: bool,
+}
+
+impl<M> Item<M> {
+    pub(crate) fn is_stored(&self) -> bool {
+        matches!(self.place, Place::Stored(_))
+    }
 }
 
 /// What happens in a lane right now.
@@ -89,18 +100,23 @@ pub(super) enum State {
     Paused(super::Time),
 }
 
-/// The events of one key, in order.
+/// The events of one key that are in memory, in order. There is at least one. Either all come from the stream, or all
+/// from the database.
 #[derive(Debug)]
 pub(super) struct Lane<M> {
     pub(super) events: VecDeque<Item<M>>,
     pub(super) state: State,
-    /// Set while the database has events of this key. They come before all that arrive, which are stored, too.
-    pub(super) held: Option<Held>,
+    /// Its turn in its queue. It keeps the turn until its first event has had a try.
+    pub(super) turn: u64,
     /// Its events go to the database when the handler has ended.
     pub(super) is_in_the_way: bool,
 }
 
 impl<M> Lane<M> {
+    pub(super) fn new(turn: u64) -> Self {
+        Self { events: VecDeque::new(), state: State::Idle, turn, is_in_the_way: false }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.events.iter().map(|item| item.size).sum()
     }
@@ -108,21 +124,26 @@ impl<M> Lane<M> {
     pub(super) fn begins_with(&self, place: Option<Place>) -> bool {
         self.events.front().is_some_and(|first| Some(first.place) == place)
     }
+
+    /// Returns whether its events come from the database.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.events.front().is_some_and(Item::is_stored)
+    }
 }
 
-/// A lane whose first events are in the database.
+/// What is known about a key that has events in the database. They come before all that arrive, which are stored, too.
+///
+/// There can be a million of these, so it is small.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Held {
     /// Events that are not stored yet.
-    pub(super) unstored: usize,
-    /// The database was asked for the first events.
+    pub(super) unstored: u32,
+    /// The database is asked for the first events.
     pub(super) loading: bool,
     /// Its first event is on its way to the database, and can be tried as soon as it is there.
     pub(super) load_again: bool,
-}
-
-impl<M> Default for Lane<M> {
-    fn default() -> Self {
-        Self { events: VecDeque::new(), state: State::Idle, held: None, is_in_the_way: false }
-    }
+    /// Its first event could start, and waits for its turn in the database.
+    pub(super) is_in_backlog: bool,
+    /// That event was in a batch that failed.
+    pub(super) is_single: bool,
 }

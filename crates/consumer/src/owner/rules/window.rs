@@ -53,6 +53,11 @@ impl Window {
         self.done_to
     }
 
+    /// Returns the sequence of the last message that was read.
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
     /// Returns the first message that is not finished.
     pub(crate) fn first(&self) -> Option<Position> {
         self.read.front().map(|(position, _)| *position)

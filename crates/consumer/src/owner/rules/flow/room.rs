@@ -10,19 +10,18 @@
 //! | lanes that pause after a failed attempt | the flow is full | [`Flow::store_failed_lanes`] |
 //! | lanes whose failures are no attempts | each second, if they are in the way | [`Flow::store_stuck_lanes`] |
 //! | loaded events that cannot start yet | each second, if other lanes wait to be loaded | [`Flow::unload_tails`] |
-//! | long and paused lanes | the flow is full, and a worker has nothing to do | [`Flow::clear_the_way`] |
+//! | loaded lanes whose turn is far away | half of the room for loaded events is in use | [`Flow::prepare`] |
+//! | all lanes of the stream | the flow is full, and an unread event could start | [`Flow::clear_the_way`] |
 
 use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::lane::{Item, Lane, State};
+use super::super::lane::{Item, State};
 use super::super::retry::LONGEST_PAUSE;
-use super::super::{Place, Time, Tried};
+use super::super::{Place, Time};
 use super::{Flow, QUEUED_BYTES};
 
-/// One fiftieth of a limit counts as a large share of it: 40 of 2,000 events, for example.
-const LARGE_SHARE: usize = 50;
 /// The time between two searches for lanes that are stuck, and for events that were loaded too early.
 const EVICTION: Duration = Duration::from_secs(1);
 
@@ -30,13 +29,13 @@ const EVICTION: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Amount {
     pub(super) events: usize,
-    bytes: usize,
+    pub(super) bytes: usize,
 }
 
 impl Amount {
     /// Counts those that come from the database.
     pub(super) fn of_stored<'a, M: 'a>(items: impl IntoIterator<Item = &'a Item<M>>) -> Self {
-        let stored = items.into_iter().filter(|item| matches!(item.place, Place::Stored(_)));
+        let stored = items.into_iter().filter(|item| item.is_stored());
         stored.fold(Self::default(), |sum, item| Self { events: sum.events + 1, bytes: sum.bytes + item.size })
     }
 }
@@ -56,14 +55,19 @@ impl SubAssign for Amount {
 }
 
 impl<M> Flow<M> {
-    /// Returns whether more events may be loaded from the database. They get at most half of the memory.
+    /// Returns how much may be loaded from the database: half of the memory.
+    pub(super) fn room_for_loaded(&self) -> Amount {
+        Amount { events: self.limits.queued / 2, bytes: QUEUED_BYTES / 2 }
+    }
+
     pub(super) fn can_load(&self) -> bool {
-        self.loaded.events < self.limits.queued / 2 && self.loaded.bytes < QUEUED_BYTES / 2
+        let room = self.room_for_loaded();
+        self.loaded.events < room.events && self.loaded.bytes < room.bytes
     }
 
     /// Returns whether a lane has events in the database that could start, but find no room.
     fn waits_to_load(&self) -> bool {
-        !self.to_load.is_empty() && !self.can_load()
+        !self.loads.is_empty() && !self.can_load()
     }
 
     /// Returns whether more can be read. If not, events that have failed make room. Call it at least each second.
@@ -82,31 +86,30 @@ impl<M> Flow<M> {
     /// Stores the lanes whose first event comes from the stream, and pauses after an attempt. It would be stored anyway
     /// if it kept failing.
     fn store_failed_lanes(&mut self, now: Time) {
-        let has_failed = |(pause_ends, key): &(Time, Arc<str>)| {
-            let first = self.first(key).filter(|first| matches!(first.place, Place::Stream(_)))?;
-            (first.tries.attempts > 0).then(|| (*pause_ends, key.clone(), first.tries))
+        let has_failed = |(_, key): &&(Time, Arc<str>)| {
+            self.first(key).is_some_and(|first| !first.is_stored() && first.tries.record.attempts > 0)
         };
-        for (pause_ends, key, tries) in self.paused.iter().filter_map(has_failed).collect::<Vec<_>>() {
-            let reason = "it failed, and other events needed the room".to_owned();
-            let next = Some(pause_ends.saturating_sub(now).max(tries.wait(self.limits.retries)));
-            self.set_aside(&key, Tried { attempts: tries.attempts, next, reason });
+        for (pause_ends, key) in self.paused.iter().filter(has_failed).cloned().collect::<Vec<_>>() {
+            self.set_aside(&key, Some(pause_ends.saturating_sub(now)));
         }
     }
 
-    /// Stores the lanes that keep others from being read: long ones, paused ones, and the one that holds back a full
-    /// window. The dispatcher calls this when the flow is full although a worker could take more.
-    pub(crate) fn clear_the_way(&mut self) {
-        let oldest = self.holding_back_the_window();
-        let is_in_the_way = |lane: &Lane<M>| {
-            let is_long =
-                lane.events.len() >= self.limits.queued / LARGE_SHARE || lane.bytes() >= QUEUED_BYTES / LARGE_SHARE;
-            (is_long && lane.events.len() > 1) || matches!(lane.state, State::Paused(_)) || lane.begins_with(oldest)
-        };
-        let lanes = self.lanes.iter().filter(|(_, lane)| lane.held.is_none() && is_in_the_way(lane));
-        let mut keys: Vec<_> = lanes.map(|(key, _)| key.clone()).collect();
-        // The order of a hash map would keep a simulation from being repeated.
-        keys.sort_unstable();
-        keys.iter().for_each(|key| self.move_out_of_the_way(key));
+    /// Stores the lanes that come from the stream, so that later messages can be read. It stops when the database has
+    /// `most` events. A running lane follows when its handler has ended.
+    pub(crate) fn clear_the_way(&mut self, now: Time, most: usize) {
+        let from_stream = self.lanes.iter().filter(|(_, lane)| !lane.is_loaded());
+        let mut lanes: Vec<_> = from_stream.map(|(key, lane)| (lane.turn, lane.state, key.clone())).collect();
+        // The rows then have the order of the turns, which the next owner can follow.
+        lanes.sort_unstable_by_key(|(turn, ..)| *turn);
+        for (_, state, key) in lanes {
+            match state {
+                _ if self.stored_events >= most => return,
+                // If the running event fails, it has to be stored before the others.
+                State::Running(_) => self.lanes.get_mut(&key).into_iter().for_each(|lane| lane.is_in_the_way = true),
+                State::Paused(pause_ends) => self.set_aside(&key, Some(pause_ends.saturating_sub(now))),
+                State::Ready | State::Idle => self.move_to_backlog(&key),
+            }
+        }
     }
 
     /// Lets stuck lanes wait in the database for a while, if they are in the way.
@@ -116,23 +119,18 @@ impl<M> Flow<M> {
     /// tells the two apart, so other events have to get in. But in an outage all lanes are stuck, and the stream is the
     /// better place to wait. So of the lanes that come from the stream, only one leaves at a time.
     fn store_stuck_lanes(&mut self) {
-        let paused = self.paused.iter().filter_map(|(_, key)| Some((key, self.lanes.get(key)?)));
-        let stuck = paused.filter(|(_, lane)| lane.events.front().is_some_and(|first| first.tries.is_stuck()));
-        let (from_database, from_stream): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.held.is_some());
-        // The row of a loaded event stays due, and the query for due rows has a limit. So many stuck lanes would hide
-        // the other rows whose time has come.
-        let hide_other_rows = from_database.len() >= self.limits.queued / LARGE_SHARE;
-        if !(self.is_full() || self.waits_to_load() || hide_other_rows) {
+        if !(self.is_full() || self.waits_to_load()) {
             return;
         }
-        let mut leaving = from_database;
+        let paused = self.paused.iter().filter_map(|(_, key)| Some((key, self.lanes.get(key)?)));
+        let stuck = paused.filter(|(_, lane)| lane.events.front().is_some_and(|first| first.tries.is_stuck()));
+        let (mut leaving, from_stream): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.is_loaded());
         if self.is_full() {
             let oldest = self.holding_back_the_window();
             leaving.extend(from_stream.into_iter().max_by_key(|(_, lane)| (lane.begins_with(oldest), lane.bytes())));
         }
         for key in leaving.into_iter().map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            let reason = "it was interrupted again and again, and other events needed the room";
-            self.store_for(&key, LONGEST_PAUSE, reason.to_owned());
+            self.set_aside(&key, Some(LONGEST_PAUSE));
         }
     }
 
@@ -142,7 +140,7 @@ impl<M> Flow<M> {
         if !self.waits_to_load() {
             return;
         }
-        for lane in self.lanes.values_mut().filter(|lane| lane.held.is_some()) {
+        for lane in self.lanes.values_mut().filter(|lane| lane.is_loaded()) {
             let staying = if let State::Running(events) = lane.state { events } else { 1 };
             let tail = Amount::of_stored(lane.events.iter().skip(staying));
             lane.events.truncate(staying);

@@ -4,8 +4,10 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::lane::{Held, Item, Lane, State};
-use super::super::{Loaded, Place, Tried, Tries, Waiting};
+use waljet_event::matches_pattern;
+
+use super::super::lane::Item;
+use super::super::{Place, Tried, Waiting};
 use super::{Amount, Flow};
 
 /// The beginning of the reason of an event that waits for a worker. [`Command::Wake`] finds such events by it.
@@ -23,43 +25,68 @@ pub(crate) enum Command<M> {
     Store(Vec<Waiting<M>>),
     /// Record that a stored event is tried again later.
     Postpone(i64, Tried),
-    /// Read the first stored events of this key. Answer with [`Flow::loaded`].
-    Load(Arc<str>),
+    /// Read up to `depth` of the first stored events of each key. Answer with [`Flow::loaded`].
+    Load { keys: Vec<Arc<str>>, depth: usize },
     /// Delete a stored event whose type was dropped.
     Delete(i64),
     /// Let the events that wait for a worker be due now.
     Wake,
+    /// Let failed events be due now, as [`Record::bring_forward`](super::super::Record::bring_forward) does.
+    Hurry(Hurry),
+}
+
+/// Which failed events are tried before their time.
+#[derive(Clone, Debug)]
+pub(crate) struct Hurry {
+    /// The patterns of their types.
+    pub(crate) types: Vec<String>,
+    /// Whether the reason is the end of an outage.
+    pub(crate) is_after_outage: bool,
+}
+
+impl Hurry {
+    pub(crate) fn includes(&self, kind: &str) -> bool {
+        self.types.iter().any(|pattern| matches_pattern(pattern, kind))
+    }
 }
 
 impl<M> Flow<M> {
-    /// Stores the events of a lane, and continues with them from there.
-    pub(crate) fn move_out_of_the_way(&mut self, key: &Arc<str>) {
-        let Some(lane) = self.lanes.get_mut(key) else { return };
-        // If the running event fails, it has to be stored before the others.
-        if matches!(lane.state, State::Running(_)) {
-            lane.is_in_the_way = true;
-            return;
-        }
-        self.store_for(key, Duration::ZERO, "it waits here so that it holds back no other aggregate".to_owned());
-        if let Some(held) = self.lanes.get_mut(key).and_then(|lane| lane.held.as_mut()) {
-            held.load_again = true;
-        }
-    }
-
     /// Lets the events of a lane wait in the database until [`Flow::wake`].
-    pub(crate) fn wait_for_handler(&mut self, key: &Arc<str>, kind: &str) {
-        self.store_for(key, WITHOUT_HANDLER, format!("{NO_HANDLER} {kind}"));
+    pub(crate) fn wait_for_handler(&mut self, key: &Arc<str>) {
+        if let Some(first) = self.lanes.get_mut(key).and_then(|lane| lane.events.front_mut()) {
+            first.reason = Some(format!("{NO_HANDLER} {}", first.kind));
+        }
+        self.set_aside(key, Some(WITHOUT_HANDLER));
     }
 
     /// There may be a handler now for the events that wait for one.
     pub(crate) fn wake(&mut self) {
         // The command may overtake these.
         for tried in self.to_store.iter_mut().filter_map(|event| event.tried.as_mut()) {
-            if tried.reason.starts_with(NO_HANDLER) {
+            if tried.reason.as_ref().is_some_and(|reason| reason.starts_with(NO_HANDLER)) {
                 tried.next = tried.next.map(|_| Duration::ZERO);
             }
         }
         self.commands.push_back(Command::Wake);
+    }
+
+    /// Returns whether any event may be waiting for its next attempt.
+    pub(crate) fn may_have_failed(&self) -> bool {
+        self.has_stored() || !self.paused.is_empty()
+    }
+
+    /// Ends the pauses of failed events, in memory and in the database. Their next try is no attempt.
+    pub(crate) fn hurry(&mut self, hurry: Hurry) {
+        for (_, key) in self.paused.clone() {
+            let first = self.lanes.get_mut(&key).and_then(|lane| lane.events.front_mut());
+            let first = first.filter(|first| hurry.includes(&first.kind));
+            if first.is_some_and(|first| first.tries.record.bring_forward(hurry.is_after_outage)) {
+                self.end_pause(&key);
+            }
+        }
+        if self.has_stored() {
+            self.commands.push_back(Command::Hurry(hurry));
+        }
     }
 
     /// Removes the first event of a lane that is ready, without an effect.
@@ -70,15 +97,35 @@ impl<M> Flow<M> {
         self.remove_first(key, 1);
     }
 
+    /// Returns about how many events the database has.
+    pub(crate) fn stored_events(&self) -> usize {
+        self.stored_events
+    }
+
+    /// Corrects that number, which knows nothing of former owners and of operators.
+    pub(crate) fn counted(&mut self, rows: usize) {
+        self.stored_events = rows + self.to_store.len() + self.storing.len();
+    }
+
+    /// Returns whether [`Flow::command`] has something to write.
+    pub(crate) fn has_writes(&self) -> bool {
+        !self.to_store.is_empty() || !self.commands.is_empty()
+    }
+
     /// Returns what the database has to do next.
     pub(crate) fn command(&mut self) -> Option<Command<M>> {
-        // By turns, so that neither waits for ever.
+        // By turns, so that neither waits for ever. A load has to see what the other commands change.
         let can_store = !self.to_store.is_empty() && self.storing.is_empty();
-        self.has_stored_last = can_store && (self.commands.is_empty() || !self.has_stored_last);
-        if !self.has_stored_last {
-            // A load has to see what the other commands change.
-            return self.commands.pop_front().or_else(|| self.next_load());
+        if (take(&mut self.has_stored_last) || !can_store)
+            && let Some(command) = self.commands.pop_front().or_else(|| self.next_load())
+        {
+            return Some(command);
         }
+        self.has_stored_last = can_store;
+        can_store.then(|| self.next_store())
+    }
+
+    fn next_store(&mut self) -> Command<M> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(event) = self.to_store.pop_front() {
             bytes += event.size;
@@ -90,90 +137,39 @@ impl<M> Flow<M> {
         }
         self.events -= batch.len();
         self.bytes -= bytes;
-        Some(Command::Store(batch))
-    }
-
-    fn next_load(&mut self) -> Option<Command<M>> {
-        if self.can_load() { self.to_load.pop_front().map(Command::Load) } else { None }
+        Command::Store(batch)
     }
 
     /// The events of the last [`Command::Store`] are stored.
     pub(crate) fn stored(&mut self) {
+        self.has_changed = true;
         for (sequence, key) in take(&mut self.storing) {
             self.window.finish(sequence);
-            let Some(held) = self.lanes.get_mut(&key).and_then(|lane| lane.held.as_mut()) else { continue };
+            let Some(held) = self.held.get_mut(&key) else { continue };
             held.unstored = held.unstored.saturating_sub(1);
             if take(&mut held.load_again) {
-                self.load(&key);
+                self.load_next(&key);
             }
         }
     }
 
-    /// The time of a stored event has come, or an operator wants it to be tried.
-    pub(crate) fn due(&mut self, key: &Arc<str>) {
-        if !self.lanes.contains_key(key) {
-            self.held += 1;
-            self.lanes.insert(key.clone(), Lane { held: Some(Held::default()), ..Lane::default() });
-        }
-        self.load(key);
-    }
-
-    /// Takes the answer to [`Command::Load`].
-    pub(crate) fn loaded(&mut self, key: &Arc<str>, loaded: Loaded<M>) {
-        let Some(lane) = self.lanes.get_mut(key) else { return };
-        let Some(held) = &mut lane.held else { return };
-        held.loading = false;
-        match loaded {
-            Loaded::Blocked => {}
-            Loaded::Nothing if held.unstored > 0 => held.load_again = true,
-            Loaded::Nothing => {
-                self.lanes.remove(key);
-                self.held -= 1;
-            }
-            Loaded::Events(events) => {
-                for event in events {
-                    self.events += 1;
-                    self.bytes += event.size;
-                    let (place, tries) = (Place::Stored(event.row), Tries::stored(event.attempts));
-                    let (kind, size, message) = (event.kind, event.size, event.message);
-                    lane.events.push_back(Item { place, kind, size, message, tries, is_single: event.attempts > 0 });
-                }
-                self.loaded += Amount::of_stored(&lane.events);
-                self.go_on(key);
-            }
-        }
-    }
-
-    pub(super) fn load(&mut self, key: &Arc<str>) {
-        let Some(lane) = self.lanes.get_mut(key) else { return };
-        let Some(held) = &mut lane.held else { return };
-        if lane.events.is_empty() && !held.loading {
-            held.loading = true;
-            self.to_load.push_back(key.clone());
-        }
-    }
-
-    /// Sets a lane aside without an attempt.
-    pub(super) fn store_for(&mut self, key: &Arc<str>, pause: Duration, reason: String) {
-        let attempts = self.first(key).map_or(0, |first| first.tries.attempts);
-        self.set_aside(key, Tried { attempts, next: Some(pause), reason });
-    }
-
-    /// Lets an event wait in the database, with all that come after it.
-    pub(super) fn set_aside(&mut self, key: &Arc<str>, tried: Tried) {
+    /// Lets the first event of a lane wait in the database for so long, with all that come after it. Without a time, it
+    /// is a dead letter.
+    pub(super) fn set_aside(&mut self, key: &Arc<str>, next: Option<Duration>) {
         self.make_idle(key);
-        let Some(lane) = self.lanes.get_mut(key) else { return };
-        lane.is_in_the_way = false;
-        if lane.held.is_none() {
-            self.held += 1;
-        }
-        let held = lane.held.get_or_insert_default();
-        let mut tried = Some(tried);
+        let Some(mut lane) = self.lanes.remove(key) else { return };
+        let held = self.held.entry(key.clone()).or_default();
+        let mut tried = lane.events.front_mut().map(|first| Tried {
+            record: first.tries.record,
+            next,
+            reason: first.reason.take(),
+        });
         self.loaded -= Amount::of_stored(&lane.events);
-        for Item { place, size, message, .. } in take(&mut lane.events) {
+        for Item { place, size, message, .. } in lane.events {
             match place {
                 Place::Stream(position) => {
                     held.unstored += 1;
+                    self.stored_events += 1;
                     let waiting = Waiting { position, key: key.clone(), size, message, tried: tried.take() };
                     self.to_store.push_back(waiting);
                 }

@@ -1,0 +1,65 @@
+//! The settings with which a worker respects a provider. The dispatcher does the counting.
+
+use waljet_fault::Fault;
+
+use super::Consumer;
+use crate::error::SETTINGS;
+use crate::protocol::{Handler, MOST_RUNNING, Per};
+
+/// The limits of one handler, as the service has written them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct HandlerLimits {
+    rate: Option<String>,
+    max_running: Option<usize>,
+    is_per_tenant: bool,
+}
+
+impl HandlerLimits {
+    pub(super) fn is_any_set(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Returns a handler that has only these limits, or says which of them is invalid.
+    pub(super) fn read(&self) -> Result<Handler, Fault> {
+        let parse = |text: &String| {
+            text.parse().map_err(|expected| Fault::new(SETTINGS, format!("`rate` is {text:?}, {expected}")))
+        };
+        if let Some(calls) = self.max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
+            return Err(Fault::new(SETTINGS, format!("`max_running` is {calls}, expected 1 to {MOST_RUNNING}")));
+        }
+        let (rate, per) = (self.rate.as_ref().map(parse).transpose()?, self.is_per_tenant.then_some(Per::Tenant));
+        Ok(Handler { rate, max_running: self.max_running, per, ..Handler::default() })
+    }
+}
+
+impl<P> Consumer<P> {
+    /// Lets this handler start at most so often in all [workers](Self::worker_for) together, retries included. The text
+    /// is like `10/s`, `20/m` or `100/h`. The starts are spread evenly.
+    ///
+    /// This and the other limits need the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with
+    /// an error.
+    pub fn rate(mut self, rate: impl Into<String>) -> Self {
+        self.handler_limits.rate = Some(rate.into());
+        self
+    }
+
+    /// Lets at most so many calls of this handler run at once, in all [workers](Self::worker_for) together.
+    pub fn max_running(mut self, calls: usize) -> Self {
+        self.handler_limits.max_running = Some(calls);
+        self
+    }
+
+    /// Lets [`rate`](Self::rate), [`max_running`](Self::max_running) and a [pause](crate::RetryLater::pause) count for
+    /// each tenant separately.
+    pub fn per_tenant(mut self) -> Self {
+        self.handler_limits.is_per_tenant = true;
+        self
+    }
+
+    /// Lets the tenants of a [worker](Self::worker_for) take turns, so that the backlog of one does not delay the
+    /// events of another.
+    pub fn fair(mut self) -> Self {
+        self.is_fair = true;
+        self
+    }
+}
