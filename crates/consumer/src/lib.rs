@@ -105,7 +105,8 @@
 //! `ROLLBACK`, the handler has failed, and the database refuses its further writes. Behind a pooler such as PgBouncer
 //! it cannot refuse them, so return the error at once.
 //!
-//! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once.
+//! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once. Return [`RetryLater`] to
+//! get the event again after a time of your choice, which is no attempt.
 //!
 //! **A database that is unavailable is no attempt.** Neither is a serialization failure or a deadlock. The consumer
 //! tries again until the database is back, however long that takes.
@@ -115,6 +116,9 @@
 //! No transaction can undo an e-mail or a payment. Use [`Consumer::call`]: it calls the provider while no transaction
 //! is open, and then stores the answer. A crash between the two repeats the call, so give the provider the event's
 //! [original id](Event::original_id) as idempotency key.
+//!
+//! A [worker](Consumer::worker_for) can keep the limits of a provider, for all processes together: see
+//! [`Consumer::rate`] and [`Consumer::max_running`].
 //!
 //! Providers forget their keys after a time, often a day. Before you retry an older dead letter, check with the
 //! provider whether the call was made.

@@ -376,6 +376,14 @@ mod tests {
     }
 
     #[test]
+    fn with_only_attempts_the_pauses_are_those_of_the_manual() {
+        let (pauses, _) = until_dead(&setback(Failure::Event), Retries { attempts: 18, ..RETRIES });
+        let quick = [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000].map(Duration::from_millis);
+        let slow = [1, 2, 4, 8, 16, 32, 60, 60].map(|minutes| Duration::from_secs(60 * minutes));
+        assert_eq!(pauses, [&quick[..], &slow[..]].concat());
+    }
+
+    #[test]
     fn of_attempts_and_retry_for_the_first_that_ends_decides() {
         let tries = |attempts, seconds| {
             until_dead(&setback(Failure::Event), Retries { attempts, ..for_a_time(Duration::from_secs(seconds)) })
