@@ -91,7 +91,8 @@
 //! After [30 seconds](Consumer::waits_after) the event is stored in the database, and tried again from there with
 //! longer pauses. After [15 attempts](Consumer::attempts), about half an hour, it is a dead letter: it is not tried any
 //! more, and later events of its aggregate wait for your decision. Look at the dead letters. When the cause is fixed,
-//! try one again, or discard it if its effect is not needed:
+//! try one again, or discard it if its effect is not needed. A [worker](Consumer::worker_for) tries an event
+//! [for 3 days](Consumer::retry_for) instead.
 //!
 //! ```sh
 //! waljet dead-letters list --consumer billing --database "$DATABASE_URL"

@@ -15,14 +15,15 @@ use waljet_testbed::{Pooler, Program, ProgramOptions, wait_for};
 
 use super::shop::{EFFECT, Shop, url};
 
-const EFFECTS: &str = "INSERT INTO effect (aggregate, number) SELECT * FROM unnest($1::text[], $2::integer[])";
+pub(super) const EFFECTS: &str =
+    "INSERT INTO effect (aggregate, number) SELECT * FROM unnest($1::text[], $2::integer[])";
 
 async fn worker<P: Pool + Clone>(shop: &Shop, pool: P) -> Result<Consumer<P>> {
     Ok(connect(shop.rig.nats.url(), pool).await?.named("billing").worker_for("order.*").lanes(3).attempts(1))
 }
 
 /// Runs a worker until the steps of a test are done.
-async fn beside(
+pub(super) async fn beside(
     working: impl Future<Output = Result<(), Error>>,
     steps: impl Future<Output = Result<()>>,
 ) -> Result<()> {
@@ -34,7 +35,7 @@ async fn beside(
 
 /// What the handlers of both drivers do beside their statement.
 #[derive(Default)]
-struct Billing {
+pub(super) struct Billing {
     is_repaired: AtomicBool,
     /// The size of each batch, and whether it has failed.
     batches: Mutex<Vec<(usize, bool)>>,
@@ -42,7 +43,7 @@ struct Billing {
 
 impl Billing {
     /// Returns the parameters of [`EFFECTS`].
-    fn columns(events: &[Event]) -> Result<(Vec<String>, Vec<i32>)> {
+    pub(super) fn columns(events: &[Event]) -> Result<(Vec<String>, Vec<i32>)> {
         events
             .iter()
             .map(|event| Ok((event.aggregate_id().context("an id")?.into_owned(), event.json::<i32>()?)))

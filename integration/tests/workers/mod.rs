@@ -9,6 +9,7 @@ mod hints;
 mod limits;
 mod of_the_crate;
 mod protocol;
+mod providers;
 mod puppet;
 mod shop;
 mod tenants;

@@ -4,12 +4,12 @@
 //! task only while its [gate](super::gate) is open. [`super::choice`] then finds a worker.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::choice::{Choice, Chooser};
-use super::gate::{ALL_TENANTS, Trial};
+use super::gate::{ALL_TENANTS, CounterId, Gate, Trial};
 use super::handover::SETTLING;
 use super::workers::{Offer, Route};
 use super::{Beat, Dispatch, GateId, Label, Run, Task, WorkerAddress};
@@ -62,7 +62,7 @@ impl<M> Dispatch<M> {
 
     /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
     pub(crate) fn next_assignment(&self, flow: &Flow<M>) -> Option<Time> {
-        [flow.next_resumption(), self.leftovers.next_opening, self.supply.next_review()].into_iter().flatten().min()
+        earlier(flow.next_resumption(), earlier(self.leftovers.next_opening, self.supply.next_review()))
     }
 
     /// Returns who processes a type. `None` if nobody does, or if it is paused.
@@ -123,30 +123,11 @@ impl<M> Dispatch<M> {
     /// Returns the lane of a queue that can start now, and its worker. If there is none, it notes why.
     fn next_start<'a>(&mut self, flow: &Flow<M>, queue: &Queue, route: &'a Route) -> Option<(Arc<str>, &'a Offer)> {
         let (gate, now) = (self.gates.get(&route.gate)?, self.now);
-        let (next_opening, closed_tenants) = (Cell::new(None::<Time>), Cell::new(0));
-        let is_open = |counter| {
-            let opens_at = gate.opens_at(counter, now);
-            if opens_at > now {
-                next_opening.set(Some(next_opening.get().map_or(opens_at, |other| other.min(opens_at))));
-            }
-            let is_open = opens_at <= now && gate.has_place(counter, &self.inherited, now);
-            closed_tenants.set(closed_tenants.get() + u32::from(!is_open));
-            is_open
-        };
-        let is_open_for = |tenant: &Tenant| !gate.quota.is_per_tenant || is_open(gate.counter_of(tenant));
-        let (mut trial, mut usual) = (None, None);
-        if is_open(ALL_TENANTS) && gate.outage.is_down() {
-            let chosen =
-                gate.outage.candidate.as_ref().filter(|(chosen, spot)| chosen == queue && is_open_for(&spot.tenant));
-            trial = chosen.and_then(|(_, spot)| flow.ready_lane_at(queue, spot));
-        } else if closed_tenants.get() == 0 {
-            usual = Some(flow.ready_lanes_of(queue, is_open_for));
-        }
-
+        let view = GateView::new(gate, &self.inherited, now);
         let Leftovers { busy, reserved, resting, .. } = &mut self.leftovers;
         let needs_free_place = gate.needs_free_place();
         let chooser = Chooser { workers: &self.workers, beat: self.beat, now, needs_free_place, reserved };
-        for key in trial.into_iter().chain(usual.into_iter().flatten()) {
+        for key in view.lanes(flow, queue) {
             if route.must_store && flow.first(key).is_some_and(|first| !first.is_stored()) {
                 self.supply.is_wanted = true;
                 return None;
@@ -162,12 +143,13 @@ impl<M> Dispatch<M> {
                 }
             }
         }
-        if closed_tenants.get() >= MANY_TENANTS {
-            let until = now + REST_FOR_EACH_TENANT * closed_tenants.get();
+        let mut next_opening = view.next_opening.get();
+        if view.closed.get() >= MANY_TENANTS {
+            let until = now + REST_FOR_EACH_TENANT * view.closed.get();
             resting.insert(queue.clone(), until);
-            next_opening.set(next_opening.get().map(|at| at.max(until)));
+            next_opening = next_opening.map(|at| at.max(until));
         }
-        self.leftovers.next_opening = self.leftovers.next_opening.into_iter().chain(next_opening.get()).min();
+        self.leftovers.next_opening = earlier(self.leftovers.next_opening, next_opening);
         None
     }
 
@@ -251,6 +233,46 @@ impl<M> Dispatch<M> {
         let events = runs.into_iter().flatten().collect();
         Assignment { address, task: self.last_task, label, handler, timeout, events }
     }
+}
+
+/// A gate at one moment. It remembers what it has refused.
+struct GateView<'a> {
+    gate: &'a Gate,
+    inherited: &'a HashMap<Label, usize>,
+    now: Time,
+    /// How many counters were closed, and when the first of them opens by itself.
+    closed: Cell<u32>,
+    next_opening: Cell<Option<Time>>,
+}
+
+impl<'a> GateView<'a> {
+    fn new(gate: &'a Gate, inherited: &'a HashMap<Label, usize>, now: Time) -> Self {
+        Self { gate, inherited, now, closed: Cell::new(0), next_opening: Cell::new(None) }
+    }
+
+    /// Returns the lanes of a queue that may pass, in the order of their turns.
+    fn lanes<M>(&'a self, flow: &'a Flow<M>, queue: &'a Queue) -> impl Iterator<Item = &'a Arc<str>> {
+        let Gate { outage, quota, .. } = self.gate;
+        let is_open = self.is_open(ALL_TENANTS);
+        let is_open_for = move |tenant: &Tenant| !quota.is_per_tenant || self.is_open(self.gate.counter_of(tenant));
+        let trial = outage.candidate.as_ref().filter(|(its_queue, _)| is_open && its_queue == queue);
+        let trial = trial.filter(|(_, spot)| is_open_for(&spot.tenant));
+        let usual = (is_open && !outage.is_down()).then(|| flow.ready_lanes_of(queue, is_open_for));
+        trial.and_then(|(_, spot)| flow.ready_lane_at(queue, spot)).into_iter().chain(usual.into_iter().flatten())
+    }
+
+    fn is_open(&self, counter: CounterId) -> bool {
+        let opens_at = self.gate.opens_at(counter, self.now);
+        self.next_opening.set(earlier(self.next_opening.get(), Some(opens_at).filter(|at| *at > self.now)));
+        let is_open = opens_at <= self.now && self.gate.has_place(counter, self.inherited, self.now);
+        self.closed.set(self.closed.get() + u32::from(!is_open));
+        is_open
+    }
+}
+
+/// Returns the earlier of two times, of which each may be missing.
+fn earlier(one: Option<Time>, other: Option<Time>) -> Option<Time> {
+    one.into_iter().chain(other).min()
 }
 
 /// What still fits into a batch.
