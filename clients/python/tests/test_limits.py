@@ -4,12 +4,15 @@ import asyncio
 import contextlib
 import logging
 import pickle
+import sys
 import threading
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import psycopg
 import pytest
 from rig.dispatcher import Notes, dispatching, until
+from rig.pages import block_of
 
 import waljet
 from waljet import RetryLater
@@ -209,3 +212,31 @@ def test_a_unit_test_sees_retry_later_and_can_deliver_again(url: str) -> None:
         with pytest.raises(RetryLater, match="in 30 s"):
             outbox.deliver(worker)
         assert [event.id for event in outbox.deliver(worker)] == ids
+
+
+def test_the_programs_of_the_page_on_calling_services(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    statuses, keys = [429, 200, 400], []
+
+    def send(address: str, idempotency_key: str) -> SimpleNamespace:
+        keys.append(idempotency_key)
+        return SimpleNamespace(status=statuses.pop(0), retry_after="5")
+
+    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(mail=SimpleNamespace(send=send)))
+    monkeypatch.setenv("DATABASE_URL", url)
+    page = {"provider": SimpleNamespace(charge=lambda total, idempotency_key: SimpleNamespace(id=f"paid {total}"))}
+    for handler in "def welcome", "def charge":
+        exec(block_of("../docs/calling-services.md", handler).replace("worker.run()", ""), page)
+
+    with psycopg.connect(url) as tx:
+        tx.execute(
+            "CREATE TABLE orders AS SELECT '1' AS id, 99 AS total; CREATE TABLE payment (id text, order_id text)"
+        )
+        outbox = Outbox(tx)
+        ids = [waljet.publish(tx, "user.created", user, {"address": "zoe@example.org"}) for user in (1, 2)]
+        waljet.publish(tx, "order.created", 1)
+        for error in RetryLater, waljet.Rejected:
+            with pytest.raises(error):
+                outbox.deliver(page["worker"])
+        outbox.deliver(page["worker"])
+        assert keys == [ids[0], *ids]
+        assert tx.execute("SELECT * FROM payment").fetchall() == [("paid 99", "1")]
