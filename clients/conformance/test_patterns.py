@@ -119,11 +119,8 @@ def test_a_function_bills_an_order_once_and_no_test_event(dev: Dev) -> None:
     assert dev.tx.execute("TABLE invoice").fetchall() == [(99,)]
 
 
-def test_a_delayed_event_is_published_once_when_it_is_due(dev: Dev) -> None:
-    table, statement = find("```sql\n(.*?)```", PATTERNS).encode().split(b"\n", 1)
-    dev.tx.execute(table)
-    dev.tx.execute("INSERT INTO reminder VALUES ('due', now()), ('later', now() + interval '1 day')")
-    assert [dev.tx.execute(statement).rowcount for _ in range(2)] == [1, 0]
+def test_a_timer_fires(dev: Dev) -> None:
+    dev.tx.execute("SELECT waljet.schedule('order.overdue', 'due', now())")
     dev.prints("aggregate=order/due")
 
 

@@ -119,6 +119,35 @@ groups:
             the reason; then waljet dead-letters edit, retry or discard.
           runbook: docs/monitoring.md#waljetdeadletters
 
+      - alert: WaljetTimersOverdue
+        expr: >-
+          max without (instance, pod) (
+            (waljet_timers_overdue_seconds > 60 or waljet_timers_readable == 0)
+            * on (job, instance) group_left (database, slot, stream) waljet_relay_info
+          )
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Timers of {{ $labels.database }} do not fire
+          description: >-
+            A timer has been due for over a minute, or the relay cannot read the timers. waljet status and waljet check say why.
+          runbook: docs/monitoring.md#waljettimersoverdue
+
+      - alert: WaljetTimersRefused
+        expr: >-
+          max without (instance, pod) (
+            waljet_timers_refused * on (job, instance) group_left (database, slot, stream) waljet_relay_info
+          ) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The outbox of {{ $labels.database }} refuses {{ $value }} timers
+          description: >-
+            The relay tries them again each minute. waljet status names one, and waljet trace ID shows its error.
+          runbook: docs/monitoring.md#waljettimersrefused
+
       - alert: WaljetReconnects
         expr: >-
           sum without (instance, pod) (

@@ -115,6 +115,31 @@ tests:
           - { labels: '{alertname="WaljetReconnects"}', value: 1 }
           - { labels: '{alertname="WaljetSlotNearLimit"}', value: 1 }
 
+  - name: timers that are a little late, then overdue, then refused, then unreadable
+    interval: 1m
+    input_series:
+      - series: 'waljet_relay_info{job="waljet", instance="a:9464", database="db:5432/shop", slot="waljet", stream="OUTBOX"}'
+        values: 1x40
+      - { series: 'waljet_ready{job="waljet", instance="a:9464"}', values: 1x40 }
+      - { series: 'waljet_timers_overdue_seconds{job="waljet", instance="a:9464"}', values: 10x9 90+60x9 0x9 stale }
+      - { series: 'waljet_timers_refused{job="waljet", instance="a:9464"}', values: 0x19 2x9 stale }
+      - { series: 'waljet_timers_readable{job="waljet", instance="a:9464"}', values: 1x29 0x10 }
+    promql_expr_test:
+      - expr: &timers count by (alertname, database) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+      - expr: *timers
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="WaljetTimersOverdue", database="db:5432/shop"}', value: 1 }
+      - expr: *timers
+        eval_time: 28m
+        exp_samples:
+          - { labels: '{alertname="WaljetTimersRefused", database="db:5432/shop"}', value: 1 }
+      - expr: *timers
+        eval_time: 38m
+        exp_samples:
+          - { labels: '{alertname="WaljetTimersOverdue", database="db:5432/shop"}', value: 1 }
+
   - name: a relay that is gone, of two slots
     interval: 30s
     input_series:

@@ -37,6 +37,7 @@ mod seek;
 mod setup;
 mod soak;
 mod status_page;
+mod timers;
 mod tracing;
 mod verify;
 mod webhooks;

@@ -11,7 +11,8 @@ use waljet_pipeline::{
 };
 use waljet_postgres::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 use waljet_relay::{
-    CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TracingOptions,
+    CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
+    TracingOptions,
 };
 
 use super::opentelemetry::{self, Ignored};
@@ -110,6 +111,11 @@ pub(super) fn build(values: &Effective) -> Config {
             detach: values.bool("retention.detach"),
         },
         retry: RetryOptions { min: values.duration("retry.initial"), max: values.duration("retry.max") },
+        timer_mode: match values.value("outbox.timers") {
+            Some(Value::Bool(true)) => TimerMode::On,
+            Some(Value::Bool(false)) => TimerMode::Off,
+            _ => TimerMode::Auto,
+        },
         outbox,
         route,
         headers,

@@ -143,6 +143,14 @@ pub const KEYS: &[Key] = &[
         "Also publishes logical messages with this prefix (`pg_logical_emit_message`). `waljet init` then creates the \
          SQL function `waljet.emit`, which writes them.",
     ),
+    key(
+        "outbox.timers",
+        Kind::BoolOrAuto,
+        "auto",
+        "Moves due [timers](timers.md) into `public.outbox` if that is one of the tables, and otherwise into the first \
+         table. `auto`: unless another relay reads `public.outbox`. Only one relay of a database and its standbys \
+         should move them.",
+    ),
     unset("outbox.columns.id", Kind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(
         "outbox.columns.aggregate_type",

@@ -8,7 +8,7 @@ use waljet_postgres::SharedControl;
 use waljet_relay::preflight::Preflight;
 
 use crate::overview::durable_consumers;
-use crate::{Operation, Outcome, deliverer, dispatcher, durable, running_relay};
+use crate::{Operation, Outcome, deliverer, dispatcher, durable, running_relay, timers};
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -74,6 +74,10 @@ pub fn check(config: &Config) -> Operation<'_, Checks> {
             preflight.deliver = deliverer::checks::check(config).await.into_iter().filter(is_new).collect();
         }
         preflight.postgres.extend(dispatcher::check(config).await);
+        // A missing table is reported already.
+        if !preflight.lacks_table() {
+            preflight.postgres.extend(Box::pin(timers::check(config)).await);
+        }
         // Those who may not list the consumers learn nothing about them, and need no warning for it.
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
             && let Ok(stream) = durable_consumers(config).await

@@ -4,6 +4,7 @@ mod backfill;
 mod outbox;
 mod parts;
 mod roles;
+mod timers;
 mod warnings;
 
 use std::fmt;
@@ -93,6 +94,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         })?;
         let create = async {
             let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
+            timers::create(relay, roles, reporter).await?;
             if config.deliver.is_used() {
                 webhooks(config, roles, reporter).await?;
             }
@@ -131,7 +133,9 @@ pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
     for statement in waljet_postgres::plan(&options) {
         text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));
     }
+    text.push_str(&timers::part_sql(relay));
     text.push_str(&request.roles.sql(relay, &options));
+    text.push_str(&timers::grants_sql(relay, &request.roles));
     let (name, settings) = (&relay.stream.stream, serde_json::json!(waljet_jetstream::plan(&relay.stream, None)));
     text.push_str(&format!(
         "-- stream {}, as a file for nats stream add {name} --config FILE:\n",

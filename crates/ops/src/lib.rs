@@ -32,6 +32,7 @@ pub mod slot;
 pub mod status;
 pub mod tail;
 pub mod targets;
+pub mod timers;
 pub mod trace;
 mod webhooks;
 

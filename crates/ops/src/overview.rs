@@ -40,6 +40,7 @@ pub struct Overview {
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs, reason = "the terms of the manual")]
 pub enum Part {
+    Timers,
     Outbox,
     Relay,
     Stream,
@@ -99,11 +100,11 @@ pub struct Problem {
     state: &'static str,
 }
 
-/// Reads what needs attention after the stream: at consumers and targets. The worst comes first.
+/// Reads what needs attention apart from the relay: at timers, consumers and targets. The worst comes first.
 pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
     Box::pin(async move {
         let readings = Readings::on_demand(&Arc::new(config.clone()));
-        Ok(Outcome::of(readings.after_the_relay(config).await.problems))
+        Ok(Outcome::of(readings.apart_from_the_relay(config).await.problems))
     })
 }
 
@@ -116,7 +117,7 @@ impl Readings {
                 None => self.relay.read().await,
             }
         };
-        let (relay, mut overview) = tokio::join!(relay, self.after_the_relay(config));
+        let (relay, mut overview) = tokio::join!(relay, self.apart_from_the_relay(config));
         let problems = relay.as_ref().map_or_else(|why| vec![judge::unread(Part::Relay, "", why)], judge::of_relay);
         let (count, backlog) = relay.map_or((None, None), |relay| (relay.settled, judge::lag(relay.lag_seconds)));
         let outbox = Stage { count, backlog, ..Stage::of(Part::Outbox, &config.relay.table_names(), &problems) };
@@ -129,12 +130,12 @@ impl Readings {
         overview
     }
 
-    async fn after_the_relay(&self, config: &Config) -> Overview {
-        let (consumers, durable, webhooks) =
-            tokio::join!(self.consumers.read(), self.durable.read(), self.targets.read());
+    async fn apart_from_the_relay(&self, config: &Config) -> Overview {
+        let (consumers, durable, webhooks, of_timers) =
+            tokio::join!(self.consumers.read(), self.durable.read(), self.targets.read(), self.timers.problems());
         // The page calculates rates from this time, so it must belong to the counters, which may be from a cache.
         let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |reading| reading.at);
-        let mut overview = Overview { read_at, ..Overview::default() };
+        let mut overview = Overview { read_at, problems: of_timers, ..Overview::default() };
         let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
         let durable = durable.ok();
@@ -207,12 +208,18 @@ impl fmt::Display for Problem {
 }
 
 impl Problem {
-    fn new(part: Part, name: &str, condition: Condition, state: &'static str, what: impl Into<String>) -> Self {
+    pub(crate) fn new(
+        part: Part,
+        name: &str,
+        condition: Condition,
+        state: &'static str,
+        what: impl Into<String>,
+    ) -> Self {
         let (name, what) = (name.to_owned(), what.into());
         Self { part, name, database: None, condition, what, hint: None, has_events: false, state }
     }
 
-    fn hint(self, hint: impl Into<String>) -> Self {
+    pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
 

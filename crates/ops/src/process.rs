@@ -231,6 +231,9 @@ impl Process {
             }
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             self.readings.consumers.write_metrics(&mut text);
+            if let Some(relay) = self.relay() {
+                self.readings.timers.write_metrics(relay.views().has_timers(), &mut text).await;
+            }
             if self.relay().is_some()
                 && let Ok(Ok(stream)) = tokio::time::timeout(SCRAPE_WAIT, self.readings.durable.read()).await
             {

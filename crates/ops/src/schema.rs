@@ -37,6 +37,16 @@ const WEBHOOKS: PartFiles = PartFiles {
     upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
     sufficient: None,
 };
+const TIMERS: PartFiles = PartFiles {
+    part: waljet_schema::TIMERS,
+    definitions: include_str!("../../../schema/timers.sql"),
+    upgrades: include_str!("../../../schema/upgrades/timers.sql"),
+    sufficient: Some(0),
+};
+
+/// Whether the role may add objects to schema `waljet`, or may create that schema.
+const MAY_CREATE: &str = "coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), \
+                          has_database_privilege(current_database(), 'CREATE'))";
 
 /// It needs a privilege even if the schema exists, so the script has a condition instead.
 const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
@@ -53,6 +63,8 @@ const RELEASES: [(&str, &[(&str, usize)]); 2] =
 pub struct Purposes {
     /// It publishes events.
     pub outbox: bool,
+    /// It sets timers.
+    pub timers: bool,
     /// It processes events.
     pub consumer: bool,
     /// Its customers get webhooks.
@@ -67,7 +79,7 @@ struct PartFiles {
     upgrades: &'static str,
     /// An older version with which a service works, unless it uses a newer option. A role that does not own it may leave
     /// it as it is. So the migrations of a service do not fail because an operator has installed the part with
-    /// `waljet init`.
+    /// `waljet init`. With 0, a service works without the part.
     sufficient: Option<usize>,
 }
 
@@ -75,7 +87,14 @@ impl PartFiles {
     /// Writes the statements that end a block if the part needs no upgrade, or can do without one.
     fn return_if_sufficient(self) -> String {
         let mut text = format!("IF installed >= {} THEN RETURN; END IF;", self.part.latest());
-        if let Some(version) = self.sufficient {
+        if self.sufficient == Some(0) {
+            let _ = write!(
+                text,
+                "\nIF installed = 0 AND NOT {MAY_CREATE} THEN RAISE WARNING 'part {} of schema waljet is left out; to \
+                 add it, run waljet init as the owner of the schema'; RETURN; END IF;",
+                self.part.name
+            );
+        } else if let Some(version) = self.sufficient {
             let _ = write!(
                 text,
                 "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version \
@@ -100,7 +119,8 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
         let create = only_if("to_regclass('public.outbox') IS NULL", OUTBOX);
         let _ = write!(text, "\nDO $outbox$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{create}END $outbox$;\n");
     }
-    for (wanted, files) in [(purposes.consumer, INBOX), (purposes.consumer, CONSUMERS), (purposes.webhooks, WEBHOOKS)] {
+    let Purposes { consumer, webhooks, timers, .. } = purposes;
+    for (wanted, files) in [(consumer, INBOX), (consumer, CONSUMERS), (webhooks, WEBHOOKS), (timers, TIMERS)] {
         let known = since.map_or(Ok(0), |release| version_in(release, files.part))?;
         if wanted && known == 0 {
             text.push_str(&install_or_upgrade(files));
@@ -114,6 +134,11 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
 /// Writes the statements for a service that processes events.
 pub(crate) fn of_consumer() -> String {
     install_or_upgrade(INBOX) + &install_or_upgrade(CONSUMERS)
+}
+
+/// Writes the statement for a service that sets timers.
+pub(crate) fn of_timers() -> String {
+    install_or_upgrade(TIMERS)
 }
 
 /// Returns the version of a part in the SQL of a release; 0 if it did not print the part.
@@ -209,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_script_has_only_what_was_asked_for() {
-        let publisher = Purposes { outbox: true, consumer: false, webhooks: false };
+        let publisher = Purposes { outbox: true, timers: false, consumer: false, webhooks: false };
         let outbox = script(publisher, None).unwrap();
         assert!(outbox.contains("CREATE TABLE public.outbox") && !outbox.contains("waljet.inbox"));
         let upgrade = script(Purposes { consumer: true, ..publisher }, Some("0.1.0")).unwrap();
@@ -220,7 +245,7 @@ mod tests {
 
     #[test]
     fn the_script_has_only_the_last_definition_of_what_migrations_have_replaced() {
-        let script = script(Purposes { outbox: true, consumer: true, webhooks: true }, None).unwrap();
+        let script = script(Purposes { outbox: true, timers: true, consumer: true, webhooks: true }, None).unwrap();
         for object in ["FUNCTION waljet.claim(", "FUNCTION waljet.forget(", "VIEW waljet.target_status "] {
             let definitions = script.lines().filter(|line| line.starts_with("CREATE") && line.contains(object));
             assert_eq!(definitions.count(), 1, "{object}");
@@ -229,7 +254,7 @@ mod tests {
 
     #[test]
     fn no_file_ends_the_quotes_around_it() {
-        for PartFiles { part, definitions, .. } in [INBOX, CONSUMERS, WEBHOOKS] {
+        for PartFiles { part, definitions, .. } in [INBOX, CONSUMERS, WEBHOOKS, TIMERS] {
             for sql in [part.sql, definitions] {
                 assert!(!sql.contains("$sql$") && !sql.contains(&format!("${}$", part.name)), "{}", part.name);
                 // A database with another encoding rejects characters that it does not have, even in comments.

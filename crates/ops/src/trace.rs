@@ -21,6 +21,7 @@ use crate::consumers::Consumers;
 use crate::dead_letters::is_open;
 use crate::overview::durable_consumers;
 use crate::running_relay;
+use crate::timers::{self, Timer};
 use crate::webhooks::source;
 use crate::{Operation, Outcome, earlier};
 
@@ -33,6 +34,8 @@ pub struct Trace {
     pub state: State,
     /// What that means.
     pub meaning: &'static str,
+    /// The timer with its id.
+    pub timer: Option<Timer>,
     /// Its row.
     pub table: InTable,
     /// Its message.
@@ -57,6 +60,8 @@ pub enum State {
     Stored,
     /// A dead letter: it cannot be published, or waits for an earlier event that cannot.
     DeadLettered,
+    /// A timer that has not fired.
+    Scheduled,
     /// Committed, and not published yet.
     Pending,
     /// Committed, and not in the stream, although it may have been there earlier.
@@ -70,13 +75,14 @@ impl State {
         match self {
             Self::Stored => "the stream holds it",
             Self::DeadLettered => "a dead letter: it cannot be published, or waits for an earlier event that cannot",
+            Self::Scheduled => "a timer that has not fired",
             Self::Pending => "committed, and not in the stream yet",
             Self::Missing => {
                 "committed, and not in the stream: it was removed there, or skipped at a gap, or is being published now"
             }
             Self::Unknown => {
-                "neither in the table nor in the stream: its transaction is open or was rolled back, or row and \
-                 message are deleted"
+                "neither in the table nor in the stream: its transaction is open or was rolled back, its timer was \
+                 cancelled or replaced, or row and message are deleted"
             }
         }
     }
@@ -143,6 +149,11 @@ pub struct Letter {
 pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> Operation<'a, Trace> {
     Box::pin(async move {
         let relay = &config.relay.fitted().await?;
+        // The timer is read before the row, so that one which fires meanwhile is found in one of the two places.
+        let (timer, timers_unread) = match Box::pin(timers::find(config, id)).await {
+            Ok(timer) => (timer, None),
+            Err(fault) => (None, Some(format!("warning: the timers could not be read: {}", fault.summary()))),
+        };
         // Without the privilege to read the table, the stream can still be searched.
         let (found, unread) = match Box::pin(find_row(relay, id)).await {
             Ok(found) => (found, None),
@@ -154,7 +165,8 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         let row = found.as_ref().map(|found| &found.row);
         let written_at = row.and_then(|row| row.created_at);
         let begin = written_at.filter(|at| *at <= now()).map(earlier);
-        let mut stored = find_message(relay, event_id, since.or(begin)).await?;
+        let is_scheduled = timer.is_some() && row.is_none();
+        let mut stored = if is_scheduled { None } else { find_message(relay, event_id, since.or(begin)).await? };
         if stored.is_none() && begin.is_some() && since.is_none() {
             // The application may have set the row's time to any value, so search the whole stream.
             stored = find_message(relay, event_id, None).await?;
@@ -162,6 +174,7 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         // If the stream has the event, an open dead letter is a different event with the same id.
         let letter = find_letter(relay, event_id).await.filter(|letter| stored.is_none() || is_open(letter.state));
         let state = match row {
+            _ if is_scheduled => State::Scheduled,
             _ if stored.is_some() => State::Stored,
             // A dead letter that was published later does not count: its message was removed from the stream.
             _ if letter.as_ref().is_some_and(|letter| letter.state != DeadLetterState::Stored) => State::DeadLettered,
@@ -180,11 +193,14 @@ pub fn trace<'a>(config: &'a Config, id: &'a str, since: Option<Timestamp>) -> O
         let relay = if state == State::Pending { Some(ask_relay(config).await) } else { None };
         let (id, meaning, dead_letter) = (id.to_owned(), state.meaning(), letter);
         let (consumers, targets, unread) = Default::default();
-        let mut trace = Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets, unread };
+        let mut trace =
+            Trace { id, state, meaning, timer, table, stream, relay, dead_letter, consumers, targets, unread };
         trace.unread = Box::pin(trace.follow(config)).await;
         let warn = |why| format!("warning: not every consumer and target could be read: {why}");
-        let unread: Vec<_> = trace.unread.iter().map(warn).collect();
-        Ok(Outcome::of(trace).remarks(unread).shows_fault(!matches!(state, State::Stored | State::Pending)))
+        let unread: Vec<_> = trace.unread.iter().map(warn).chain(timers_unread).collect();
+        let is_refused = trace.timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
+        let is_fine = matches!(state, State::Stored | State::Pending | State::Scheduled) && !is_refused;
+        Ok(Outcome::of(trace).remarks(unread).shows_fault(!is_fine))
     })
 }
 

@@ -55,6 +55,10 @@ pub const UNSUPPORTED: Code = Code::halt("postgres-unsupported");
 pub const PROTOCOL: Code = Code::retry("postgres-protocol");
 /// Any other error of the server.
 pub const SERVER: Code = Code::retry("postgres-server-error");
+/// Timers cannot be moved into the outbox.
+pub const TIMERS: Code = Code::retry("timers-blocked");
+/// The outbox has refused the event of a timer.
+pub const TIMER_REFUSED: Code = Code::retry("timer-refused");
 /// The name is not allowed for a slot.
 pub const SLOT_NAME: Code = Code::halt("slot-name");
 /// The slot is not a `pgoutput` slot.
@@ -190,6 +194,16 @@ pub const CODES: &[(Code, &str)] = &[
         SERVER,
         "The server reported an error that has no code of its own here. waljet retries. The server's message and \
          SQLSTATE describe the error.",
+    ),
+    (
+        TIMERS,
+        "The relay cannot move [timers](timers.md#your-own-outbox-table) into the outbox. They wait, and other events \
+         are published. Do what the hint says; the relay notices it within seconds.",
+    ),
+    (
+        TIMER_REFUSED,
+        "The outbox has [refused the event of a timer](timers.md#timers-that-are-late). The relay tries it again, and \
+         other timers fire. `waljet trace ID` shows the error.",
     ),
     (
         SLOT_NAME,

@@ -8,8 +8,9 @@
 //!    them](PolledDatabase).
 //! 3. `store` keeps [the checkpoint](CheckpointTable) and [the dead letters](DeadLetterTable).
 //!
-//! Two modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs.
-//! `outbox` reads the outbox tables and cleans them up. [`error`] lists all faults.
+//! Three modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs.
+//! `outbox` reads the outbox tables and cleans them up. [`timers`] moves due timers into them.
+//! [`error`] lists all faults.
 
 mod connect;
 pub mod consumers;
@@ -22,6 +23,7 @@ mod setup;
 mod source;
 pub mod sql;
 mod store;
+pub mod timers;
 
 pub use connect::conninfo::Conninfo;
 pub use connect::control::SharedControl;
@@ -43,7 +45,7 @@ pub use setup::consumer::{check_dispatcher, init_consumer};
 pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::{
     CLEAN_UP, CleansUp, Grant, RoleKind, check_clean_up, consumer_grants, deliverer_grants, dispatcher_grants, grant,
-    let_replicate, producer_grants, relay_grants, signal_grant, target_grants,
+    let_replicate, mover_grants, producer_grants, relay_grants, signal_grant, target_grants, timer_grants,
 };
 pub use setup::held_back::WalHolder;
 pub use setup::install::{Done, Outcome, owner_below_superuser, ownership_warning};
@@ -51,6 +53,7 @@ pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};
 pub use setup::publication::{are_same_tables, columns};
 pub use setup::slot::{Advanced, Failover, SlotLifetime, SlotState};
+pub use setup::timers::{has_insert_policy, init_timers, producers_without_timers};
 pub use setup::{provision, publication, slot};
 pub use source::catch_up_lock::CatchUpLock;
 pub use source::polling::PolledDatabase;

@@ -13,3 +13,4 @@ pub(crate) mod polling;
 pub mod provision;
 pub mod publication;
 pub mod slot;
+pub(crate) mod timers;

@@ -137,6 +137,7 @@ fn assemble_with<S: Source>(
         registry,
         process: process.clone(),
         stalled: AtomicBool::new(false),
+        has_timers: AtomicBool::new(false),
     };
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     let (republish, dead_letters) = match parts.run {
@@ -182,6 +183,7 @@ pub struct Views {
     pub process: ProcessState,
     /// Whether nothing came from the source at the last sample although it was connected.
     stalled: AtomicBool,
+    has_timers: AtomicBool,
 }
 
 /// The whole state, for `/status` and `waljet status --json`. Scripts rely on the member names.
@@ -267,6 +269,16 @@ impl Views {
     /// Whether this relay reads the source now.
     pub fn is_reading(&self) -> bool {
         self.monitor.status().source.state == ConnectionState::Open
+    }
+
+    /// Whether this relay has seen that its database uses timers.
+    pub fn has_timers(&self) -> bool {
+        self.has_timers.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the database uses timers.
+    pub(crate) fn note_timers(&self) {
+        self.has_timers.store(true, Ordering::Relaxed);
     }
 
     /// Says that the process is alive.

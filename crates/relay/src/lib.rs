@@ -32,9 +32,11 @@ pub mod retention;
 pub mod service;
 pub mod source;
 pub mod spans;
+mod timers;
 
 pub use options::{
-    CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TracingOptions,
+    CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
+    TracingOptions,
 };
 
 /// Like a [`Job`](waljet_job::Job), it is compiled once, in this crate. Any thread may run it.

@@ -12,6 +12,7 @@ use waljet_pipeline::{
     Columns, DeadLetterOptions, HeaderOptions, LabelOptions, MessageOptions, OutboxOptions, OutboxTable, ReplayWindow,
     RetryOptions, Route, WindowOptions,
 };
+use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{SourceOptions, TableName};
 
 use crate::Call;
@@ -27,6 +28,8 @@ pub struct RelayOptions {
     pub outbox: OutboxOptions,
     /// The optional columns of each outbox table that only its preset names.
     pub assumed: Vec<Vec<String>>,
+    /// `outbox.timers`.
+    pub timer_mode: TimerMode,
     /// `[route]`.
     pub route: Route,
     /// `[headers]`.
@@ -103,10 +106,33 @@ impl RelayOptions {
         self.outbox.tables.iter().zip(self.source.tables.iter().map(|table| &table.name))
     }
 
+    /// Returns where due timers go: into the table that the libraries write to, or else into the first one. `None` if
+    /// this relay leaves timers alone.
+    pub fn timers(&self) -> Option<TimerOptions> {
+        let default = self.tables().find(|(_, name)| **name == TimerOptions::default_outbox());
+        let outbox = default.or_else(|| self.tables().next());
+        (self.timer_mode != TimerMode::Off).then(|| TimerOptions {
+            connect: self.source.connect.clone(),
+            outbox: outbox.map(|(table, name)| (name.clone(), table.columns.clone())),
+            yields: self.timer_mode == TimerMode::Auto && default.is_none(),
+        })
+    }
+
     /// Returns the names of the outbox tables, for people.
     pub fn table_names(&self) -> String {
         self.tables().map(|(_, name)| name.to_string()).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// Whether a relay moves the timers of its database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimerMode {
+    /// It does, unless another relay reads `public.outbox`.
+    Auto,
+    /// It does.
+    On,
+    /// It does not.
+    Off,
 }
 
 /// How outbox tables are cleaned up.

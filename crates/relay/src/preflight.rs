@@ -91,6 +91,11 @@ impl Preflight {
         self.checks().any(|(_, check)| matches!(check.finding, Finding::Fault(_)))
     }
 
+    /// Returns whether an outbox table does not exist.
+    pub fn lacks_table(&self) -> bool {
+        self.postgres.iter().any(|check| matches!(&check.finding, Finding::Fault(fault) if fault.code == TABLE_MISSING))
+    }
+
     /// Returns the faults: first those that stop the start, then those that may be temporary.
     pub fn into_faults(self) -> (Vec<Fault>, Vec<Fault>) {
         let faults = self.postgres.into_iter().chain(self.nats).filter_map(|check| match check.finding {

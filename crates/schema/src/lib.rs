@@ -13,7 +13,7 @@ mod state;
 use std::time::Duration;
 
 pub use confined::{confined, dollar_quoted};
-pub use part::{CONSUMERS, CONSUMERS_SCRIPT, INBOX, PARTS, Part, RELAY, WEBHOOKS};
+pub use part::{CONSUMERS, CONSUMERS_SCRIPT, INBOX, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 pub use state::{SCHEMA_NEWER, State};
 
 /// The first half of the advisory locks of consumers, WALJ in ASCII. The second half is a consumer's id, or 0 while the

@@ -65,8 +65,13 @@ pub const WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0016_target_credentials",
 ]};
 
+/// The table and the functions of timers.
+pub const TIMERS: Part = part! { "timers", "timer", 1, [
+    "0023_timers",
+]};
+
 /// All parts.
-pub const PARTS: [Part; 4] = [RELAY, INBOX, CONSUMERS, WEBHOOKS];
+pub const PARTS: [Part; 5] = [RELAY, INBOX, CONSUMERS, WEBHOOKS, TIMERS];
 
 /// Objects of schema `waljet` that are installed together, and have one version.
 #[derive(Clone, Copy, Debug)]

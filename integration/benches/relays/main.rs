@@ -29,6 +29,7 @@ mod plot;
 mod polling;
 mod report;
 mod straightforward;
+mod timers;
 mod webhooks;
 mod without_slot;
 mod workload;
@@ -46,6 +47,7 @@ usage: ./bench [OPTION]...
        ./bench --consumers [OPTION]...   the crate waljet-consumer; see --consumers --help
        ./bench --webhooks [OPTION]...    waljet deliver; see --webhooks --help
        ./bench --poll [OPTION]...        the source without a slot; see --poll --help
+       ./bench --timers [OPTION]...      events for later; see --timers --help
 
   --quick            a tenth of the events, and one round: some minutes instead of an hour
   --rounds N         how often each is measured; 3
@@ -122,6 +124,9 @@ async fn main() -> Result<()> {
     }
     if args.next_if_eq("--poll").is_some() {
         return Box::pin(without_slot::run(args)).await;
+    }
+    if args.next_if_eq("--timers").is_some() {
+        return Box::pin(timers::run(args)).await;
     }
     if args.peek().is_some_and(|arg| matches!(arg.as_str(), "--help" | "-h")) {
         println!("{USAGE}");

@@ -45,7 +45,7 @@ struct Migration {
 async fn the_migrations_lead_to_todays_definitions() -> Result<()> {
     let read = |part| std::fs::read_to_string(repository().join(format!("schema/{part}.sql")));
     let definitions =
-        ["relay", "inbox", "consumers", "webhooks"].map(read).into_iter().collect::<Result<String, _>>()?;
+        ["relay", "inbox", "consumers", "webhooks", "timers"].map(read).into_iter().collect::<Result<String, _>>()?;
     let migrations = joined(&migrations()?) + HAND_OVER_CHECK_TARGET;
     for rig in [newest().await?, oldest().await?] {
         let client = connect_and_prepare(&rig).await?;

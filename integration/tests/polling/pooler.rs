@@ -41,6 +41,8 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     done(&rig, &["trace", id]).await?;
     done(&rig, &["replay", "--aggregate", "order/old", "--yes"]).await?;
     stored(&rig, 9).await?;
+    sql_on(&rig, "SELECT waljet.schedule('order.overdue', '2', now())").await?;
+    stored(&rig, 10).await?;
     let log = rig.log_path().with_file_name("dispatch.log");
     let mut dispatcher = Program::start(ProgramOptions { log, ..rig.program_options(&["dispatch"]) })?;
     wait_for("the dispatcher to refuse", LIMIT, async || anyhow::Ok(dispatcher.log().contains("dispatch-pooler")))

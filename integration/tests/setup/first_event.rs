@@ -127,6 +127,8 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
 async fn granted_privileges(mut rig: Rig, store: &str) -> Result<()> {
     rig.set("checkpoint.store", store)?;
     rig.set("dead_letter.store", store)?;
+    // Only timers need `INSERT` on the outbox.
+    rig.set_raw("outbox.timers", "false")?;
     rig.set("retention.mode", "delete")?;
     rig.set("retention.keep", "0s")?;
     rig.set("retention.interval", "100ms")?;

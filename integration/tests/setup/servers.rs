@@ -62,7 +62,7 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
     // The application's own table is not changed.
     let out = good(&rig).await?;
     ensure!(out.contains("row-level security hides rows from role \"relay\""), "{out}");
-    ensure!(!out.contains("table waljet."), "{out}");
+    ensure!(!out.contains("postgres  table waljet."), "{out}");
     sql_on(&rig, "ALTER TABLE outbox DISABLE ROW LEVEL SECURITY").await?;
     rig.start_relay()?;
     let client = connect(&rig.postgres.url()).await?;

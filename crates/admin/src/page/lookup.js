@@ -22,7 +22,8 @@ export async function lookUp(submitted) {
     const letter = trace.dead_letter;
     const what = letter ? `dead letter ${letter.letter}: ${letter.error}` : trace.meaning;
     const rows = [
-      row('stream', { name: '', state: trace.state, what, hint: null }),
+      ...(trace.timer ? [row('timer', timerStep(trace.timer))] : []),
+      ...(trace.state === 'scheduled' ? [] : [row('stream', { name: '', state: trace.state, what, hint: null })]),
       ...trace.consumers.map((step) => row('consumer', step)),
       ...trace.targets.map((step) => row('target', step)),
       ...trace.unread.map((why) => row('others', { name: '', state: 'not readable', what: why, hint: null })),
@@ -34,10 +35,18 @@ export async function lookUp(submitted) {
 }
 
 /**
+ * @param {NonNullable<Trace['timer']>} timer
+ * @returns {Step}
+ */
+function timerStep({ due_at: dueAt, refusal }) {
+  return { name: '', state: refusal ? 'refused' : 'scheduled', what: refusal ?? `due at ${dueAt}`, hint: null };
+}
+
+/**
  * @param {string} part
  * @param {Step} step
  */
 function row(part, { name, state, what, hint }) {
-  const isFine = ['stored', 'pending', 'done', 'waiting'].includes(state);
+  const isFine = ['scheduled', 'stored', 'pending', 'done', 'waiting'].includes(state);
   return [`${part} ${name}`, isFine ? state : wrong(state), [what, hint && tag('small', {}, hint)]];
 }

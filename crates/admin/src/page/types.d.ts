@@ -1,7 +1,7 @@
 // What the page reads: the parts of /status, /overview, /dead-letters and /event that its scripts use.
 
 export type Condition = 'good' | 'attention' | 'stuck' | 'unknown';
-export type Part = 'outbox' | 'stream' | 'relay' | 'consumer' | 'durable consumer' | 'webhooks' | 'target';
+export type Part = 'timers' | 'outbox' | 'stream' | 'relay' | 'consumer' | 'durable consumer' | 'webhooks' | 'target';
 
 export interface Status {
   version: string;
@@ -124,6 +124,7 @@ export interface Step {
 export interface Trace {
   state: string;
   meaning: string;
+  timer: { due_at: string | null; refusal: string | null } | null;
   dead_letter: { letter: number; error: string } | null;
   consumers: Step[];
   targets: Step[];

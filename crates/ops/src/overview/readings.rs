@@ -16,6 +16,7 @@ use crate::cache::{Cache, Reader, Schedule};
 use crate::consumers::monitor::ConsumerMonitor;
 use crate::running_relay;
 use crate::targets::monitor::TargetMonitor;
+use crate::timers::TimerMonitor;
 
 /// The last readings of all parts. The overview, the status and the metrics of a process share them.
 pub(crate) struct Readings {
@@ -23,6 +24,7 @@ pub(crate) struct Readings {
     pub(crate) durable: Cache<DurableConsumers>,
     pub(crate) consumers: ConsumerMonitor,
     pub(crate) targets: TargetMonitor,
+    pub(crate) timers: TimerMonitor,
 }
 
 impl Readings {
@@ -37,7 +39,8 @@ impl Readings {
     }
 
     fn start(config: &Arc<Config>, consumers: ConsumerMonitor, targets: TargetMonitor) -> Self {
-        Self { relay: OtherRelay::cache(config), durable: DurableReader::cache(config), consumers, targets }
+        let (relay, durable) = (OtherRelay::cache(config), DurableReader::cache(config));
+        Self { relay, durable, consumers, targets, timers: TimerMonitor::start(config) }
     }
 }
 

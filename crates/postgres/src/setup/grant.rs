@@ -117,6 +117,24 @@ pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) 
     all.0
 }
 
+/// Returns what the role of a service needs to set and cancel timers.
+#[must_use]
+pub fn timer_grants() -> Vec<Grant> {
+    let mut all = Grants::default();
+    all.table(crate::timers::table(), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+    all.0
+}
+
+/// Returns what the role of a relay needs to move timers into an outbox table.
+#[must_use]
+pub fn mover_grants(outbox: &TableName) -> Vec<Grant> {
+    let mut all = Grants::default();
+    all.table(crate::timers::table(), &["SELECT", "UPDATE", "DELETE"]);
+    all.table(outbox.clone(), &["INSERT"]);
+    all.add(Object::Sequences(Sequences::InDefaults(outbox.clone())), &["USAGE"]);
+    all.0
+}
+
 /// Returns what the role of a service needs to call the functions of [`init_consumer`](crate::init_consumer).
 #[must_use]
 pub fn consumer_grants() -> Vec<Grant> {
@@ -308,6 +326,15 @@ async fn resolved(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fau
         }
     }
     Ok(all.0)
+}
+
+/// Returns the parts of the grants that the connected role lacks.
+pub(crate) async fn lacking(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
+    let mut missing = Vec::new();
+    for grant in resolved(control, grants).await? {
+        missing.extend(grant.lacking(control, "current_user").await?);
+    }
+    Ok(missing)
 }
 
 /// Checks that the connected role may grant what an existing role lacks. Changes nothing.

@@ -20,7 +20,7 @@ use crate::dead_letters::RelayDeadLetters;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
-use crate::{RelayOptions, retention};
+use crate::{RelayOptions, retention, timers};
 
 impl Service<'_> {
     /// Checks both servers, and publishes events.
@@ -45,15 +45,17 @@ impl Service<'_> {
             subjects = config.stream.subject_space,
             "starting"
         );
+        let control = relay.pipeline.source().control();
         tokio::select! {
             biased;
             () = shutdown.draining() => return Err(unreached()),
-            checked = staying_alive(&relay.views, checked(config, relay.pipeline.source().control())) => checked?,
+            checked = staying_alive(&relay.views, checked(config, control.clone())) => checked?,
         }
         tokio::select! {
             stopped = Box::pin(pipeline(relay.pipeline, shutdown)) => confirmed(stopped?, &relay.views),
             never = relay.views.count_lost_sinks() => match never {},
             never = Box::pin(retention::keep(config, &relay.views)) => match never {},
+            never = Box::pin(timers::keep(config, &control, &relay.views)) => match never {},
         }
     }
 }

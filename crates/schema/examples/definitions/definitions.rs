@@ -84,6 +84,7 @@ impl Definitions {
                 Statement::Trigger { name } => define(&mut self.triggers, name, without(" OR REPLACE", &piece)),
                 Statement::EnableTriggers => self.enabled_triggers.push(piece.clone()),
                 Statement::Privilege => self.privileges.push(bare()),
+                Statement::DefaultPrivileges => self.privileges.push(piece.clone()),
                 Statement::Block => self.apply(&plain_statements(&piece.code)),
             }
         }

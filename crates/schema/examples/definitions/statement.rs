@@ -36,7 +36,9 @@ pub(crate) enum Statement<'a> {
     },
     EnableTriggers,
     Privilege,
-    /// A `DO` block.
+    /// A `DO` block that revokes what default privileges have granted. A new database needs it, too.
+    DefaultPrivileges,
+    /// Any other `DO` block.
     Block,
 }
 
@@ -74,6 +76,8 @@ impl<'a> Statement<'a> {
             Self::Trigger { name }
         } else if after(&["GRANT ", "REVOKE "]).is_some() {
             Self::Privilege
+        } else if after(&["DO "]).is_some_and(|block| block.contains("EXECUTE 'REVOKE ALL ON ")) {
+            Self::DefaultPrivileges
         } else if after(&["DO "]).is_some() {
             Self::Block
         } else {

@@ -39,7 +39,7 @@ pub(crate) struct Init {
     /// those for its functions; with `--deliver`, the deliverer's
     #[arg(long, value_name = "ROLE")]
     grant_to: Option<String>,
-    /// Allow this role to insert events, and to manage the targets of webhooks; use it for the role of your service
+    /// Allow this role to insert events, to set timers, and to manage the targets of webhooks; use it for the role of your service
     #[arg(long, value_name = "ROLE")]
     producer: Option<String>,
     /// With `--consumer`: grant this role the privileges that waljet dispatch needs

@@ -21,6 +21,8 @@ pub(crate) struct Schema {
 enum Part {
     /// The table public.outbox, to publish events
     Outbox,
+    /// The table and the functions of timers, which also need an outbox
+    Timers,
     /// The tables and functions of workers and other consumers
     Consumer,
     /// The table waljet.target, and the tables of the deliverer
@@ -30,7 +32,11 @@ enum Part {
 /// Runs the command.
 pub(crate) fn run(args: &Schema) -> Result<Exit, Failure> {
     let wants = |part| args.parts.is_empty() || args.parts.contains(&part);
-    let purposes =
-        Purposes { outbox: wants(Part::Outbox), consumer: wants(Part::Consumer), webhooks: wants(Part::Webhooks) };
+    let purposes = Purposes {
+        outbox: wants(Part::Outbox),
+        timers: wants(Part::Timers),
+        consumer: wants(Part::Consumer),
+        webhooks: wants(Part::Webhooks),
+    };
     verbatim(&script(purposes, args.since.as_deref())?).map(|()| Exit::Done)
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
+use waljet_ops::timers::Timer;
 use waljet_ops::trace::{self, Letter};
 
 use super::{Global, time, wait};
@@ -29,7 +30,7 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
 }
 
 fn text(
-    trace::Trace { id, state, meaning, table, stream, relay, dead_letter, consumers, targets, .. }: &trace::Trace,
+    trace::Trace { id, state, meaning, timer, table, stream, relay, dead_letter, consumers, targets, .. }: &trace::Trace,
 ) -> String {
     let row = match (table.committed, table.written_at) {
         (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
@@ -37,7 +38,14 @@ fn text(
         (Some(false), _) => format!("{}, no committed row of this id, or it was cleaned up", table.name),
         (None, _) => format!("not read: {}; hint: {}", word(&table.fault), word(&table.hint)),
     };
-    let mut rows = vec![("event", id.clone()), ("state", format!("{}: {meaning}", word(state))), ("table", row)];
+    let mut rows = vec![("event", id.clone()), ("state", format!("{}: {meaning}", word(state)))];
+    if let Some(Timer { due_at, refusal }) = timer {
+        rows.push(("due", word(due_at)));
+        rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay tries it again"))));
+    }
+    if *state != trace::State::Scheduled {
+        rows.push(("table", row));
+    }
     if let Some(sequence) = stream.sequence {
         rows.push(("stream", format!("{}, sequence {sequence}, subject {}", stream.name, word(&stream.subject))));
         rows.push(("committed", format!("{}, at {}", word(&stream.commit_time), word(&stream.position))));

@@ -1,0 +1,81 @@
+//! The part of the schema for timers, and its privileges.
+//!
+//! A relay works without it. So a role that may not create or grant it gets a warning, and `init` goes on.
+
+use waljet_fault::{Fault, shell_option};
+use waljet_postgres::error::{PRIVILEGE, STANDBY};
+use waljet_postgres::{
+    ConnectOptions, Grantee, Outcome, TableName, grant, has_insert_policy, init_timers, mover_grants,
+    producers_without_timers, timer_grants,
+};
+use waljet_relay::RelayOptions;
+
+use super::roles::{Roles, service, statements};
+use super::{Step, StepReporter};
+
+/// Creates the part, and grants what is missing.
+pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn StepReporter) -> Result<(), Fault> {
+    let Some(outbox) = outbox(relay) else { return Ok(()) };
+    match Box::pin(create_and_grant(&relay.source.connect, &outbox, roles, reporter)).await {
+        Err(fault) if [PRIVILEGE, STANDBY].contains(&fault.code) => {
+            let hint = fault.hint.as_deref().unwrap_or("let the owner of the database repeat the command");
+            reporter.remark(&format!("warning: timers are not set up: {}; to use them: {hint}", fault.summary()));
+            Ok(())
+        }
+        done => done,
+    }
+}
+
+/// Writes the part as SQL. It is one step, and an empty line in the printed text ends a step.
+pub(super) fn part_sql(relay: &RelayOptions) -> String {
+    outbox(relay)
+        .map(|_| format!("-- timers{}\n", crate::schema::of_timers().replace("\n\n", "\n")))
+        .unwrap_or_default()
+}
+
+/// Writes its grants as SQL.
+pub(super) fn grants_sql(relay: &RelayOptions, roles: &Roles) -> String {
+    let Some(outbox) = outbox(relay) else { return String::new() };
+    let grantees = [service(&roles.grant_to, mover_grants(&outbox)), service(&roles.producer, timer_grants())];
+    grantees.iter().flatten().map(|grantee| statements(grantee, relay.source.connect.dbname())).collect()
+}
+
+async fn create_and_grant(
+    connect: &ConnectOptions,
+    outbox: &TableName,
+    roles: &Roles,
+    reporter: &dyn StepReporter,
+) -> Result<(), Fault> {
+    let done = init_timers(connect).await?;
+    reporter.step((&done).into());
+    let mut producer = service(&roles.producer, timer_grants());
+    if let Some(Grantee { role, grants, .. }) = &producer
+        && has_insert_policy(connect, outbox, role).await?
+    {
+        let statements: Vec<_> = grants.iter().map(|grant| grant.statement(connect.dbname(), role)).collect();
+        reporter.remark(&format!(
+            "warning: role {role:?} gets no privileges for timers, because the row-level security of table {outbox} \
+             would not apply to them; to allow them anyway: {}",
+            statements.join(" ")
+        ));
+        producer = None;
+    }
+    for Grantee { role, grants, .. } in service(&roles.grant_to, mover_grants(outbox)).iter().chain(&producer) {
+        for granted in grant(connect, role, grants).await? {
+            reporter.step(Step::Granted(&format!("{granted} to {role}")));
+        }
+    }
+    // After an upgrade, the server tells such a role only "permission denied for schema waljet".
+    if done.outcome == Outcome::Created && roles.producer.is_none() {
+        for role in producers_without_timers(connect, outbox).await? {
+            let flag = shell_option("--producer", &role);
+            reporter.remark(&format!("role {role:?} may publish, but not set timers; to allow it: waljet init {flag}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the table into which this relay moves timers.
+fn outbox(relay: &RelayOptions) -> Option<TableName> {
+    relay.timers()?.outbox.map(|(name, _)| name)
+}

@@ -1,0 +1,172 @@
+//! The table `waljet.timer`, as the relay and the operator's commands use it. Services use its SQL functions.
+
+mod plan;
+mod statement;
+
+use std::time::Duration;
+
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+use waljet_pipeline::Columns;
+
+pub use self::plan::Plan;
+pub use self::statement::MoveStatement;
+use crate::connect::control::{Control, SharedControl, flag, optional, parsed};
+use crate::connect::options::ConnectOptions;
+use crate::connect::server_error::ServerError;
+use crate::options::TableName;
+use crate::sql::quote_literal;
+
+/// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
+pub const MOST_COUNTED: u64 = 10_000;
+
+/// The SQLSTATE of a text that is no value of its type.
+const INVALID_TEXT: &str = "22P02";
+
+/// Where the timers of a database go.
+#[derive(Clone, Debug)]
+pub struct TimerOptions {
+    /// The database.
+    pub connect: ConnectOptions,
+    /// The outbox table and its columns; `None` if the relay has no table.
+    pub outbox: Option<(TableName, Columns)>,
+    /// Whether the timers are left to another relay, if that one reads `public.outbox`.
+    pub yields: bool,
+}
+
+/// A session for the timers of one database.
+#[derive(Debug)]
+pub struct Timers {
+    options: TimerOptions,
+    control: Control,
+}
+
+/// What one transaction has done.
+#[derive(Clone, Copy, Debug)]
+pub struct Batch {
+    /// Timers that have become events.
+    pub moved: u64,
+    /// Timers that the outbox has refused.
+    pub refused: u64,
+    /// Whether it has ended at its limit, so that more timers may be due.
+    pub is_full: bool,
+}
+
+/// The timers that should have fired.
+#[derive(Clone, Debug, Default)]
+pub struct Late {
+    /// Those that are due and were not tried yet, up to [`MOST_COUNTED`].
+    pub overdue: u64,
+    /// For how many seconds the first of them has been due.
+    pub overdue_seconds: f64,
+    /// Those that the outbox has refused, up to [`MOST_COUNTED`].
+    pub refused: u64,
+    /// The id of one of these.
+    pub refused_id: Option<String>,
+}
+
+/// A timer that waits.
+#[derive(Clone, Debug, serde::Serialize)]
+pub struct Timer {
+    /// When it fires; `None` if that is too far away to be written as a date.
+    pub due_at: Option<Timestamp>,
+    /// The error with which the outbox has refused it.
+    pub refusal: Option<String>,
+}
+
+impl TimerOptions {
+    /// Returns the outbox that the libraries write to.
+    #[must_use]
+    pub fn default_outbox() -> TableName {
+        TableName::new("public", "outbox")
+    }
+}
+
+impl SharedControl {
+    /// Like [`Timers::are_used`], without a further connection. False if this connection gives no answer.
+    pub async fn sees_timers(&self) -> bool {
+        let Some(control) = self.current() else { return false };
+        are_used(&control).await.unwrap_or(false)
+    }
+}
+
+impl Timers {
+    /// Connects.
+    pub async fn connect(options: &TimerOptions) -> Result<Self, Fault> {
+        Ok(Self { control: Control::connect(&options.connect).await?, options: options.clone() })
+    }
+
+    /// Returns whether a timer was ever set. It needs no privilege, and the table need not exist.
+    pub async fn are_used(&self) -> Result<bool, Fault> {
+        are_used(&self.control).await
+    }
+
+    /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter.
+    pub async fn next_due(&self, limit: Duration) -> Result<Duration, Fault> {
+        let sql = "SELECT date_part('epoch', least(
+                (SELECT due_at FROM waljet.timer WHERE retry_at IS NULL ORDER BY 1 LIMIT 1),
+                (SELECT retry_at FROM waljet.timer WHERE retry_at IS NOT NULL ORDER BY 1 LIMIT 1),
+                'infinity')) - date_part('epoch', clock_timestamp()) AS seconds";
+        let seconds: f64 = parsed(&self.control.row("look for due timers", sql).await?, "seconds")?;
+        Ok(Duration::from_secs_f64(seconds.clamp(0.0, limit.as_secs_f64())))
+    }
+
+    /// Moves due timers into the outbox, in one short transaction.
+    pub async fn move_due(&self, statement: &MoveStatement) -> Result<Batch, Fault> {
+        // The server limits the statements, but the commit may wait for a standby for any time. If the client gave up
+        // and tried again, each try would leave one more waiting session behind.
+        let rows = self.control.rows_within("move due timers", &statement.sql, Duration::MAX).await?;
+        let row = rows.first().ok_or_else(|| crate::error::protocol("it sent no count of moved timers"))?;
+        Ok(Batch { moved: parsed(row, "moved")?, refused: parsed(row, "refused")?, is_full: flag(row, "is_full") })
+    }
+
+    /// Counts the timers that should have fired. One that was set for a time in the past is due since it was set.
+    pub async fn late(&self) -> Result<Late, Fault> {
+        let sql = format!(
+            "WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM waljet.timer
+                    WHERE retry_at IS NULL AND due_at <= now() ORDER BY due_at LIMIT {MOST_COUNTED}),
+                refused AS (SELECT id FROM waljet.timer
+                    WHERE retry_at IS NOT NULL ORDER BY retry_at LIMIT {MOST_COUNTED})
+            SELECT count(*) AS overdue,
+                greatest(date_part('epoch', now()) - date_part('epoch', min(since)), 0) AS seconds,
+                (SELECT count(*) FROM refused) AS refused, (SELECT min(id::text) FROM refused) AS id
+            FROM overdue"
+        );
+        let row = self.control.row("read the timers", &sql).await?;
+        Ok(Late {
+            overdue: parsed(&row, "overdue")?,
+            overdue_seconds: parsed(&row, "seconds")?,
+            refused: parsed(&row, "refused")?,
+            refused_id: optional(&row, "id"),
+        })
+    }
+
+    /// Finds the timer whose event will have this id.
+    pub async fn find(&self, id: &str) -> Result<Option<Timer>, Fault> {
+        let sql = format!(
+            "SELECT CASE WHEN due_at < '10000-01-01' THEN (extract(epoch FROM due_at) * 1000000)::bigint END AS due, \
+             refusal FROM waljet.timer WHERE id = {}",
+            quote_literal(id)
+        );
+        let rows = match self.control.rows("look for the timer", &sql).await {
+            Err(fault) if ServerError::is_behind(&fault, INVALID_TEXT) => return Ok(None),
+            rows => rows?,
+        };
+        Ok(rows.first().map(|row| Timer {
+            due_at: parsed(row, "due").ok().map(Timestamp::from_unix_micros),
+            refusal: optional(row, "refusal"),
+        }))
+    }
+}
+
+/// Returns the name of the table.
+pub(crate) fn table() -> TableName {
+    TableName::new("waljet", "timer")
+}
+
+/// Vacuum never shortens this table, so its size stays above 0. Reading the size needs a lock, for which a shared
+/// connection must not wait long.
+async fn are_used(control: &Control) -> Result<bool, Fault> {
+    let sql = format!("SET LOCAL lock_timeout = '100ms'; SELECT pg_relation_size({}) > 0 AS is_used", table().oid());
+    Ok(flag(&control.row("look for timers", &sql).await?, "is_used"))
+}

@@ -1,0 +1,132 @@
+//! Finds out whether the connected role can move timers into the outbox, and how.
+
+use waljet_fault::{Check, Fault, shell_option};
+
+use super::statement::{Column, MoveStatement};
+use super::{TimerOptions, Timers, table};
+use crate::connect::control::{flag, optional, text};
+use crate::error::{PRIVILEGE, TIMERS};
+use crate::options::TableName;
+use crate::setup::grant::{lacking, mover_grants};
+
+/// The name of the check.
+const CHECK: &str = "timers";
+
+/// The bits of `pg_trigger.tgtype` for `BEFORE INSERT … FOR EACH ROW`.
+const BEFORE_EACH_INSERT: u8 = 0b111;
+
+/// What a relay does with the timers of its database.
+#[derive(Debug)]
+pub enum Plan {
+    /// It moves them.
+    Move(MoveStatement),
+    /// Nothing, because the relay of `public.outbox` moves them.
+    Yield,
+    /// It cannot move them until somebody has done what the hint says.
+    Blocked(Fault),
+}
+
+impl Timers {
+    /// Reads the catalogue. The table of timers need not exist.
+    pub async fn plan(&self) -> Result<Plan, Fault> {
+        let (role, database) = (self.options.connect.user(), self.options.connect.dbname());
+        let init = format!("as the owner of schema waljet: waljet init {}", shell_option("--grant-to", role));
+        let blocked = |what: String, hint: &str| Ok(Plan::Blocked(Fault::new(TIMERS, what).hint(hint)));
+        if self.yields().await? {
+            return Ok(Plan::Yield);
+        }
+        let Some((outbox, names)) = &self.options.outbox else {
+            return blocked("timers need an outbox table, and outbox.table is empty".to_owned(), "set outbox.table");
+        };
+        if self.control.standby {
+            let what = "timers cannot be moved on a standby".to_owned();
+            return blocked(what, "if you use timers, connect the relay to the primary");
+        }
+        let found = self.columns(outbox).await?;
+        if found.is_empty() {
+            return blocked(format!("timers need table {outbox}, which does not exist"), "waljet init");
+        }
+        let statement = match MoveStatement::new(outbox, names, &found) {
+            Ok(statement) => statement,
+            Err(why) => {
+                let hint = "change the table or [outbox.columns]; if you need no timers, set outbox.timers = false";
+                return blocked(format!("timers cannot be moved into table {outbox}: {why}"), hint);
+            }
+        };
+        if self.columns(&table()).await?.is_empty() {
+            return blocked(format!("database {database:?} has no table for timers"), &init);
+        }
+        let missing = lacking(&self.control, &mover_grants(outbox)).await?;
+        if missing.is_empty() {
+            return Ok(Plan::Move(statement));
+        }
+        let (names, statements): (Vec<_>, Vec<_>) =
+            missing.iter().map(|grant| (grant.to_string(), grant.statement(database, role))).unzip();
+        let what = format!("role {role:?} cannot move timers: it lacks {}", names.join(" and "));
+        Ok(Plan::Blocked(Fault::new(PRIVILEGE, what).hint(format!("{init}; or: {}", statements.join(" ")))))
+    }
+
+    /// Makes the line of `waljet check`. It is at most a warning, because other events do not need timers.
+    pub async fn check(&self) -> Result<Check, Fault> {
+        let outbox = self.options.outbox.as_ref().map_or_else(TimerOptions::default_outbox, |(name, _)| name.clone());
+        Ok(match self.plan().await? {
+            Plan::Yield => Check::good(CHECK, "the relay that reads public.outbox moves them"),
+            Plan::Blocked(fault) => Check::warning(CHECK, fault.message, fault.hint.unwrap_or_default()),
+            Plan::Move(_) if self.are_used().await? && self.lends_superuser(&outbox).await? => {
+                let what =
+                    format!("the owner of table {outbox} can run code as the relay's role, which is a superuser");
+                Check::warning(CHECK, what, "give the relay a role of its own: waljet init --grant-to ROLE")
+            }
+            Plan::Move(_) => Check::good(CHECK, format!("due timers are moved into table {outbox}")),
+        })
+    }
+
+    /// Returns whether the timers belong to another relay. A table that a relay reads is in a publication, or has the
+    /// trigger of polling.
+    pub async fn yields(&self) -> Result<bool, Fault> {
+        if !self.options.yields {
+            return Ok(false);
+        }
+        let sql = format!(
+            "SELECT FROM {} outbox WHERE EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = outbox.oid) \
+             OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = outbox.oid AND tgname = 'waljet_xid')",
+            TimerOptions::default_outbox().oid()
+        );
+        Ok(!self.control.rows("look for a relay of public.outbox", &sql).await?.is_empty())
+    }
+
+    /// Reads the columns of a table; none if it does not exist. A trigger of the user may fill any column.
+    async fn columns(&self, table: &TableName) -> Result<Vec<Column>, Fault> {
+        let sql = format!(
+            "SELECT attname, format_type(atttypid, -1) AS type, typcategory = 'S' AS is_text,
+                pg_get_expr(adbin, adrelid) AS default, attgenerated <> '' OR attidentity = 'a' AS is_generated,
+                attnotnull AND NOT atthasdef AND attidentity = '' AND typdefault IS NULL AND NOT EXISTS (
+                    SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype::integer & {BEFORE_EACH_INSERT} = \
+                        {BEFORE_EACH_INSERT} AND NOT starts_with(tgname::text, 'waljet_')) AS needs_value
+            FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+            LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+            WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+            table.oid()
+        );
+        let rows = self.control.rows(&format!("read the columns of {table}"), &sql).await?;
+        let columns = rows.iter().map(|row| Column {
+            name: text(row, "attname").to_owned(),
+            data_type: text(row, "type").to_owned(),
+            is_text: flag(row, "is_text"),
+            default: optional(row, "default"),
+            is_generated: flag(row, "is_generated"),
+            needs_value: flag(row, "needs_value"),
+        });
+        Ok(columns.collect())
+    }
+
+    /// The owner of a table chooses its triggers and defaults, which run as the role that inserts.
+    async fn lends_superuser(&self, outbox: &TableName) -> Result<bool, Fault> {
+        let sql = format!(
+            "SELECT FROM pg_class c JOIN pg_roles owner ON owner.oid = relowner, pg_roles relay \
+             WHERE c.oid = {} AND relay.rolname = current_user AND relay.rolsuper AND NOT owner.rolsuper",
+            outbox.oid()
+        );
+        Ok(!self.control.rows(&format!("read the owner of {outbox}"), &sql).await?.is_empty())
+    }
+}

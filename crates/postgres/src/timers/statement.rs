@@ -1,0 +1,176 @@
+//! Writes the statement that moves timers into a table with any names and types of columns.
+
+use waljet_pipeline::{Columns, constant};
+use waljet_schema::dollar_quoted;
+
+use crate::options::TableName;
+use crate::sql::{quote_ident, quote_literal};
+
+/// What the transaction begins with.
+///
+/// - It holds timers that a service may want to cancel, so it does not wait long for a lock.
+/// - Its events are as durable as those of a service: a timer that came back after a failover would fire again.
+/// - Many timers may have come since the last `ANALYZE`. Without the indexes, each portion would read all of them.
+/// - A deferred constraint must refuse its timer, and not the commit.
+const SETTINGS: &str = "SET LOCAL lock_timeout = '200ms'; SET LOCAL synchronous_commit = on; \
+    SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
+    SET CONSTRAINTS ALL IMMEDIATE;";
+
+/// A block of PL/pgSQL returns nothing, so it leaves its counts in a setting.
+const RESULT: &str = "SELECT counts[1] AS moved, counts[2] AS refused, counts[3] AS is_full \
+    FROM string_to_array(current_setting('waljet.batch'), ' ') counts";
+
+/// The SQL that moves due timers into one table, as that table is now.
+#[derive(Clone, Debug)]
+pub struct MoveStatement {
+    pub(super) sql: String,
+}
+
+/// A column of the outbox.
+#[derive(Debug)]
+pub(super) struct Column {
+    pub(super) name: String,
+    /// Its type as SQL, without a length.
+    pub(super) data_type: String,
+    /// Whether the type is `text` or a similar one.
+    pub(super) is_text: bool,
+    /// Its default as SQL.
+    pub(super) default: Option<String>,
+    /// Whether the server computes its value, and takes none.
+    pub(super) is_generated: bool,
+    /// Whether an insert fails without a value for it.
+    pub(super) needs_value: bool,
+}
+
+impl MoveStatement {
+    /// Returns the statement, or why no timer fits the table, which has the columns `found`.
+    pub(super) fn new(table: &TableName, names: &Columns, found: &[Column]) -> Result<Self, String> {
+        let mut insert = Insert { found, values: Vec::new(), misfits: Vec::new() };
+        insert.id(&names.id)?;
+        insert.required("aggregate_type", &names.aggregate_type)?;
+        insert.required("aggregate_id", &names.aggregate_id)?;
+        insert.required("event_type", &names.event_type)?;
+        insert.required("payload", &names.payload)?;
+        insert.detail("tenant_id", names.tenant_id.as_deref(), "NULL")?;
+        insert.detail("schema_version", names.schema_version.as_deref(), "1")?;
+        insert.headers(names.headers.as_deref())?;
+        insert.created_at(names.created_at.as_deref());
+        let is_set = |column: &Column| insert.values.iter().any(|(set, _)| set.name == column.name);
+        if let Some(Column { name, .. }) = found.iter().find(|column| column.needs_value && !is_set(column)) {
+            return Err(format!("its column {name:?} is NOT NULL and has no default, and a timer has no value for it"));
+        }
+        let (columns, values): (Vec<_>, Vec<_>) =
+            insert.values.into_iter().map(|(column, value)| (quote_ident(&column.name), value)).unzip();
+        let block = format!(
+            include_str!("move.sql"),
+            table = table.quoted(),
+            columns = columns.join(", "),
+            values = values.join(", "),
+            misfit = format_args!("CASE WHEN false THEN NULL {} END", insert.misfits.join(" ")),
+        );
+        Ok(Self { sql: format!("{SETTINGS} DO {}; {RESULT}", dollar_quoted(&block)) })
+    }
+}
+
+/// The parts of an `INSERT` from the timer `t`. A *field* is a column of the timer.
+struct Insert<'a> {
+    found: &'a [Column],
+    values: Vec<(&'a Column, String)>,
+    /// `WHEN … THEN` and a reason, for timers whose event would lose a value.
+    misfits: Vec<String>,
+}
+
+impl<'a> Insert<'a> {
+    /// The caller of `waljet.schedule` has got the id already, so the table cannot choose one.
+    fn id(&mut self, name: &str) -> Result<(), String> {
+        let column = self.existing(name)?;
+        if !column.is_text && column.data_type != "uuid" {
+            return Err(format!("its column {name:?} has type {}, expected uuid or text", column.data_type));
+        }
+        self.set(column, column.converted("t.id"))
+    }
+
+    fn required(&mut self, field: &str, name: &str) -> Result<(), String> {
+        if let Some(value) = constant(name) {
+            self.only(field, value);
+            return Ok(());
+        }
+        let column = self.existing(name)?;
+        self.set(column, column.converted(&format!("t.{field}")))
+    }
+
+    /// `usual` is the value, as SQL, that an event has if its table has no such column.
+    fn detail(&mut self, field: &str, name: Option<&str>, usual: &str) -> Result<(), String> {
+        if let Some(value) = name.and_then(constant) {
+            self.only(field, value);
+        } else if let Some(column) = self.column(name) {
+            self.set(column, column.or_default(&format!("t.{field}"), usual))?;
+        } else {
+            let reason = quote_literal(&format!("the outbox has no column for {field}"));
+            self.misfits.push(format!("WHEN coalesce(t.{field}, {usual}) IS DISTINCT FROM {usual} THEN {reason}"));
+        }
+        Ok(())
+    }
+
+    /// The libraries add the header of a trace by themselves, so a table without headers must not refuse it.
+    fn headers(&mut self, name: Option<&str>) -> Result<(), String> {
+        let Some(column) = self.column(name) else {
+            let own = "t.headers - 'traceparent'::text - 'tracestate'::text <> '{}'::jsonb";
+            self.misfits.push(format!("WHEN {own} THEN 'the outbox has no column for headers'"));
+            return Ok(());
+        };
+        self.set(column, column.or_default("t.headers", "'{}'"))
+    }
+
+    /// In the table of an ORM, the service may set the time.
+    fn created_at(&mut self, name: Option<&str>) {
+        self.values.extend(self.column(name).filter(|column| column.needs_value).map(|at| (at, "now()".to_owned())));
+    }
+
+    /// Refuses timers whose field has another value than the one that the configuration gives all events.
+    fn only(&mut self, field: &str, value: &str) {
+        let reason = quote_literal(&format!("[outbox.columns] gives every event the {field} {value:?}"));
+        self.misfits.push(format!("WHEN t.{field}::text <> {} THEN {reason}", quote_literal(value)));
+    }
+
+    fn set(&mut self, column: &'a Column, value: String) -> Result<(), String> {
+        let name = &column.name;
+        if column.is_generated {
+            return Err(format!("its column {name:?} is generated, and takes no value of a timer"));
+        }
+        if self.values.iter().any(|(set, _)| set.name == *name) {
+            return Err(format!("its column {name:?} stands for two values of an event"));
+        }
+        self.values.push((column, value));
+        Ok(())
+    }
+
+    fn existing(&self, name: &str) -> Result<&'a Column, String> {
+        self.column(Some(name)).ok_or_else(|| format!("it has no column {name:?}"))
+    }
+
+    fn column(&self, name: Option<&str>) -> Option<&'a Column> {
+        self.found.iter().find(|column| Some(&*column.name) == name)
+    }
+}
+
+impl Column {
+    /// Converts a value to the column's type. A cast would cut a text that is too long, which the insert refuses.
+    fn converted(&self, value: &str) -> String {
+        match &*self.data_type {
+            _ if self.is_text => format!("({value})::text"),
+            "bytea" => format!("convert_to(({value})::text, 'UTF8')"),
+            "jsonb" => format!("({value})::jsonb"),
+            other => format!("({value})::text::{other}"),
+        }
+    }
+
+    /// The same, with the column's default in the place of NULL, or with `usual` if the column needs some value.
+    fn or_default(&self, value: &str, usual: &str) -> String {
+        match &self.default {
+            Some(default) => format!("coalesce({}, {default})", self.converted(value)),
+            None if self.needs_value => self.converted(&format!("coalesce({value}, {usual})")),
+            None => self.converted(value),
+        }
+    }
+}

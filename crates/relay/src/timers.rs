@@ -1,0 +1,150 @@
+//! Moves due timers into the outbox, while this relay reads the source and is not paused.
+//!
+//! The database does the work, on a connection of its own. Two relays that move timers at once do no harm, since each
+//! skips the rows that the other one has locked.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use tracing::{info, warn};
+use waljet_fault::{Fault, Repeats};
+use waljet_postgres::error::TIMER_REFUSED;
+use waljet_postgres::timers::{MoveStatement, Plan, Timers};
+use waljet_postgres::{ServerError, SharedControl};
+
+use crate::RelayOptions;
+use crate::assemble::Views;
+
+/// The longest pause between two looks at the timers. A timer that was seen before its time fires without this delay.
+const LOOK: Duration = Duration::from_millis(200);
+/// The pause after a batch that was not full. Timers that come due one after the other then share transactions.
+const GATHER: Duration = Duration::from_millis(25);
+/// The pause between two looks while no timer was ever set, and after a fault.
+const WAIT: Duration = Duration::from_millis(500);
+/// The pause while the timers cannot be moved until a person acts.
+const BLOCKED: Duration = Duration::from_secs(2);
+/// After this time, the columns of the outbox are read again.
+const REPLAN: Duration = Duration::from_secs(60);
+
+/// How many moved timers may wait for the stream. Other events wait behind them.
+const AHEAD: u64 = 3000;
+/// The longest wait for the stream before a batch. A rule may drop events, and these are never stored.
+const CATCH_UP: Duration = Duration::from_secs(1);
+/// The pause between two looks at the count of stored events.
+const CATCH_UP_LOOK: Duration = Duration::from_millis(5);
+
+/// The SQLSTATE of a lock that was not granted in time.
+const LOCKED: &str = "55P03";
+
+/// Runs until it is dropped. No fault of timers stops the relay.
+pub(crate) async fn keep(config: &RelayOptions, shared: &SharedControl, views: &Views) -> Infallible {
+    let Some(options) = config.timers() else { return pending().await };
+    let mut mover = Mover { views, repeats: Repeats::default() };
+    loop {
+        sleep(WAIT).await;
+        // A service without timers gets no further connection. A polling relay has none that it could share.
+        if !views.is_reading() || !(config.polls() || shared.sees_timers().await) {
+            continue;
+        }
+        let served = async { mover.serve(&Timers::connect(&options).await?).await };
+        if let Err(fault) = served.await {
+            mover.log(&fault);
+        }
+    }
+}
+
+struct Mover<'a> {
+    views: &'a Views,
+    repeats: Repeats,
+}
+
+impl Mover<'_> {
+    /// Uses one connection, for as long as the relay reads the source.
+    async fn serve(&mut self, timers: &Timers) -> Result<(), Fault> {
+        while self.views.is_reading() {
+            if !timers.are_used().await? {
+                sleep(WAIT).await;
+                continue;
+            }
+            self.views.note_timers();
+            match timers.plan().await? {
+                Plan::Move(statement) => self.follow(timers, &statement).await?,
+                Plan::Yield => sleep(REPLAN).await,
+                Plan::Blocked(fault) => {
+                    self.log(&fault);
+                    sleep(BLOCKED).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves timers as they come due, until the statement may be outdated.
+    async fn follow(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
+        let planned = Instant::now();
+        while self.views.is_reading() && planned.elapsed() < REPLAN {
+            let pause = if self.may_move() { timers.next_due(LOOK).await? } else { LOOK };
+            sleep(pause).await;
+            if pause == LOOK {
+                continue;
+            }
+            match self.drain(timers, statement).await {
+                // The table may have changed.
+                Ok(Drained { refused: 1.., .. }) => {
+                    let hint = "waljet status names one, and waljet trace ID shows the error";
+                    self.log(&Fault::new(TIMER_REFUSED, "the outbox has refused timers").hint(hint));
+                    break;
+                }
+                // Open transactions hold the due timers.
+                Ok(Drained { moved: 0, .. }) => sleep(LOOK / 2).await,
+                Ok(_) => {
+                    if self.repeats.is_over() {
+                        info!("timers are moved again");
+                    }
+                    sleep(GATHER).await;
+                }
+                Err(fault) if ServerError::is_behind(&fault, LOCKED) => self.log(&fault),
+                Err(fault) => return Err(fault),
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves all timers that are due, but not faster than the stream stores their events.
+    async fn drain(&self, timers: &Timers, statement: &MoveStatement) -> Result<Drained, Fault> {
+        let (mut all, settled) = (Drained::default(), self.views.settled());
+        while self.may_move() {
+            let batch = timers.move_due(statement).await?;
+            all.moved += batch.moved;
+            all.refused += batch.refused;
+            if !batch.is_full || batch.moved == 0 {
+                break;
+            }
+            let began = Instant::now();
+            while self.views.settled() + AHEAD < settled + all.moved && began.elapsed() < CATCH_UP {
+                sleep(CATCH_UP_LOOK).await;
+            }
+        }
+        Ok(all)
+    }
+
+    fn may_move(&self) -> bool {
+        self.views.is_reading() && self.views.process.pause.current().is_none()
+    }
+
+    fn log(&mut self, fault: &Fault) {
+        if self.repeats.should_log(fault.code, Instant::now()) {
+            let hint = fault.hint.as_deref();
+            warn!(code = %fault.code, error = fault.summary(), hint, "timers are not moved");
+        }
+    }
+}
+
+/// The sums of several batches.
+#[derive(Default)]
+struct Drained {
+    moved: u64,
+    refused: u64,
+}

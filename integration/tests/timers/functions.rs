@@ -1,0 +1,108 @@
+//! `waljet.schedule`, `waljet.cancel` and `waljet.fire_timers`, without a relay.
+
+use anyhow::{Context, Result, ensure};
+use tokio_postgres::Client;
+use waljet_integration::oldest;
+use waljet_testbed::connect;
+
+use super::{set_up, until, url, value};
+use crate::pages::{blocks, section};
+
+const IN_A_DAY: &str = "'order.overdue', '1', now() + interval '1 day'";
+const CANCEL: &str = "waljet.cancel('order.overdue', '1')";
+
+/// Returns the SQLSTATE and the message of a statement that must fail.
+async fn refusal(client: &Client, sql: &str) -> Result<String> {
+    let error = client.batch_execute(sql).await.err().with_context(|| format!("this is not refused: {sql}"))?;
+    let error = error.as_db_error().context("the error is not from the server")?;
+    Ok(format!("{} {}", error.code().code(), error.message()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_sets_replaces_and_cancels_timers_in_its_transactions() -> Result<()> {
+    let mut rig = oldest().await?;
+    let shop = set_up(&mut rig, "").await?;
+    one_timer_for_each_type_aggregate_and_key(&shop).await?;
+    what_no_relay_could_publish_is_refused(&shop).await?;
+
+    // A timer that fires after the snapshot was taken must not count as cancelled.
+    let other = connect(&url(&rig, "shop")).await?;
+    let fire = "ARRAY(SELECT waljet.fire_timers(now() + interval '1 year'))";
+    for level in ["REPEATABLE READ", "SERIALIZABLE"] {
+        value(&shop, &format!("waljet.schedule({IN_A_DAY})")).await?;
+        shop.batch_execute(&format!("BEGIN ISOLATION LEVEL {level}; SELECT 1")).await?;
+        ensure!(value(&other, fire).await? != "{}");
+        ensure!(refusal(&shop, &format!("SELECT {CANCEL}")).await?.starts_with("40001"), "{level}");
+        shop.batch_execute("ROLLBACK").await?;
+    }
+
+    // A cancellation waits for the transaction that fires the timer.
+    value(&shop, &format!("waljet.schedule({IN_A_DAY})")).await?;
+    other.batch_execute(&format!("BEGIN; SELECT {fire}")).await?;
+    let commit = async {
+        until(&rig, "EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await?;
+        anyhow::Ok(other.batch_execute("COMMIT").await?)
+    };
+    ensure!(tokio::try_join!(value(&shop, CANCEL), commit)?.0 == "false");
+
+    // A transaction that keeps a timer holds it, too.
+    value(&shop, &format!("waljet.schedule({IN_A_DAY})")).await?;
+    shop.batch_execute(&format!("BEGIN; SELECT waljet.schedule({IN_A_DAY}, replace => false)")).await?;
+    ensure!(value(&other, fire).await? == "{}");
+    shop.batch_execute(&format!("SELECT {CANCEL}; COMMIT")).await?;
+
+    let page = section("docs/timers.md", "SQL")?;
+    let (set, cancel) = blocks(&page).first().and_then(|(_, sql)| sql.split_once("\n\n")).context("no example")?;
+    for (sql, waiting) in [(set, "1"), (cancel, "0")] {
+        shop.batch_execute(sql).await?;
+        assert_eq!(value(&shop, "SELECT count(*) FROM waljet.timer").await?, waiting, "{sql}");
+    }
+    Ok(())
+}
+
+async fn one_timer_for_each_type_aggregate_and_key(shop: &Client) -> Result<()> {
+    let set = async |more: &str| value(shop, &format!("waljet.schedule({IN_A_DAY}{more})")).await;
+    let (first, second) = (set(", tenant_id => 'acme'").await?, set(", '2'").await?);
+    ensure!(first != second && set(", '3', replace => false").await? == second);
+    let waiting = "SELECT concat_ws(' ', id, aggregate_type, event_type, payload, tenant_id) FROM waljet.timer";
+    assert_eq!(value(shop, waiting).await?, format!("{second} order overdue 2"));
+
+    let with_key = set(", key => 'last', replace => false").await?;
+    shop.batch_execute(&format!("BEGIN; SELECT {CANCEL}; ROLLBACK")).await?;
+    assert_eq!([value(shop, CANCEL).await?, value(shop, CANCEL).await?], ["true", "false"]);
+
+    let earlier = value(shop, "waljet.schedule('order.payment.due', '1', now() + interval '1 hour')").await?;
+    let fired = async |time| value(shop, &format!("ARRAY(SELECT waljet.fire_timers(now() + interval '{time}'))")).await;
+    assert_eq!([fired("1 min").await?, fired("2 days").await?], ["{}".to_owned(), format!("{{{earlier},{with_key}}}")]);
+    assert_eq!(value(shop, "SELECT count(id) FROM outbox").await?, "2");
+    Ok(())
+}
+
+async fn what_no_relay_could_publish_is_refused(shop: &Client) -> Result<()> {
+    for (arguments, reason) in [
+        ("'overdue', '1', now()", "two parts with a dot"),
+        ("'order.', '1', now()", "two parts with a dot"),
+        ("NULL, '1', now()", "two parts with a dot"),
+        ("'a.b', NULL, now()", "the aggregate id"),
+        ("'a.b', E'1\\n', now()", "control character"),
+        ("'a.b', repeat('ä', 201), now()", "400 bytes"),
+        ("'a.b', '1', NULL", "due_at is NULL"),
+        ("'a.b', '1', 'infinity'", "due_at is 'infinity'"),
+        ("'a.b', '1', '-infinity'", "due_at is '-infinity'"),
+        ("'a.b', '1', now(), key => repeat('k', 401)", "the key"),
+        ("'a.b', '1', now(), schema_version => 0", "schema_version"),
+        ("'a.b', '1', now(), headers => '[]'", "not a JSON object"),
+        (r#"'a.b', '1', now(), headers => '{"nats-msg-id": "1"}'"#, "reserved"),
+        (r#"'a.b', '1', now(), headers => '{"a b": "1"}'"#, "visible ASCII"),
+        (r#"'a.b', '1', now(), headers => '{"a": {}}'"#, "expected a string"),
+        (r#"'a.b', '1', now(), headers => '{"a": "\r"}'"#, "control character"),
+        ("'a.b', '1', now(), headers => jsonb_build_object('a', repeat('x', 65535))", "65535 bytes"),
+        // As text, each of these small numbers has 100,001 digits.
+        ("'a.b', '1', now(), to_jsonb(array_fill(1e100000, '{700}'))", "64 MiB"),
+    ] {
+        let said = refusal(shop, &format!("SELECT waljet.schedule({arguments})")).await?;
+        ensure!(said.starts_with("22023") && said.contains(reason), "{arguments}: {said}");
+    }
+    ensure!(refusal(shop, "SELECT waljet.cancel('overdue', '1')").await?.contains("two parts with a dot"));
+    Ok(())
+}
