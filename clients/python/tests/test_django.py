@@ -33,4 +33,4 @@ def test_the_app_migrates_and_then_has_no_changes(empty_url: str) -> None:
 
 @pytest.mark.parametrize("variables", [{}, {"POOL": "1"}])
 def test_the_shops_own_tests_pass(empty_url: str, variables: dict[str, str]) -> None:
-    assert "Ran 9 tests" in manage(empty_url, "test", "billing", **variables)
+    assert "Ran 10 tests" in manage(empty_url, "test", "billing", **variables)

@@ -1,5 +1,6 @@
 """Makes a project from the files on a page, and runs the framework's own commands in it."""
 
+import contextlib
 import os
 import re
 import subprocess
@@ -8,6 +9,10 @@ from pathlib import Path
 
 import psycopg
 from rig.programs import CLIENTS
+
+import waljet
+from waljet.psycopg import Database
+from waljet.testing import Outbox
 
 DJANGO = {
     "settings.py": Path(__file__).with_name("shop").joinpath("settings.py").read_text().replace("billing", "shop"),
@@ -50,6 +55,12 @@ with conftest.engine.begin() as connection:
 """,
 }
 
+TABLES_FOR_TIMERS = """
+CREATE TABLE orders (id integer PRIMARY KEY, total integer, is_paid boolean NOT NULL DEFAULT false);
+CREATE TABLE reminder (order_id integer);
+CREATE TABLE cart_item (cart_id integer, article text);
+CREATE TABLE report (orders integer)"""
+
 
 class Project:
     def __init__(self, folder: Path, url: str) -> None:
@@ -88,3 +99,27 @@ def test_the_page_for_sqlalchemy(empty_url: str, tmp_path: Path) -> None:
     project.run("alembic upgrade head")
     assert "No new upgrade operations" in project.run("alembic check")
     assert "1 passed" in project.run("pytest")
+
+
+def test_the_page_for_timers(url: str) -> None:
+    worker = waljet.Worker("shop", Database())
+    page = {"waljet": waljet, "worker": worker}
+    for block in re.findall(r"```python\n(.*?)```", (CLIENTS.parent / "docs/timers.md").read_text(), re.DOTALL):
+        exec(block, page)
+
+    with contextlib.closing(psycopg.connect(url)) as tx:
+        tx.execute(TABLES_FOR_TIMERS)
+        page["test_only_an_unpaid_order_is_reminded"](tx)
+
+        outbox = Outbox(tx)
+        for article in "tea", "milk":
+            page["add_to_cart"](tx, 7, article)
+            assert outbox.advance(20 * 60) == []
+        assert [event.type for event in outbox.advance(10 * 60)] == ["cart.abandoned"]
+
+        page["plan_report"](tx)
+        [first] = outbox.timers()
+        page["plan_report"](tx)
+        assert outbox.advance(27 * 3600, worker)[0].id == first.id
+        assert tx.execute("SELECT * FROM report").fetchone() == (2,)
+        assert [timer.type for timer in outbox.timers()] == ["report.due"]

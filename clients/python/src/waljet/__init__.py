@@ -14,7 +14,7 @@
 from ._adapter import Adapter
 from ._errors import ConnectionLost, PublishedAloneWarning, Rejected, WorkerError
 from ._event import Event
-from ._publish import publish, publish_many
+from ._publish import cancel, publish, publish_many
 from ._retry_later import RetryLater
 from ._row import NewEvent
 from ._schema import schema
@@ -30,6 +30,7 @@ __all__ = [
     "RetryLater",
     "Worker",
     "WorkerError",
+    "cancel",
     "publish",
     "publish_many",
     "schema",

@@ -1,16 +1,20 @@
-"""Writes events to the outbox."""
+"""Writes events to the outbox, and sets and cancels timers."""
 
 import functools
 import re
 import sys
 import warnings
-from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any, TypedDict, TypeVar, Unpack, cast, overload
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
-from . import _watch
+from . import _timer, _watch
 from ._errors import PublishedAloneWarning
-from ._row import Details, Identifier, NewEvent, row
-from ._statement import AsyncTransaction, Values, connection_of, execute
+from ._row import Details, Identifier, NewEvent, checked_aggregate, row
+from ._statement import AsyncTransaction, Callback, Rows, Values, connection_of, execute
+from ._timer import Timing
 
 T = TypeVar("T")
 
@@ -46,8 +50,19 @@ class Options(TypedDict, total=False):
     table: str
 
 
-class _Arguments(Details, Options):
+class _Arguments(Details, Timing, Options):
     pass
+
+
+@dataclass(slots=True)
+class _Call(Generic[T]):
+    """The statement of a public function, and how its rows become that function's result."""
+
+    name: str
+    sql: str
+    values: Values
+    result: Callable[[Rows], T]
+    surrounding: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 @overload
@@ -67,6 +82,10 @@ def publish(
     tenant_id: Identifier | None = None,
     schema_version: int = 1,
     headers: Mapping[str, str] | None = None,
+    delay: float | timedelta | None = None,
+    at: datetime | None = None,
+    key: Identifier | None = None,
+    replace: bool | None = None,
     alone: bool = False,
     table: str = OUTBOX,
 ) -> str | Coroutine[Any, Any, str]:
@@ -77,12 +96,23 @@ def publish(
         type: The aggregate's type, a dot, and what happened: `order.created`.
         data: It becomes JSON. A Decimal, a UUID, a date or a time becomes a string, and a dataclass or a model of
             Pydantic an object.
+        delay: Makes it a timer: the event is published after so many seconds, unless `cancel` comes first.
+        at: The same for a time, which needs a time zone. One in the past is due at once.
+        key: There is one timer for each type, aggregate and key.
+        replace: By default, a timer replaces the one that waits. With False, that one stays, and its id is returned.
         alone: Says that the event is the only write. Otherwise, a call outside of a transaction gives a
             `PublishedAloneWarning`.
         table: Another outbox with the same columns, such as `billing.outbox`.
     """
     values = row(type, aggregate_id, data, tenant_id=tenant_id, schema_version=schema_version, headers=headers)
-    return _insert(tx, f"{_insert_into(table)} {ONE_ROW}", values, alone, str(values["id"]))
+    timing = _timer.timing(type, delay, at, key, replace)
+    if timing is None:
+        call = _Call("publish", f"{_insert_into(table)} {ONE_ROW}", values, lambda _: str(values["id"]))
+    elif table == OUTBOX:
+        call = _Call("publish", _timer.SCHEDULE, values | timing, lambda rows: str(rows[0][0]), _timer.with_hints)
+    else:
+        raise ValueError(f"the timer {type} has a table; remove it, since all timers go to the relay's first outbox")
+    return _run(tx, call, _warning(alone))
 
 
 @overload
@@ -100,6 +130,8 @@ def publish_many(
     """
     rows = []
     for index, event in enumerate(events):
+        if isinstance(event, Mapping) and event.keys() & Timing.__optional_keys__:
+            raise TypeError(f"event {index} is a timer, which publish_many does not take; call publish for it")
         if not isinstance(event, Mapping) or not REQUIRED_KEYS <= event.keys() <= KEYS:
             found = f"has the keys {list(event)}" if isinstance(event, Mapping) else f"is a {type(event).__name__}"
             raise TypeError(
@@ -108,7 +140,31 @@ def publish_many(
             )
         rows.append(row(**event))
     columns = {name: [values[name] for values in rows] for name in COLUMNS}
-    return _insert(tx, f"{_insert_into(table)} {MANY_ROWS}", columns, alone, [str(id) for id in columns["id"]])
+    ids = [str(id) for id in columns["id"]]
+    return _run(
+        tx, _Call("publish_many", f"{_insert_into(table)} {MANY_ROWS}", columns, lambda _: ids), _warning(alone)
+    )
+
+
+@overload
+def cancel(  # type: ignore[overload-overlap]
+    tx: AsyncTransaction, type: str, aggregate_id: Identifier, *, key: Identifier | None = None
+) -> Coroutine[Any, Any, bool]: ...
+@overload
+def cancel(tx: object, type: str, aggregate_id: Identifier, *, key: Identifier | None = None) -> bool: ...
+def cancel(
+    tx: object, type: str, aggregate_id: Identifier, *, key: Identifier | None = None
+) -> bool | Coroutine[Any, Any, bool]:
+    """Removes a waiting timer in the caller's transaction. Await it if `tx` is asynchronous.
+
+    True means that its event is never published, if the transaction commits. False means that there was no such timer,
+    or that it has fired; so its handler should check the aggregate's state.
+
+    Cancel before you publish other events of the aggregate: with a relay that polls, a timer that fires between the two
+    calls would come after those events.
+    """
+    values = {"type": type, "aggregate_id": checked_aggregate(type, aggregate_id), "key": _timer.checked_key(type, key)}
+    return _run(tx, _Call("cancel", _timer.CANCEL, values, lambda rows: bool(rows[0][0]), _timer.with_hints))
 
 
 @functools.lru_cache
@@ -123,25 +179,31 @@ def quoted_table(table: str) -> str:
     return ".".join(f'"{part}"' for part in table.split("."))
 
 
-def _insert(tx: object, sql: str, values: Values, alone: bool, result: T) -> T | Coroutine[Any, Any, T]:
-    # The place is taken now, because an asynchronous statement may run in another task.
+def _warning(alone: bool) -> Callback:
+    """Returns what warns the caller's caller. Its place is taken now: an asynchronous statement may run elsewhere."""
+    if alone:
+        return None
     caller = sys._getframe(2)
     file, line, variables = caller.f_code.co_filename, caller.f_lineno, caller.f_globals
 
     def warn() -> None:
-        if not alone:
-            shown = variables.setdefault("__warningregistry__", {})
-            warnings.warn_explicit(ALONE, PublishedAloneWarning, file, line, variables.get("__name__"), shown)
+        shown = variables.setdefault("__warningregistry__", {})
+        warnings.warn_explicit(ALONE, PublishedAloneWarning, file, line, variables.get("__name__"), shown)
 
-    insertion = execute(tx, sql, values, warn)
-    if not isinstance(insertion, Coroutine):
-        return result
-    publication: Any = _after(insertion, result)
+    return warn
+
+
+def _run(tx: object, call: _Call[T], if_alone: Callback = None) -> T | Coroutine[Any, Any, T]:
+    with call.surrounding():
+        rows = execute(tx, call.sql, call.values, if_alone)
+    if not isinstance(rows, Coroutine):
+        return call.result(rows)
+
+    async def finish() -> T:
+        with call.surrounding():
+            return call.result(await rows)
+
+    statement: Any = finish()
     # Python's warning for a missing `await` shows this name.
-    publication.__qualname__ = "waljet.publish"
-    return cast(Coroutine[Any, Any, T], _watch.current().note(connection_of(tx), publication))
-
-
-async def _after(insertion: Coroutine[Any, Any, object], result: T) -> T:
-    await insertion
-    return result
+    statement.__qualname__ = f"waljet.{call.name}"
+    return cast(Coroutine[Any, Any, T], _watch.current().note(connection_of(tx), statement))

@@ -45,15 +45,9 @@ def row(
     headers: Mapping[str, str] | None = None,
 ) -> dict[str, str | None]:
     """Returns the value of each column as a text, since every driver can send that."""
+    aggregate = checked_aggregate(type, aggregate_id)
     aggregate_type, _, event_type = type.partition(".")
-    if not aggregate_type or not event_type:
-        raise ValueError(f"the type of the event is {type!r}; expected two parts with a dot, such as 'order.created'")
-    # An object that was not saved yet has the id None, and all those would be one aggregate.
-    if aggregate_id is None or aggregate_id == "":
-        raise ValueError(f"the aggregate id of {type} is {aggregate_id!r}; save or flush the object first")
-    aggregate = _identifier(aggregate_id, f"the aggregate id of {type}")
-    tenant = None if tenant_id is None else _identifier(tenant_id, f"the tenant of {type}")
-    _check_text(type, "the type of the event")
+    tenant = None if tenant_id is None else identifier(tenant_id, f"the tenant of {type}")
     all_headers = {**_tracing.current_headers(), **(headers or {})}
     _check_headers(all_headers, type, [type, aggregate, tenant or ""])
     return {
@@ -68,7 +62,19 @@ def row(
     }
 
 
-def _identifier(value: object, what: str) -> str:
+def checked_aggregate(type: str, aggregate_id: Identifier) -> str:
+    """Checks the type of an event, and returns the id of its aggregate as a text."""
+    aggregate_type, _, event_type = type.partition(".")
+    if not aggregate_type or not event_type:
+        raise ValueError(f"the type of the event is {type!r}; expected two parts with a dot, such as 'order.created'")
+    _check_text(type, "the type of the event")
+    # An object that was not saved yet has the id None, and all those would be one aggregate.
+    if aggregate_id is None or aggregate_id == "":
+        raise ValueError(f"the aggregate id of {type} is {aggregate_id!r}; save or flush the object first")
+    return identifier(aggregate_id, f"the aggregate id of {type}")
+
+
+def identifier(value: object, what: str) -> str:
     """Takes any object with a text of its own, such as an ObjectId, but not one that is clearly data."""
     has_text = isinstance(value, int | float | tuple) or value.__class__.__str__ is not object.__str__
     is_model = hasattr(value, "model_dump") or hasattr(value, "_meta") or hasattr(value, "_sa_instance_state")

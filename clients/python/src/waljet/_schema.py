@@ -4,5 +4,5 @@ from importlib import resources
 
 
 def schema() -> str:
-    """Returns SQL that creates the outbox, and what workers and webhooks need. It can run in a transaction, twice."""
+    """Returns SQL that creates the outbox, and what workers, timers and webhooks need. It can run twice."""
     return (resources.files("waljet") / "schema.sql").read_text("ascii")

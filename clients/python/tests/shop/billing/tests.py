@@ -34,6 +34,13 @@ class Billing(TestCase):
 
     test_and_again_without_the_events_of_the_other_test = test_an_order_gets_an_invoice
 
+    def test_a_timer_fires_unless_it_is_cancelled(self):
+        outbox = Outbox(connection)
+        with transaction.atomic():
+            ids = [waljet.publish(connection, "order.overdue", order, delay=60) for order in (1, 2)]
+            self.assertIs(waljet.cancel(connection, "order.overdue", 1), True)
+        self.assertEqual([event.id for event in outbox.advance(60)], ids[1:])
+
     def test_a_missing_atomic_is_noticed_although_the_test_has_a_transaction(self):
         with self.assertWarns(waljet.PublishedAloneWarning):
             waljet.publish(connection, "order.created", 1)

@@ -1,0 +1,88 @@
+"""The statements that set and cancel a timer, and the checks of their arguments."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from typing import TypedDict
+
+from ._checks import DAY, check_flag, duration
+from ._errors import sqlstate
+from ._row import Identifier, identifier
+
+LONGEST_DELAY = 36_525 * DAY
+
+# The database's clock decides. A multiple of a second, unlike days, does not depend on the session's time zone.
+SCHEDULE = """SELECT CAST(waljet.schedule(
+    type => CAST(%(aggregate_type)s AS text) || '.' || CAST(%(event_type)s AS text),
+    aggregate_id => CAST(%(aggregate_id)s AS text),
+    due_at => coalesce(
+        CAST(CAST(%(at)s AS text) AS timestamptz),
+        clock_timestamp() + CAST(CAST(%(delay)s AS text) AS float8) * interval '1 second'),
+    payload => CAST(CAST(%(payload)s AS text) AS jsonb),
+    key => CAST(%(key)s AS text),
+    replace => CAST(CAST(%(replace)s AS text) AS boolean),
+    id => CAST(CAST(%(id)s AS text) AS uuid),
+    tenant_id => CAST(%(tenant_id)s AS text),
+    schema_version => CAST(CAST(%(schema_version)s AS text) AS integer),
+    headers => CAST(CAST(%(headers)s AS text) AS jsonb)
+) AS text)"""
+CANCEL = """SELECT waljet.cancel(
+    type => CAST(%(type)s AS text), aggregate_id => CAST(%(aggregate_id)s AS text), key => CAST(%(key)s AS text))"""
+
+INSTALL = "timers need the schema of waljet 0.3.0; run the service's migrations, or: waljet init"
+HINTS = {
+    "3F000": INSTALL,
+    "42883": INSTALL,
+    "42P01": INSTALL,
+    "42501": "let the owner of schema waljet run: waljet init --producer ROLE",
+}
+
+
+class Timing(TypedDict, total=False):
+    delay: float | timedelta | None
+    at: datetime | None
+    key: Identifier | None
+    replace: bool | None
+
+
+def timing(type: str, delay: object, at: object, key: object, replace: object) -> dict[str, str | None] | None:
+    """Returns the values that `SCHEDULE` needs beside those of the row, or None if the event is no timer."""
+    if delay is None and at is None:
+        if key is not None or replace is not None:
+            raise ValueError(f"{type} has key or replace, which are for timers; add delay or at")
+        return None
+    if delay is not None and at is not None:
+        raise ValueError(f"{type} has both delay and at; expected one of them")
+    if replace is not None:
+        check_flag("replace", replace)
+    return {
+        "delay": None if delay is None else repr(duration(f"the delay of {type}", delay, 0, LONGEST_DELAY)),
+        "at": None if at is None else _moment(type, at),
+        "key": checked_key(type, key),
+        "replace": "false" if replace is False else "true",
+    }
+
+
+def checked_key(type: str, key: object) -> str:
+    return "" if key is None else identifier(key, f"the key of {type}")
+
+
+@contextmanager
+def with_hints() -> Iterator[None]:
+    """Adds a note to an error of the set-up. The error keeps its class, which the caller's library may depend on."""
+    try:
+        yield
+    except Exception as error:
+        # The functions name the command themselves, if the role can reach them.
+        if (hint := HINTS.get(sqlstate(error) or "")) and "waljet init" not in str(error):
+            error.add_note(f"hint: {hint}")
+        raise
+
+
+def _moment(type: str, at: object) -> str:
+    expected = "expected a datetime with a time zone, such as datetime.now(UTC) + timedelta(days=1)"
+    if not isinstance(at, datetime):
+        raise TypeError(f"the time of {type} is {at!r:.80}; {expected}")
+    if at.utcoffset() is None:
+        raise ValueError(f"the time of {type}, {at}, has no time zone; {expected}")
+    return at.isoformat()
