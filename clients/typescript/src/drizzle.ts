@@ -8,6 +8,7 @@ import { guardedClient, pgDriver } from "./pg-driver.js";
 
 export { type OutboxOptions, outbox, outboxTable } from "./drizzle-outbox.js";
 export { publish, publishMany } from "./publish.js";
+export { cancel } from "./timers.js";
 
 /** What handlers get: the same as the callback of `db.transaction`. */
 export type Transaction<Schema extends Record<string, unknown>> = NodePgTransaction<

@@ -53,13 +53,16 @@ export class ConnectionLost extends Error {
   }
 }
 
-/** The codes of PostgreSQL and of schema `waljet` that decide what a worker does. */
+/** The codes of PostgreSQL and of schema `waljet` that decide what this library does. */
 export const SQLSTATE = {
   claimedByAnother: "WJ001",
   foreignTicket: "WJ002",
   readOnly: "25006",
   transactionAborted: "25P02",
   idleForTooLong: "25P03",
+  noSchema: "3F000",
+  noFunction: "42883",
+  noPrivilege: "42501",
 } as const;
 
 /** Where the libraries keep the details of an error. */

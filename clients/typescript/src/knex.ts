@@ -5,6 +5,7 @@ import { type Driver, fromDriver } from "./driver.js";
 import { guardedClient, pgConnection, pgDriver, type UseClient } from "./pg-driver.js";
 
 export { publish, publishMany } from "./publish.js";
+export { cancel } from "./timers.js";
 
 /** What the adapter uses of `db.client`, which Knex declares as `any`. */
 interface KnexClient {

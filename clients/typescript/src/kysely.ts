@@ -15,6 +15,7 @@ import type { Guard } from "./guard.js";
 import { pgDriver } from "./pg-driver.js";
 
 export { publish, publishMany } from "./publish.js";
+export { cancel } from "./timers.js";
 
 /** The settings of Kysely and of its dialect that cannot be read from the database. */
 export type KyselyOptions = Pick<KyselyConfig, "log"> & Pick<PostgresDialectConfig, "cursor">;

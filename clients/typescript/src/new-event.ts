@@ -30,19 +30,27 @@ export type OutboxRow = [id: string, ...others: (string | null)[]];
 
 export function toRow(event: NewEvent, traceHeaders: Record<string, string>): OutboxRow {
   const { type, data, tenantId = null, schemaVersion, headers } = event;
-  const [, aggregateType, eventType] = /^([^.]+)\.(.+)$/s.exec(type) ?? [];
-  if (!aggregateType || !eventType) {
-    throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected two parts such as "order.created"`);
-  }
-  const aggregateId = idText("aggregateId", event.aggregateId);
-  const tenant = tenantId === null ? null : idText("tenantId", tenantId);
-  for (const [name, text] of Object.entries({ type, aggregateId, tenantId: tenant ?? "" })) {
-    if (/\p{Cc}/u.test(text)) throw new TypeError(`${name} has a control character such as a line break`);
-  }
+  const { aggregateType, eventType, aggregateId } = checkAddress(type, event.aggregateId);
+  const tenant = tenantId === null ? null : checkText("tenantId", idText("tenantId", tenantId));
   const allHeaders = { ...traceHeaders, ...checkHeaders(headers ?? {}) };
   checkSize([type, aggregateId, tenant, ...Object.entries(allHeaders).flat()]);
   const [payload, version] = [JSON.stringify(data) ?? null, String(schemaVersion ?? 1)];
   return [randomUUID(), aggregateType, eventType, aggregateId, payload, JSON.stringify(allHeaders), tenant, version];
+}
+
+/** Returns the columns that say what has happened, and to which aggregate. */
+export function checkAddress(type: string, id: Id): { aggregateType: string; eventType: string; aggregateId: string } {
+  const [, aggregateType, eventType] = /^([^.]+)\.(.+)$/s.exec(type) ?? [];
+  if (!aggregateType || !eventType) {
+    throw new TypeError(`the event's type is ${JSON.stringify(type)}, expected two parts such as "order.created"`);
+  }
+  checkText("type", type);
+  return { aggregateType, eventType, aggregateId: checkText("aggregateId", idText("aggregateId", id)) };
+}
+
+function checkText(name: string, text: string): string {
+  if (/\p{Cc}/u.test(text)) throw new TypeError(`${name} has a control character such as a line break`);
+  return text;
 }
 
 /** Refuses what would put all events under one id, such as "undefined" or "[object Object]". */

@@ -4,6 +4,7 @@ import { fromDriver } from "./driver.js";
 import { guardedClient, pgDriver } from "./pg-driver.js";
 
 export { publish, publishMany } from "./publish.js";
+export { cancel } from "./timers.js";
 
 /** Returns the adapter for node-postgres. Handlers get a client of the pool, which needs `concurrency` connections. */
 export function database(pool: Pool): Database<PoolClient> {

@@ -5,6 +5,7 @@ import { PostgresJsConnection } from "./postgres-connection.js";
 import { guardedSql } from "./postgres-transaction.js";
 
 export { publish, publishMany } from "./publish.js";
+export { cancel } from "./timers.js";
 
 /**
  * Returns the adapter for Postgres.js. Handlers get the same as the callback of `sql.begin`.

@@ -4,6 +4,7 @@ import { onPoolOf } from "./prisma-on-pg.js";
 import { type Client, guardedTransaction, onOwnTransactions } from "./prisma-transactions.js";
 
 export { publish, publishMany } from "./publish.js";
+export { cancel } from "./timers.js";
 
 /** What handlers get: the same as the callback of `prisma.$transaction`. */
 export type Transaction<Prisma> = Omit<Prisma, "$connect" | "$disconnect" | "$on" | "$use" | "$extends">;

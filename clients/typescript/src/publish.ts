@@ -1,8 +1,10 @@
 import { channel } from "node:diagnostics_channel";
 import { warnOfPublishingAlone } from "./alone.js";
+import { TIMER_OPTIONS, type TimerOptions, timerOption } from "./due-time.js";
 import { COLUMNS, type EventDetails, type Id, type NewEvent, toRow } from "./new-event.js";
 import { unknownMember, warnOfUnknownOption } from "./options.js";
 import { type Queryable, query, senderOf } from "./sql.js";
+import { newTimer, schedule } from "./timers.js";
 import { traceHeaders } from "./tracing.js";
 
 export interface PublishManyOptions {
@@ -12,7 +14,7 @@ export interface PublishManyOptions {
   table?: string | undefined;
 }
 
-export interface PublishOptions extends EventDetails, PublishManyOptions {}
+export interface PublishOptions extends EventDetails, PublishManyOptions, TimerOptions {}
 
 export interface Publication {
   /** As it is written in SQL. */
@@ -26,7 +28,7 @@ export const publications = channel("waljet:publication");
 const DETAILS = ["tenantId", "schemaVersion", "headers"];
 const EVENT_MEMBERS = ["type", "aggregateId", "data", ...DETAILS];
 const MANY_OPTIONS = ["alone", "table"];
-const OPTIONS = [...DETAILS, ...MANY_OPTIONS];
+const OPTIONS = [...DETAILS, ...MANY_OPTIONS, ...TIMER_OPTIONS];
 
 // Without RETURNING, the service's role needs only the privilege INSERT.
 const ONE_ROW = "VALUES ($1::text::uuid, $2, $3, $4, $5::text::jsonb, $6::text::jsonb, $7, $8::text::integer)";
@@ -38,6 +40,7 @@ const MANY_ROWS = `
 
 /**
  * Inserts an event into the outbox, and returns its id. The event is sent if, and only if, `tx` commits.
+ * With `delay` or `at`, it sets a timer: the event is published later, unless it is replaced or cancelled before.
  *
  * @param tx The transaction that changes the data: a client of pg, or a transaction of another library.
  * @param type The kind of aggregate and what has happened to it, such as `order.created`.
@@ -55,7 +58,9 @@ export async function publish(
   const [sender, table] = [senderOf(tx), quoteTable(options.table)];
   warnOfUnknownOption("publish", options, OPTIONS);
   const row = toRow({ ...options, type, aggregateId, data }, traceHeaders());
+  const timer = timerOption(options) && newTimer(row, options);
   if (sender.isOutsideTransaction && !options.alone) warnOfPublishingAlone(publish);
+  if (timer) return schedule(sender, timer);
   await query(sender, `INSERT INTO ${table} (${COLUMNS}) ${ONE_ROW}`, row);
   publications.publish({ table, ids: [row[0]] } satisfies Publication);
   return row[0];
@@ -68,7 +73,9 @@ export async function publishMany(
   options: PublishManyOptions = {},
 ): Promise<string[]> {
   const [sender, table, trace] = [senderOf(tx), quoteTable(options.table), traceHeaders()];
+  refuseTimer("the options", options);
   const rows = [...events].map((event, index) => {
+    refuseTimer(`event ${index}`, event);
     const complaint = unknownMember(`event ${index}`, event, EVENT_MEMBERS);
     if (complaint) throw new TypeError(complaint);
     return toRow(event, trace);
@@ -80,6 +87,12 @@ export async function publishMany(
   const ids = rows.map(([id]) => id);
   publications.publish({ table, ids } satisfies Publication);
   return ids;
+}
+
+/** A mere warning would send the events at once. */
+function refuseTimer(where: string, given: object): void {
+  const option = timerOption(given);
+  if (option) throw new TypeError(`publishMany sets no timers, but found ${option} in ${where}: call publish for each`);
 }
 
 function quoteTable(table = "public.outbox"): string {

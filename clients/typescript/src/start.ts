@@ -3,7 +3,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ConnectionOptions, NatsConnection } from "@nats-io/transport-node";
 import type { Database, GiveUpSignal, Work } from "./database.js";
-import { isConnectionLost, reason, sqlstate } from "./errors.js";
+import { isConnectionLost, reason, SQLSTATE, sqlstate } from "./errors.js";
 import type { Log } from "./log.js";
 import { connectNats, isLoginRefused } from "./nats.js";
 import { type Declaration, declareStatement } from "./protocol.js";
@@ -130,8 +130,10 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 /** Returns what to do about an error of the declaration, unless waiting may help. */
 function setupHint(error: unknown): string | undefined {
   const code = sqlstate(error);
-  if (code === "3F000" || code === "42883") return "run `waljet init --consumer` for this database";
-  if (code === "42501") return "let the role of the worker call it: waljet init --consumer --grant-to ROLE";
+  if (code === SQLSTATE.noSchema || code === SQLSTATE.noFunction)
+    return "run `waljet init --consumer` for this database";
+  if (code === SQLSTATE.noPrivilege)
+    return "let the role of the worker call it: waljet init --consumer --grant-to ROLE";
   if (code === "22023") return "correct the worker's name, types or options";
   if (code === "3D000") return "create the database, or correct its name in the URL";
   if (code === "28000" || code === "28P01") return "check the role and the password in the URL of the database";

@@ -6,7 +6,7 @@ import { connectNats, freePort, sql, startNats, until } from "./servers.js";
 
 /** Stand-ins for the functions of schema `waljet`, so that a test needs no owner who issues tickets. */
 const FUNCTIONS = `
-  CREATE SCHEMA waljet;
+  CREATE SCHEMA IF NOT EXISTS waljet;
   CREATE TABLE declared (n serial, name text, types text[], start text, attempts integer);
   CREATE TABLE subject AS SELECT current_database()::text AS subject;
   CREATE TABLE claimed (ticket text);

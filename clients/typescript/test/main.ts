@@ -7,6 +7,7 @@ import "./other-libraries.js";
 import "./publish.js";
 import "./options.js";
 import "./testing.js";
+import "./timers.js";
 import "./tasks.js";
 import "./late.js";
 import "./around.js";

@@ -51,6 +51,7 @@ heavyTest("drizzle-kit push changes nothing of ours, and creates the same table 
 test("with our model, Prisma's migrations change nothing of ours, and its client reads the outbox", async (t) => {
   const url = await newDatabase(...MIGRATIONS, POLLING);
   assert.match(await migrationTo(url, ""), /DROP TABLE .*"outbox"/);
+  assert.deepEqual(await sql(url, "TABLE waljet.timer"), []);
   const model = readFileSync(join(PACKAGE, "outbox.prisma"), "utf8");
   assert.equal((await migrationTo(url, model)).trim(), "-- This is an empty migration.");
 

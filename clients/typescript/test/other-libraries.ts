@@ -8,13 +8,13 @@ import knex from "knex";
 import { CamelCasePlugin, Kysely, sql as kyselySql, PostgresDialect } from "kysely";
 import pg from "pg";
 import postgres from "postgres";
-import { type Database, publish, publishMany, type Queryable, Worker } from "waljet";
+import { cancel, type Database, publish, publishMany, type Queryable, Worker } from "waljet";
 import * as withKnex from "waljet/knex";
 import * as withKysely from "waljet/kysely";
 import * as withPostgres from "waljet/postgres";
-import { handle, published } from "waljet/testing";
+import { handle, published, withClock } from "waljet/testing";
 import { block, NODE_PAGE } from "./manual.js";
-import { INVOICE, invoices, newDatabase, OUTBOX, PACKAGE, run, sql, tool, until } from "./servers.js";
+import { INVOICE, invoices, newDatabase, OUTBOX, PACKAGE, run, sql, TIMERS, tool, until } from "./servers.js";
 
 interface Library<Tx> {
   db: Queryable;
@@ -112,6 +112,19 @@ async function check<Tx extends Queryable>(t: TestContext, url: string, library:
         ["3", "many"],
       ],
     );
+  });
+
+  await step("timers are set and cancelled in the transaction, also without await", [], async () => {
+    await sql(url, TIMERS);
+    await withClock(db, async (clock) => {
+      const pending: Promise<unknown>[] = [];
+      const set = (tx: Tx, key: string) => publish(tx, "order.overdue", 1, key, { delay: 60_000, key });
+      await transaction(async (tx) => void pending.push(set(tx, "it's $1?"), set(tx, "cancelled")));
+      await transaction(async (tx) => void pending.push(cancel(tx, "order.overdue", 1, { key: "cancelled" })));
+      const [id, , isCancelled] = await Promise.all(pending);
+      const fired = (await clock.advance(60_000)).map((event) => [event.id, event.data]);
+      assert.deepEqual([isCancelled, fired], [true, [[id, "it's $1?"]]]);
+    });
   });
 
   await step("publish warns only outside of a transaction", [], async () => {

@@ -19,6 +19,7 @@ import {
   scratch,
   start,
   startNats,
+  TIMERS,
   tool,
   until,
 } from "./servers.js";
@@ -74,7 +75,7 @@ test("the README's test and its adapter each write an invoice", async () => {
     await handle(other, events);
     await Promise.all([pool.end(), sql.end()]);`;
   const code = first.replace("await worker.run();", "") + others.join("") + end;
-  const url = await newDatabase(OUTBOX, INVOICE);
+  const url = await newDatabase(OUTBOX, INVOICE, TIMERS);
   await node(await compile(join(PACKAGE, "build/readme"), code), url);
   assert.equal((await invoices(url)).length, 2);
 });

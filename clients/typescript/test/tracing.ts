@@ -6,12 +6,12 @@ import { publish, RetryLater } from "waljet";
 import { published } from "waljet/testing";
 import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary } from "./libraries.js";
-import { newDatabase, OUTBOX, sql } from "./servers.js";
+import { newDatabase, OUTBOX, sql, TIMERS } from "./servers.js";
 
 test("a trace continues from the producer through the handler into the next event", async (t) => {
   const exporter = new InMemorySpanExporter();
   new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
-  const library = pgLibrary(await newDatabase(OUTBOX));
+  const library = pgLibrary(await newDatabase(OUTBOX, TIMERS));
   t.after(() => {
     for (const api of [trace, context, propagation]) api.disable();
     return library.close();
@@ -23,6 +23,9 @@ test("a trace continues from the producer through the handler into the next even
   const [event] = await published(library.db, () => context.with(trace.setSpan(context.active(), span), checkout));
   const headers = { traceparent: `00-${traceId}-${spanId}-01` };
   assert.deepEqual(event?.headers, headers);
+  const remind = () => library.transaction((tx) => publish(tx, "order.overdue", 1, null, { delay: 0 }));
+  await context.with(trace.setSpan(context.active(), span), remind);
+  assert.deepEqual(await sql(library.url, "SELECT headers FROM waljet.timer"), [{ headers }]);
 
   await Dispatcher.with(library, {}, async (dispatcher) => {
     dispatcher.worker.on("order.created", (_, tx) => publish(tx, "invoice.sent", 1));

@@ -1,0 +1,66 @@
+/** Reads the options that make a timer of an event. It refuses a time that could mean different moments. */
+
+import { isDate } from "node:util/types";
+import { describe } from "./errors.js";
+
+export interface TimerOptions {
+  /** The event is published after so many milliseconds on the database's clock, unless it is cancelled before. */
+  delay?: number | undefined;
+  /** The event is published at this time: a Date, or a text such as `2030-01-05T10:00:00+01:00`. */
+  at?: Date | string | undefined;
+  /** Tells apart several timers of one type and aggregate. */
+  key?: string | undefined;
+  /** With `false`, a timer that exists already stays, and its id is returned. Default: true. */
+  replace?: boolean | undefined;
+}
+
+export const TIMER_OPTIONS = ["delay", "at", "key", "replace"] as const;
+
+/** Returns the name of the first option of a timer that is set. */
+export function timerOption(options: object): string | undefined {
+  return TIMER_OPTIONS.find((name) => (options as TimerOptions)[name] !== undefined);
+}
+
+/** The argument `due_at` of `waljet.schedule`: an expression with the parameter `$1`, and the value for that. */
+export interface DueTime {
+  sql: string;
+  value: string;
+}
+
+export function dueTime(options: TimerOptions): DueTime {
+  const { delay, at } = options;
+  if (delay !== undefined && at !== undefined) throw new TypeError("options delay and at are both set, expected one");
+  if (at !== undefined) return { sql: "$1::text::timestamptz", value: timeText(at) };
+  if (delay === undefined) {
+    throw new TypeError(`option ${timerOption(options)} is only for a timer, expected delay or at beside it`);
+  }
+  return {
+    sql: "clock_timestamp() + $1::text::float8 * interval '1 ms'",
+    value: String(checkDelay("option delay", delay)),
+  };
+}
+
+const LONGEST_DELAY = 100 * 365.25 * 24 * 3600 * 1000;
+
+export function checkDelay(what: string, delay: unknown): number {
+  if (typeof delay === "number" && delay >= 0 && delay <= LONGEST_DELAY) return delay;
+  throw new RangeError(`${what} is ${describe(delay)}, expected milliseconds from 0 to 100 years`);
+}
+
+const DAY = /(?!0000)\d{4}-\d\d-\d\d/;
+const TIME = /(?:[01]\d|2[0-3]):[0-5]\d(?::[0-5]\d(?:\.\d{1,9})?)?/;
+const OFFSET = /Z|[+-](?:0\d|1[0-5])(?::?[0-5]\d)?/;
+const MOMENT = new RegExp(`^(${DAY.source})[T ]${TIME.source}(?:${OFFSET.source})$`, "i");
+
+/** A text stays as it is, since a Date would lose its microseconds. */
+function timeText(at: unknown): string {
+  // For an invalid Date, `toJSON` returns null.
+  const text: unknown = isDate(at) ? at.toJSON() : at;
+  const day = typeof text === "string" ? MOMENT.exec(text)?.[1] : undefined;
+  // JavaScript would take February 30 for a day in March.
+  if (day && new Date(day).toJSON()?.startsWith(day)) return text as string;
+  throw new RangeError(
+    `option at is ${describe(at)}, expected a valid Date before the year 10000, or a time with its time zone, ` +
+      'such as "2030-01-05T10:00:00Z" or "2030-01-05T11:00:00+01:00"',
+  );
+}

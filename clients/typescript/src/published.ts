@@ -1,0 +1,45 @@
+/** Finds the events that a test has published. */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { type Event, parsePayload } from "./event.js";
+import { type Publication, publications } from "./publish.js";
+import { type Queryable, query, senderOf } from "./sql.js";
+
+/** The lists of all calls of `published` that surround the running code. */
+const recordings = new AsyncLocalStorage<Publication[][]>();
+
+publications.subscribe((publication) => {
+  for (const recording of recordings.getStore() ?? []) recording.push(publication as Publication);
+});
+
+// As text, because each library has its own types for the other columns.
+const select = (table: string) => `
+  SELECT json_build_object(
+    'id', id, 'aggregateType', aggregate_type, 'eventType', event_type, 'aggregateId', aggregate_id,
+    'tenantId', tenant_id, 'schemaVersion', schema_version, 'payload', payload::text, 'headers', headers,
+    'createdAt', created_at)::text AS event
+  FROM ${table} WHERE id = ANY (string_to_array($1, ',')::uuid[]) ORDER BY seq`;
+
+/**
+ * Runs `action`, and returns the events that it has passed to `publish`, unless they were rolled back.
+ * Tests that run at the same time do not see each other's events.
+ *
+ * @param db The pool, database or client. In a test that is rolled back at its end, its transaction.
+ */
+export async function published<Data = unknown>(db: Queryable, action: () => unknown): Promise<Event<Data>[]> {
+  const recording: Publication[] = [];
+  await recordings.run([...(recordings.getStore() ?? []), recording], async () => action());
+  const ids = recording.flatMap((publication) => publication.ids).join();
+  const rows = [];
+  for (const table of new Set(recording.map((publication) => publication.table))) {
+    rows.push(...(await query(senderOf(db), select(table), [ids])));
+  }
+  return rows.map((row) => {
+    const { eventType, createdAt, payload: text, ...columns } = JSON.parse(row.event as string);
+    const payload = Buffer.from(text ?? "");
+    // The rule of the dispatcher: an event type that begins with the aggregate type does not get it twice.
+    const prefix = `${columns.aggregateType}.`;
+    const type = eventType.toLowerCase().startsWith(prefix.toLowerCase()) ? eventType : prefix + eventType;
+    return { ...columns, type, data: parsePayload(payload), payload, committedAt: new Date(createdAt), attempt: 1 };
+  });
+}
