@@ -247,13 +247,16 @@ groups:
 
       - alert: WaljetConsumerLate
         expr: min without (instance, pod) (waljet_consumer_lag_seconds) > 300
-        for: 10m
+        for: 2m
         labels:
           severity: warning
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} is {{ $value | humanizeDuration }} late
           description: >-
-            It does not keep up with the stream. waljet consumers shows whether its position moves.
+            Why its events wait:{{ range printf "max by (cause) (waljet_consumer_wait_cause{consumer=%q, database=%q})"
+            $labels.consumer $labels.database | query | sortByLabel "cause" }} {{ .Labels.cause }};
+            {{- else }} its handlers may be too slow;{{ end }}
+            see waljet consumers.
           runbook: docs/monitoring.md#waljetconsumerlate
 
       - alert: WaljetConsumerDeadLetters
@@ -344,6 +347,75 @@ groups:
             Such events wait, with the later ones of their aggregates. Deploy a handler, or:
             waljet consumers drop-type NAME TYPE.
           runbook: docs/monitoring.md#waljettypewithoutworker
+
+      - alert: WaljetHandlerDown
+        expr: max without (instance, pod) (waljet_dispatch_handler_state{state="down"}) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The handler of consumer {{ $labels.consumer }} for {{ $labels.handler }} is down
+          description: >-
+            It fails for every aggregate, so its events wait. waljet dead-letters list --consumer NAME shows the errors.
+          runbook: docs/monitoring.md#waljethandlerdown
+
+      - alert: WaljetHandlersFailOften
+        expr: >-
+          sum without (instance, pod) (increase(waljet_dispatch_failures_total[5m])) > 50
+          and sum without (instance, pod) (increase(waljet_dispatch_failures_total[5m]))
+          > sum without (instance, pod) (increase(waljet_dispatch_events_total[5m])) / 10
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The handlers of consumer {{ $labels.consumer }} fail often
+          description: >-
+            The log of its workers has the errors. If a provider refuses calls, give the handler a rate.
+          runbook: docs/monitoring.md#waljethandlersfailoften
+
+      - alert: WaljetNewDeadLetters
+        expr: sum without (instance, pod) (increase(waljet_dispatch_dead_letters_total[15m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has new dead letters
+          description: >-
+            Later events of their aggregates are waiting. See waljet dead-letters list --consumer NAME.
+          runbook: docs/monitoring.md#waljetnewdeadletters
+
+      - alert: WaljetTasksReturned
+        expr: max without (instance, pod) (waljet_dispatch_tasks_returned) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The workers of consumer {{ $labels.consumer }} return their tasks
+          description: >-
+            They cannot begin, so no event takes effect. waljet consumers has the reason.
+          runbook: docs/monitoring.md#waljettasksreturned
+
+      - alert: WaljetConsumerPaused
+        expr: max without (instance, pod) (waljet_dispatch_paused_type) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Consumer {{ $labels.consumer }} is still paused for {{ $labels.type }}
+          description: >-
+            Its events wait until somebody runs waljet consumers resume NAME.
+          runbook: docs/monitoring.md#waljetconsumerpaused
+
+      - alert: WaljetMoveLimitReached
+        expr: max without (instance, pod) (max_over_time(waljet_dispatch_move_limit_reached[2m])) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: One handler of consumer {{ $labels.consumer }} holds back the others
+          description: >-
+            Its database holds dispatch.max_moved_events waiting events. waljet consumers says why they wait.
+          runbook: docs/monitoring.md#waljetmovelimitreached
 
   # These need a scrape of waljet deliver.
   - name: waljet webhooks

@@ -293,6 +293,131 @@ tests:
         eval_time: 70m
         exp_samples: [{ labels: '{alertname="WaljetDispatcherStopped"}', value: 1 }]
 
+  - name: a provider is away for a moment, and then for ten minutes while the dispatcher is replaced
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_handler_state{instance="a:9466", consumer="mail", database="shop", handler="user.created", state="down"}'
+        values: _x3 1 stale _x5 1x4 stale
+      - series: 'waljet_dispatch_handler_state{instance="b:9466", consumer="mail", database="shop", handler="user.created", state="down"}'
+        values: _x15 1x4 stale
+      - series: 'waljet_dispatch_handler_state{instance="a:9466", consumer="mail", database="shop", handler="user.created", state="limited"}'
+        values: 1x2 stale _x17 1x9
+    promql_expr_test:
+      - expr: &handlers sum by (alertname) (ALERTS{alertstate="firing", alertname!="WaljetGone"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 12m
+        exp_samples: [{ labels: '{alertname="WaljetHandlerDown"}', value: 1 }]
+      - expr: *handlers
+        eval_time: 16m
+        exp_samples: [{ labels: '{alertname="WaljetHandlerDown"}', value: 1 }]
+      - expr: *handlers
+        eval_time: 22m
+        exp_samples: []
+
+  - name: one event fails, then a few of very many, and then a provider refuses most of 300 mails
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_failures_total{instance="a:9466", consumer="mail", database="shop"}'
+        values: 0 10+1x8 18+100x9 918x9 918+660x3 3113x9
+      - series: 'waljet_dispatch_events_total{instance="a:9466", consumer="mail", database="shop"}'
+        values: 0+1x9 9+5000x9 45009+1x9 45018+57x13
+    promql_expr_test:
+      - expr: *handlers
+        eval_time: 8m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 18m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 33m
+        exp_samples: [{ labels: '{alertname="WaljetHandlersFailOften"}', value: 1 }]
+      - expr: *handlers
+        eval_time: 42m
+        exp_samples: []
+
+  - name: the first dead letter of a dispatcher is seen
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_dead_letters_total{instance="a:9466", consumer="mail", database="shop"}'
+        values: 0x4 1x30
+    promql_expr_test:
+      - expr: *handlers
+        eval_time: 4m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="WaljetNewDeadLetters"}', value: 1 }]
+      - expr: *handlers
+        eval_time: 25m
+        exp_samples: []
+
+  - name: workers return their tasks for a moment, and then for good
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_tasks_returned{instance="a:9466", consumer="mail", database="shop"}'
+        values: 0 1 0x7 1x9
+    promql_expr_test:
+      - expr: *handlers
+        eval_time: 3m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 13m
+        exp_samples: [{ labels: '{alertname="WaljetTasksReturned"}', value: 1 }]
+
+  - name: a pause is forgotten
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_paused_type{instance="a:9466", consumer="mail", database="shop", type="*"}'
+        values: 1x70
+    promql_expr_test:
+      - expr: *handlers
+        eval_time: 55m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 65m
+        exp_samples: [{ labels: '{alertname="WaljetConsumerPaused"}', value: 1 }]
+
+  - name: the database holds as many events as it may
+    interval: 1m
+    input_series:
+      - series: 'waljet_dispatch_move_limit_reached{instance="a:9466", consumer="mail", database="shop"}'
+        values: 0x4 1 1 0 1 0 1x9
+    promql_expr_test:
+      - expr: *handlers
+        eval_time: 8m
+        exp_samples: []
+      - expr: *handlers
+        eval_time: 11m
+        exp_samples: [{ labels: '{alertname="WaljetMoveLimitReached"}', value: 1 }]
+
+  - name: events wait for a limit, or behind a slow handler, a busy aggregate or another tenant
+    interval: 1m
+    input_series:
+      - series: 'waljet_consumer_lag_seconds{instance="a:9464", consumer="mail", database="shop"}'
+        values: 0+60x9
+      - series: 'waljet_consumer_wait_cause{instance="a:9464", consumer="mail", database="shop", cause="limited"}'
+        values: 1x9
+      - series: 'waljet_consumer_wait_cause{instance="a:9464", consumer="mail", database="shop", cause="retrying"}'
+        values: 1x9
+      - series: 'waljet_consumer_lag_seconds{instance="a:9464", consumer="stock", database="shop"}'
+        values: 0+60x9
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: WaljetConsumerLate
+        exp_alerts:
+          - exp_labels: { severity: warning, consumer: mail, database: shop }
+            exp_annotations:
+              summary: Consumer mail of shop is 8m 0s late
+              description: 'Why its events wait: limited; retrying; see waljet consumers.'
+              runbook: docs/monitoring.md#waljetconsumerlate
+          - exp_labels: { severity: warning, consumer: stock, database: shop }
+            exp_annotations:
+              summary: Consumer stock of shop is 8m 0s late
+              description: 'Why its events wait: its handlers may be too slow; see waljet consumers.'
+              runbook: docs/monitoring.md#waljetconsumerlate
+
   - name: a durable consumer gets a message twice, and is later stuck for good
     interval: 1m
     input_series:

@@ -116,6 +116,7 @@ async fn page_alerts_and_dashboard_name_what_a_relay_reports() -> Result<()> {
     add_scrape(&mut families, &crate::consumer_crate::watched("billing").await?.get("/metrics").await?.body);
     add_scrape(&mut families, &crate::webhooks::with_problems("acme").await?.get("/metrics")?.body);
     add_scrape(&mut families, &crate::workers::metrics_without_workers().await?);
+    add_scrape(&mut families, &crate::workers::metrics_with_problems().await?);
     let durable = crate::overview::with_durable_consumers(newest().await?).await?;
     add_scrape(&mut families, &durable.get("/metrics").await?.body);
     assert_eq!(families, documented()?, "docs/metrics.md, on the right, says something else than the relay");

@@ -174,6 +174,14 @@ async fn click(browser: &mut Browser, label: &str) -> Result<()> {
     tokio::time::timeout(LIMIT, browser.run(&script)).await.with_context(|| format!("press {label}"))?.map(drop)
 }
 
+/// Waits until the dialog of an action has closed.
+async fn until_answered(browser: &mut Browser) -> Result<()> {
+    let script = "new Promise(function look(done) {
+        if (document.getElementById('ask').open) setTimeout(look, 50, done); else done();
+    })";
+    browser.run(script).await.map(drop)
+}
+
 /// Presses a key, as a person does.
 async fn type_key(browser: &mut Browser, key: &str, text: &str) -> Result<()> {
     let code = if key == "Tab" { 9 } else { 13 };
@@ -244,6 +252,16 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         click(browser, "Resume target shop-299").await?;
         press(browser, None).await?;
         shows(browser, "target-table", "healthy").await?;
+
+        click(browser, "Pause order.* of consumer <i>billing").await?;
+        press(browser, None).await?;
+        shows(browser, "handler-table", "paused").await?;
+        shows(browser, "problems", "an operator has paused order.*").await?;
+        until_answered(browser).await?;
+        click(browser, "Resume consumer <i>billing").await?;
+        press(browser, None).await?;
+        shows(browser, "handler-table", "working").await?;
+        until_answered(browser).await?;
 
         let look_up = format!(
             "document.getElementById('lookup-id').value = '{BEHIND_IT}'; document.getElementById('lookup').requestSubmit()"

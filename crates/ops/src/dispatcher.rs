@@ -1,16 +1,19 @@
 //! The health, the metrics and the checks of the dispatcher.
 
+use std::collections::BTreeSet;
+
 use waljet_config::Config;
-use waljet_dispatch::{ConsumerState, ConsumerStatus, Monitor, Status};
+use waljet_dispatch::{ConsumerState, ConsumerStatus, Failures, Monitor, Status};
 use waljet_fault::Check;
 
+use crate::consumers::Handler;
 use crate::health::Health;
 use crate::metrics::{Families, Metric};
 
 const OF_PROCESS: [Metric<Status>; 1] =
     [("waljet_dispatch_ready", "1 if no server is missing and no consumer has stopped.", |of| Some(of.ready.into()))];
 
-const OF_CONSUMER: [Metric<ConsumerStatus>; 6] = [
+const OF_CONSUMER: [Metric<ConsumerStatus>; 10] = [
     ("waljet_dispatch_active", "1 if this process gives the consumer's events to workers.", |of| {
         Some((of.state == ConsumerState::Owner).into())
     }),
@@ -19,10 +22,34 @@ const OF_CONSUMER: [Metric<ConsumerStatus>; 6] = [
     ("waljet_dispatch_tasks", "Tasks that workers have not answered.", |of| of_owner(of, of.tasks as f64)),
     ("waljet_dispatch_events_total", "Events that have taken effect.", |of| of_owner(of, of.succeeded as f64)),
     ("waljet_dispatch_failed_tasks_total", "Tasks that have failed.", |of| of_owner(of, of.failed as f64)),
+    // The counters of a type begin with 1, which `increase` does not see. These two begin with 0.
+    ("waljet_dispatch_failures_total", "Tries in which a handler has failed.", |of| {
+        of_owner(of, of.failures.values().map(|of_type| of_type.failed).sum::<u64>() as f64)
+    }),
+    ("waljet_dispatch_dead_letters_total", "Events that have become dead letters.", |of| {
+        of_owner(of, of.failures.values().map(|of_type| of_type.dead_letters).sum::<u64>() as f64)
+    }),
+    ("waljet_dispatch_tasks_returned", "1 while the workers return their tasks instead of running them.", |of| {
+        of_owner(of, of.report.returning.is_some().into())
+    }),
+    ("waljet_dispatch_move_limit_reached", "1 if the database holds dispatch.max_moved_events.", |of| {
+        of_owner(of, of.report.is_move_limit_reached.into())
+    }),
 ];
 
-const OF_TYPE: [Metric<()>; 1] =
+const OF_FAILING_TYPE: [Metric<Failures>; 2] = [
+    ("waljet_dispatch_type_failures_total", "Failed tries, by the type of the event.", |of| Some(of.failed as f64)),
+    ("waljet_dispatch_type_dead_letters_total", "New dead letters, by their type.", |of| Some(of.dead_letters as f64)),
+];
+
+const OF_UNSERVED_TYPE: [Metric<()>; 1] =
     [("waljet_dispatch_unserved_type", "1 if no worker has a handler for this declared type.", |()| Some(1.0))];
+
+const OF_PAUSED_TYPE: [Metric<()>; 1] =
+    [("waljet_dispatch_paused_type", "1 if an operator has paused this type or pattern.", |()| Some(1.0))];
+
+const OF_HANDLER: [Metric<()>; 1] =
+    [("waljet_dispatch_handler_state", "1 for the state that a handler is in.", |()| Some(1.0))];
 
 /// Only the owner knows the workers.
 fn of_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
@@ -47,17 +74,29 @@ pub(crate) fn health(monitor: &Monitor) -> Health {
 
 pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
     let status = monitor.status();
-    let (mut process, mut consumers, mut types) =
-        (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER), Families::new(&OF_TYPE));
+    let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));
+    let (mut failing, mut handlers) = (Families::new(&OF_FAILING_TYPE), Families::new(&OF_HANDLER));
+    let (mut unserved, mut paused) = (Families::new(&OF_UNSERVED_TYPE), Families::new(&OF_PAUSED_TYPE));
     process.add(&[], &status);
     for consumer in &status.consumers {
         let (name, database) = (("consumer", &*consumer.name), ("database", &*consumer.database));
         consumers.add(&[name, database], consumer);
-        consumer.unserved_types.iter().for_each(|unserved| types.add(&[name, database, ("type", unserved)], &()));
+        consumer.failures.iter().for_each(|(kind, counts)| failing.add(&[name, database, ("type", kind)], counts));
+        consumer.unserved_types.iter().for_each(|pattern| unserved.add(&[name, database, ("type", pattern)], &()));
+        consumer.report.paused_types.iter().for_each(|pattern| paused.add(&[name, database, ("type", pattern)], &()));
+        // During a deployment, two handlers can have the same types. Prometheus refuses a series that comes twice.
+        let states: BTreeSet<(String, &str)> =
+            Handler::all(&consumer.report).iter().map(|handler| (handler.name(), handler.state.into())).collect();
+        for (handler, state) in &states {
+            handlers.add(&[name, database, ("handler", handler), ("state", state)], &());
+        }
     }
     process.write(text);
     consumers.write(text);
-    types.write(text);
+    failing.write(text);
+    unserved.write(text);
+    paused.write(text);
+    handlers.write(text);
 }
 
 /// Checks each database of `dispatch.databases`, or else that of `postgres.url` if workers have declared anything

@@ -8,6 +8,7 @@ mod guard;
 mod hints;
 mod limits;
 mod of_the_crate;
+mod operators;
 mod protocol;
 mod providers;
 mod puppet;
@@ -15,3 +16,4 @@ mod shop;
 mod tenants;
 
 pub(crate) use self::commands::metrics_without_workers;
+pub(crate) use self::operators::metrics_with_problems;

@@ -115,8 +115,14 @@ impl Puppet {
     }
 
     pub(super) async fn answer(&mut self, task: &Task, outcome: &str) -> Result<()> {
+        self.answer_with(task, json!({ "outcome": outcome })).await
+    }
+
+    /// Sends an answer with any members.
+    pub(super) async fn answer_with(&mut self, task: &Task, mut answer: Value) -> Result<()> {
         self.working.retain(|id| *id != task.json["id"]);
-        self.request(&[json!({ "task": task.json["id"], "outcome": outcome })]).await
+        answer["task"] = task.json["id"].clone();
+        self.request(&[answer]).await
     }
 
     /// Processes the next task.

@@ -52,7 +52,7 @@ impl Handler {
         let is_paused = |own: &&String| pauses.iter().any(|pause| matches_pattern(pause, own));
         let paused_types: Vec<String> = types.iter().filter(is_paused).cloned().collect();
         let state = match hindrance {
-            _ if paused_types == types => HandlerState::Paused,
+            _ if !types.is_empty() && paused_types == types => HandlerState::Paused,
             Some(Hindrance::Down) => HandlerState::Down,
             Some(Hindrance::Paused) => HandlerState::PausedByHandler,
             Some(Hindrance::Conflicts) => HandlerState::Conflicts,
