@@ -63,7 +63,7 @@ function ownRow(consumer, actions) {
  * @param {boolean} actions
  */
 function handlerRows(consumer, { types, paused_types: paused, limits, state }, actions) {
-  const shared = limits && types.length > 1 && tag('small', {}, `for ${number(types.length)} types together`);
+  const shared = limits && types.length > 1 && `for ${number(types.length)} types together`;
   return types.map((type) => {
     const isPaused = paused.includes(type);
     // Only the button of the consumer ends a wider pause.
@@ -71,7 +71,7 @@ function handlerRows(consumer, { types, paused_types: paused, limits, state }, a
     const shown = isPaused ? 'paused' : state;
     return [
       [type, tag('small', {}, consumer.name)],
-      [limits ?? '–', shared],
+      [limits ?? '–', shared && tag('small', {}, shared)],
       ['paused', 'down'].includes(shown) ? wrong(shown) : shown,
       actions && [canResume && change(RESUME, consumer, type), !isPaused && change(PAUSE, consumer, type)],
     ];
