@@ -137,6 +137,7 @@ pub(crate) struct Dispatch<M> {
     inherited: HashMap<Label, usize>,
     /// What the workers ask for together, and what the declaration says.
     is_fair: bool,
+    is_by_tenant: bool,
     patience: Option<Patience>,
     declared_attempts: u32,
     /// The pauses of operators, and how many runs of `waljet consumers resume` were acted on.
@@ -186,6 +187,7 @@ impl<M> Dispatch<M> {
             gates: BTreeMap::new(),
             inherited: HashMap::new(),
             is_fair: false,
+            is_by_tenant: false,
             patience: None,
             declared_attempts: declaration.attempts,
             paused_types: Vec::new(),
@@ -214,7 +216,7 @@ impl<M> Dispatch<M> {
             has_given_up: false,
         };
         if let Some((handover, age)) = handover {
-            rules.inherit(handover, age);
+            rules.inherit(flow, handover, age);
         }
         rules.set_retries(flow);
         rules.follow_operator(flow, declaration.pauses);

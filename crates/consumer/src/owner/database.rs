@@ -10,7 +10,7 @@ mod waiting;
 pub(crate) mod watchdog;
 mod workers;
 
-pub(crate) use self::due::{DueCursor, DuePage, Inventory};
+pub(crate) use self::due::{DueCursor, DuePage, InventoryPage};
 pub(crate) use self::ownership::{
     Abandoned, Claim, LOCK_NOT_AVAILABLE, Listing, Owned, STAND_BY, Takeover, add, begin, begin_statement, look,
     prepare, take_over,
@@ -18,6 +18,10 @@ pub(crate) use self::ownership::{
 pub(crate) use self::tickets::Issuer;
 pub use self::workers::Census;
 pub(crate) use self::workers::{Declaration, DeclaredType, OperatorPauses};
+
+/// Comes before a query that reads a small part of `waljet.consumer_event`. That table can grow to a million rows in a
+/// minute, and with its old statistics the planner would read all of them each time.
+const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off";
 
 /// What the crate creates in the database, as SQL.
 ///

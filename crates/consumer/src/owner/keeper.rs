@@ -11,7 +11,7 @@ use waljet_fault::{Fault, Repeats};
 use waljet_stream::Event;
 
 use super::database::{
-    Abandoned, Census, Declaration, DueCursor, DuePage, Inventory, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned,
+    Abandoned, Census, Declaration, DueCursor, DuePage, InventoryPage, Issuer, LOCK_NOT_AVAILABLE, Listing, Owned,
     Takeover, add, look, prepare, take_over,
 };
 use super::rules::{Command, Loaded, Opened, Place, Position};
@@ -59,8 +59,8 @@ pub(crate) enum Job {
     Command(Owned, Command<Event>),
     /// Look for stored events whose time has come.
     Due(Owned, DueCursor),
-    /// Count the stored events, and wake those whose predecessor is gone.
-    Inventory(Owned),
+    /// Count the stored events of the keys after this one, and find those that can be tried.
+    Inventory(Owned, String),
     Release(Owned),
     /// Become able to issue tickets, beginning at this position.
     Issue(Owned, Position),
@@ -94,7 +94,7 @@ pub(crate) enum Reply {
     Stored,
     Loaded(Vec<Loaded<Event>>),
     Due(DuePage),
-    Inventory(Inventory),
+    Inventory(InventoryPage),
     /// Its JSON, and its age.
     Handover(Option<(String, Duration)>),
     Issuer(Issuer),
@@ -219,7 +219,7 @@ impl Job {
             | Self::Heartbeat { owned, .. }
             | Self::Command(owned, _)
             | Self::Due(owned, _)
-            | Self::Inventory(owned)
+            | Self::Inventory(owned, _)
             | Self::ReadHandover(owned)
             | Self::HandOver(owned, _)
             | Self::Release(owned)
@@ -281,7 +281,7 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
         Job::Command(owned, Command::Delete(number)) => owned.delete(tx, *number).await.map(done),
         Job::Command(owned, Command::Wake) => owned.wake_unserved(tx).await.map(done),
         Job::Due(owned, after) => owned.due(tx, *after).await.map(Reply::Due),
-        Job::Inventory(owned) => owned.take_inventory(tx).await.map(Reply::Inventory),
+        Job::Inventory(owned, after) => owned.inventory(tx, after).await.map(Reply::Inventory),
         Job::ReadHandover(owned) => owned.handover(tx).await.map(Reply::Handover),
         Job::HandOver(owned, handover) => owned.hand_over(tx, handover).await.map(done),
         Job::Release(owned) => owned.release(tx).await.map(done),

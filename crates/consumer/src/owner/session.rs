@@ -89,6 +89,8 @@ pub(crate) struct Session<O> {
     verified: Position,
     last_heartbeat: Heartbeat,
     search: Search,
+    /// Whether the search has had the last job about stored events.
+    has_searched_last: bool,
     job: Option<RunningJob>,
     blocked: Option<BlockedJob>,
     /// Whether the outlet has had the last job.
@@ -134,6 +136,7 @@ impl<O: Outlet> Session<O> {
             verified: takeover.position,
             last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
             search: Search::new(since),
+            has_searched_last: false,
             job: None,
             blocked: None,
             has_served_outlet: false,
@@ -270,16 +273,25 @@ impl<O: Outlet> Session<O> {
     }
 
     fn storage_job(&mut self) -> Option<Job> {
-        let (owned, now) = (self.ownership.owned, Instant::now());
         if self.stopping && !self.has_writes() {
             None
         } else if self.blocked.is_some() {
-            self.blocked.take_if(|blocked| blocked.retry_at <= now).map(|blocked| *blocked.job)
-        } else if let Some(job) = self.flow.has_stored().then(|| self.search.job(owned)).flatten() {
-            Some(job)
+            self.blocked.take_if(|blocked| blocked.retry_at <= Instant::now()).map(|blocked| *blocked.job)
+        } else if std::mem::take(&mut self.has_searched_last) {
+            // By turns, since a search can have hundreds of pages.
+            self.command_job().or_else(|| self.search_job())
         } else {
-            self.flow.command().map(|command| Job::Command(owned, command))
+            self.search_job().or_else(|| self.command_job())
         }
+    }
+
+    fn search_job(&mut self) -> Option<Job> {
+        let job = self.flow.has_stored().then(|| self.search.job(self.ownership.owned)).flatten();
+        job.inspect(|_| self.has_searched_last = true)
+    }
+
+    fn command_job(&mut self) -> Option<Job> {
+        self.flow.command().map(|command| Job::Command(self.ownership.owned, command))
     }
 
     /// Takes the database's answer. Returns false if there is another owner.
@@ -296,9 +308,11 @@ impl<O: Outlet> Session<O> {
                 self.search.found(&page);
                 page.keys.iter().for_each(|key| self.flow.due(key));
             }
-            Reply::Inventory(inventory) => {
-                self.search.took_inventory(&inventory, self.now().saturating_sub(sent));
-                self.flow.counted(inventory.rows);
+            Reply::Inventory(page) => {
+                page.keys.iter().for_each(|key| self.flow.due(key));
+                if let Some(rows) = self.search.counted(page, self.now().saturating_sub(sent)) {
+                    self.flow.counted(rows);
+                }
             }
             Reply::Locked(job) => {
                 self.blocked = job.map(|job| BlockedJob { retry_at: Instant::now() + UNTIL_TICK, job });

@@ -58,7 +58,7 @@ impl Dispatcher {
                 Some(declaration) => drop(self.rules.declared(flow, declaration)),
                 None => {
                     self.declaration =
-                        self.rules.needs_declaration(flow, random.u64(1..4)).then(|| database.declaration())
+                        self.rules.needs_declaration(flow, random.u64(1..4)).then(|| database.declaration());
                 }
             },
             _ => {

@@ -115,7 +115,8 @@ impl<M> Dispatch<M> {
     /// Returns the index of the queue that is served next.
     fn most_urgent(&self, flow: &Flow<M>, open: &[(&Queue, Arc<Route>)]) -> Option<usize> {
         let rank = |(queue, route): &(&Queue, Arc<Route>)| {
-            (self.gates.get(&route.gate).map(|gate| (gate.running, gate.last_task)), flow.precedence(queue))
+            let of_gate = |gate: &Gate| (gate.running, gate.last_task, gate.has_served_retry == queue.is_retry);
+            (self.gates.get(&route.gate).map(of_gate), flow.precedence(queue))
         };
         (0..open.len()).min_by_key(|index| rank(&open[*index]))
     }
@@ -215,6 +216,7 @@ impl<M> Dispatch<M> {
         if let (Some(gate), Some(first)) = (self.gates.get_mut(&id), flow.first(&key)) {
             task.counter = gate.counter_of(&first.tenant);
             gate.start(task.number, task.counter, self.now);
+            gate.has_served_retry = first.tries.record.is_retry();
             (label, task.calls_at_start) = (gate.label(task.counter), gate.running);
             self.handover.is_outdated |= gate.quota.rate.is_some_and(|rate| rate.interval() > SETTLING);
             if let Some(trial) = gate.outage.wanted() {

@@ -95,6 +95,8 @@ pub(super) struct Gate {
     /// Its tasks that have not ended, and the number of its last one.
     pub(super) running: usize,
     pub(super) last_task: u64,
+    /// Whether retries have had the last turn. They alternate with first tries, so neither waits for the other's backlog.
+    pub(super) has_served_retry: bool,
     /// Whether a new worker has brought this handler, and from when on that may make its failed events due.
     pub(super) is_deployed: bool,
     pub(super) next_deployment: Time,
@@ -105,6 +107,13 @@ pub(super) struct Gate {
 impl Gate {
     pub(super) fn new(id: GateId) -> Self {
         Self { id, ..Self::default() }
+    }
+
+    /// Takes new limits. A wait that an old rate has caused is no longer than the new rate allows.
+    pub(super) fn set_quota(&mut self, quota: Quota, now: Time) {
+        let latest = quota.rate.map_or(Time::ZERO, |rate| now + rate.interval());
+        self.counters.values_mut().for_each(|counter| counter.next_start = counter.next_start.min(latest));
+        self.quota = quota;
     }
 
     /// Returns which counter the calls for a tenant use.
@@ -169,6 +178,8 @@ impl Gate {
     pub(super) fn pause(&mut self, counter: CounterId, until: Time) {
         let counter = self.counters.entry(counter).or_default();
         counter.paused_until = counter.paused_until.max(until);
+        // Another aggregate goes first then, so that one event cannot block its handler again and again.
+        self.has_served_retry = true;
     }
 
     /// An operator says that the handler works again.

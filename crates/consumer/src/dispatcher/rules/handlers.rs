@@ -40,7 +40,8 @@ impl<M> Dispatch<M> {
             types.sort_unstable();
             types.dedup();
             let gate = self.gates.entry(id).or_insert_with(|| Gate::new(id));
-            (gate.types, gate.quota, gate.has_workers) = (types, Quota::strictest(&quotas), true);
+            (gate.types, gate.has_workers) = (types, true);
+            gate.set_quota(Quota::strictest(&quotas), self.now);
         }
         // Without a worker, the last settings stay: the event that has ended all workers is judged by them.
         if self.workers.running().next().is_some() {
@@ -48,8 +49,9 @@ impl<M> Dispatch<M> {
             // During a deployment, an old worker must not make dead letters of events that a new one would still try.
             self.patience = self.workers.running().filter_map(|(_, worker)| worker.options.patience).max();
             self.set_retries(flow);
+            self.is_by_tenant = self.is_fair || self.gates.values().any(|gate| gate.quota.is_per_tenant);
         }
-        if !flow.is_by_tenant() && (self.is_fair || self.gates.values().any(|gate| gate.quota.is_per_tenant)) {
+        if self.is_by_tenant && !flow.is_by_tenant() {
             flow.tell_tenants_apart();
             self.lookahead.begin_again();
         }

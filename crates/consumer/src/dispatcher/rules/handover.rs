@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::gate::{Counter, CounterId, Gate, Outage};
 use super::workers::HEARTBEAT;
 use super::{Beat, Dispatch, GateId, stable_hash};
-use crate::owner::rules::Time;
+use crate::owner::rules::{Flow, Time};
 
 /// A limited handler waits so long after a takeover. By then, each worker has sent its limits and its running tasks,
 /// and a shorter interval of a rate has passed.
@@ -21,7 +21,7 @@ const FORMER_WORKERS_RETURN: Beat = 10;
 /// After a handover is written, the next one waits for so long for each pause in it.
 const REST_FOR_EACH_PAUSE: Duration = Duration::from_micros(100);
 
-/// The value of `waljet.consumer_dispatch.handover`. It has only numbers, which any database can store.
+/// The value of `waljet.consumer_dispatch.handover`. It has no texts, which a database may be unable to store.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Handover {
@@ -29,6 +29,8 @@ pub(crate) struct Handover {
     workers: BTreeSet<u64>,
     /// The runs of `waljet consumers resume` that were acted on.
     resumes: i32,
+    /// Whether tenants take turns. The backlog is sorted into its queues before a worker can say so.
+    is_by_tenant: bool,
     gates: Vec<SavedGate>,
 }
 
@@ -52,7 +54,7 @@ pub(super) struct HandoverState {
 
 impl<M> Dispatch<M> {
     /// Continues with what the last dispatcher has written so long ago.
-    pub(super) fn inherit(&mut self, handover: Handover, age: Duration) {
+    pub(super) fn inherit(&mut self, flow: &mut Flow<M>, handover: Handover, age: Duration) {
         let now = self.now;
         let time = |ms| if ms == 0 { Time::ZERO } else { now + Duration::from_millis(ms).saturating_sub(age) };
         for SavedGate { id, is_limited, is_down, waits } in handover.gates {
@@ -66,6 +68,10 @@ impl<M> Dispatch<M> {
             self.gates.insert(id, gate);
         }
         (self.handover.former_workers, self.resumes) = (handover.workers, handover.resumes);
+        self.is_by_tenant = handover.is_by_tenant;
+        if self.is_by_tenant {
+            flow.tell_tenants_apart();
+        }
     }
 
     /// Returns what to write for the successor, if that has changed.
@@ -81,7 +87,7 @@ impl<M> Dispatch<M> {
         (self.handover.is_outdated, self.handover.not_before) = (false, now + REST_FOR_EACH_PAUSE * pauses as u32);
         let workers = self.workers.all.keys().map(|address| stable_hash(address));
         let workers = workers.chain(self.handover.former_workers.iter().copied()).collect();
-        Some(Handover { workers, resumes: self.resumes, gates })
+        Some(Handover { workers, resumes: self.resumes, is_by_tenant: self.is_by_tenant, gates })
     }
 }
 

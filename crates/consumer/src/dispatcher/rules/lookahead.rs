@@ -17,7 +17,7 @@ use super::{Beat, Dispatch, GateId};
 use crate::dispatcher::Hindrance;
 use crate::owner::rules::{Flow, Queue, Tenant};
 
-/// How many events are noted for a type and tenant, each of another aggregate.
+/// How many events are noted for a type and tenant.
 const NOTED: usize = 4;
 /// For how many types and tenants events are noted. Beyond that, further tenants count as one, and beyond twice that,
 /// further types are not noticed.
@@ -45,12 +45,45 @@ pub(crate) struct Sighting {
     pub(crate) committed: i64,
 }
 
-/// The sequence and the key of an event.
-type Note = (u64, Arc<str>);
+/// What the scout has seen of one type and tenant.
+#[derive(Debug, Default)]
+struct Notes {
+    /// The sequences and keys of the last events, each of another aggregate.
+    events: Vec<(u64, Arc<str>)>,
+    /// The sequence of the last event that had no room there, although it could have started.
+    last_dropped: u64,
+}
+
+impl Notes {
+    fn add<M>(&mut self, flow: &Flow<M>, sequence: u64, key: Arc<str>) {
+        self.events.retain(|(sequence, _)| *sequence > flow.last_read());
+        // Of an aggregate, only the first event can start.
+        if self.events.iter().any(|(_, noted)| *noted == key) {
+            return;
+        }
+        self.events.push((sequence, key));
+        if self.events.len() > NOTED {
+            match self.events.iter().position(|(_, key)| flow.has_events_of(key)) {
+                Some(has_to_wait) => drop(self.events.remove(has_to_wait)),
+                None => self.last_dropped = self.events.remove(0).0,
+            }
+        }
+    }
+
+    fn has_unread<M>(&self, flow: &Flow<M>) -> bool {
+        self.last_dropped > flow.last_read() || self.events.iter().any(|(sequence, _)| *sequence > flow.last_read())
+    }
+
+    /// Returns whether one of the unread events does not have to wait for an earlier one of its aggregate.
+    fn could_start<M>(&self, flow: &Flow<M>) -> bool {
+        let is_free = |(sequence, key): &(u64, Arc<str>)| *sequence > flow.last_read() && !flow.has_events_of(key);
+        self.last_dropped > flow.last_read() || self.events.iter().any(is_free)
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Lookahead {
-    notes: BTreeMap<(Arc<str>, Tenant), Vec<Note>>,
+    notes: BTreeMap<(Arc<str>, Tenant), Notes>,
     /// The last message that the scout has seen.
     seen_to: u64,
     /// Whether a limit has kept the stream from being read since the last beat.
@@ -99,16 +132,7 @@ impl<M> Dispatch<M> {
                 return;
             }
         }
-        let notes = all.entry(name).or_default();
-        // Of an aggregate, only the first event can start. If there is no room, one that has to wait anyway is dropped.
-        notes.retain(|(sequence, _)| *sequence > flow.last_read());
-        if notes.iter().any(|(_, noted)| *noted == key) {
-            return;
-        }
-        if notes.len() >= NOTED {
-            notes.remove(notes.iter().position(|(_, key)| flow.has_events_of(key)).unwrap_or(0));
-        }
-        notes.push((sequence, key));
+        all.entry(name).or_default().add(flow, sequence, key);
     }
 
     /// Decides whether the scout is needed. Call it at each beat.
@@ -131,16 +155,15 @@ impl<M> Dispatch<M> {
         if lookahead.is_needed {
             lookahead.scouts_until = beat + LINGER;
         }
-        lookahead.notes.retain(|_, notes| notes.iter().any(|(sequence, _)| *sequence > flow.last_read()));
+        lookahead.notes.retain(|_, notes| notes.has_unread(flow));
     }
 
     /// Finds out whether a noted event is held back. `busy` are the handlers that have events waiting.
     pub(super) fn look_ahead(&mut self, flow: &Flow<M>, busy: &[GateId]) {
         let notes = std::mem::take(&mut self.lookahead.notes);
-        let could_start = |(sequence, key): &Note| *sequence > flow.last_read() && !flow.has_events_of(key);
         self.lookahead.holds_back = self.lookahead.is_needed
             && notes.iter().any(|((kind, tenant), notes)| {
-                notes.iter().any(could_start) && self.has_nothing_before(flow, kind, tenant, busy)
+                notes.could_start(flow) && self.has_nothing_before(flow, kind, tenant, busy)
             });
         self.lookahead.notes = notes;
     }

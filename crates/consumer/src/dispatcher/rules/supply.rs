@@ -109,7 +109,13 @@ impl<M> Dispatch<M> {
                     tenants.set(tenants.get() + 1);
                     gate.opens_at(gate.counter_of(tenant), self.now) <= self.now.max(gate.outage.next_trial())
                 };
-                gate.outage.candidate = candidate(flow, trial, &own, &is_open);
+                // A choice stays. Its event may need a while to be loaded, and newer ones can keep coming.
+                let stays = |(queue, spot): &(Queue, Spot)| {
+                    own.contains(&queue) && flow.is_waiting_at(queue, spot) && is_open(&spot.tenant)
+                };
+                if !gate.outage.candidate.as_ref().is_some_and(stays) {
+                    gate.outage.candidate = candidate(flow, trial, &own, &is_open);
+                }
             }
         }
     }

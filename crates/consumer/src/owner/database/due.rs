@@ -1,18 +1,20 @@
 //! Finds the stored events whose time has come.
 //!
 //! A row stays due until its event is done, and a million rows can wait for their turn. So each search continues where
-//! the last one has ended, and the flow remembers what was found.
+//! the last one has ended, and the flow remembers what was found. An *inventory* goes through all keys, and finds what
+//! the searches cannot: an event whose predecessor is gone, because a crash or an operator came between the two.
 
 use std::sync::Arc;
 
-use super::Owned;
+use super::{BY_INDEX, Owned};
 use crate::sql::{Connection, SqlError};
 
-/// How many rows are read at once, and how many are woken.
+/// How many rows or keys are read at once.
 const PAGE: usize = 2_000;
-const WOKEN_AT_ONCE: usize = 20_000;
 /// An operator's change has a time from before its commit. So the next search begins so many microseconds earlier.
 const OVERLAP: i64 = 2_000_000;
+/// Lets a page come in the order of an index. Otherwise, each page would sort all rows after it.
+const IN_ORDER: &str = "SET LOCAL enable_sort = off; SET LOCAL enable_hashagg = off";
 
 /// Where a search continues: after the row with this time, in microseconds since 1970, and this number.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,32 +32,31 @@ pub(crate) struct DuePage {
     pub(crate) has_more: bool,
 }
 
-/// The result of a look at all stored events.
-#[derive(Debug)]
-pub(crate) struct Inventory {
+/// A part of an inventory.
+#[derive(Debug, Default)]
+pub(crate) struct InventoryPage {
+    /// Those of its keys whose first event can be tried.
+    pub(crate) keys: Vec<Arc<str>>,
+    /// The rows of all its keys.
     pub(crate) rows: usize,
-    /// Whether more rows may have to be woken.
-    pub(crate) has_more: bool,
+    /// Its last key, if more may follow.
+    pub(crate) last: Option<String>,
 }
 
 impl Owned {
     /// Returns the next keys whose first event can be tried.
     pub(crate) async fn due(self, tx: &mut dyn Connection, after: DueCursor) -> Result<DuePage, SqlError> {
-        let DueCursor { due, number } = after;
+        let (consumer, DueCursor { due, number }) = (self.consumer, after);
         let since = format!("timestamptz 'epoch' + {due} * interval '1 us'");
-        // The last row is the current time.
-        let statement = format!(
-            "SELECT key, (extract(epoch FROM due) * 1e6)::bigint, number FROM (
-                (SELECT key, due, number FROM waljet.consumer_event
-                WHERE consumer = {} AND due BETWEEN {since} AND now() AND (due, number) > ({since}, {number})
-                ORDER BY due, number LIMIT {PAGE})
-                UNION ALL SELECT '', now(), {}) found
-            ORDER BY due, number",
-            self.consumer,
-            i64::MAX
+        let statements = format!(
+            "{BY_INDEX}; {IN_ORDER};
+            SELECT key, (extract(epoch FROM due) * 1e6)::bigint, number FROM waljet.consumer_event
+            WHERE consumer = {consumer} AND due BETWEEN {since} AND now() AND (due, number) > ({since}, {number})
+            ORDER BY due, number LIMIT {PAGE};
+            SELECT (extract(epoch FROM now()) * 1e6)::bigint"
         );
-        let mut rows = tx.rows(&statement, &[]).await?;
-        let now: i64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(1)?;
+        let mut rows = tx.rows(&statements, &[]).await?;
+        let now: i64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
         let next = match rows.get(PAGE - 1) {
             Some(last) => DueCursor { due: last.get(1)?, number: last.get(2)? },
             None => DueCursor { due: now - OVERLAP, number: 0 },
@@ -64,26 +65,24 @@ impl Owned {
         Ok(DuePage { keys, next, has_more: rows.len() >= PAGE })
     }
 
-    /// Counts the stored events, and wakes those whose predecessor is gone: a crash or an operator came between the two.
-    pub(crate) async fn take_inventory(self, tx: &mut dyn Connection) -> Result<Inventory, SqlError> {
-        // A locked row is with a handler. Waiting for it would hold back the heartbeat.
+    /// Looks at the keys that follow this one.
+    pub(crate) async fn inventory(self, tx: &mut dyn Connection, after: &str) -> Result<InventoryPage, SqlError> {
+        tx.rows(&format!("{BY_INDEX}; {IN_ORDER}"), &[]).await?;
         let statement = format!(
-            "SET LOCAL jit = off;
-            WITH keys AS MATERIALIZED (
-                SELECT count(*) AS events, min(number) AS first,
-                    min(number) FILTER (WHERE due IS NULL AND NOT dead) AS first_without_time
-                FROM waljet.consumer_event WHERE consumer = {} GROUP BY key),
-            woken AS (
-                UPDATE waljet.consumer_event SET due = clock_timestamp() WHERE number = ANY (ARRAY(
-                    SELECT number FROM waljet.consumer_event
-                    WHERE due IS NULL AND NOT dead AND number = ANY (ARRAY(
-                        SELECT first FROM keys WHERE first = first_without_time LIMIT {WOKEN_AT_ONCE}))
-                    FOR UPDATE SKIP LOCKED))
-                RETURNING 1)
-            SELECT (SELECT coalesce(sum(events), 0) FROM keys), (SELECT count(*) FROM woken)",
+            "SELECT key, count(*)::text,
+                (min(number) = min(number) FILTER (WHERE NOT dead AND coalesce(due <= now(), true)) IS TRUE)::text
+            FROM waljet.consumer_event WHERE consumer = {} AND key > $1 GROUP BY key ORDER BY key LIMIT {PAGE}",
             self.consumer
         );
-        let row = tx.rows(&statement, &[]).await?.pop().ok_or_else(SqlError::unexpected)?;
-        Ok(Inventory { rows: row.get(0)?, has_more: row.get::<usize>(1)? > WOKEN_AT_ONCE / 2 })
+        let rows = tx.rows(&statement, &[after.to_owned()]).await?;
+        let last = rows.get(PAGE - 1).map(|row| row.get(0)).transpose()?;
+        let mut page = InventoryPage { last, ..InventoryPage::default() };
+        for row in rows {
+            page.rows += row.get::<usize>(1)?;
+            if row.get(2)? {
+                page.keys.push(row.get::<String>(0)?.into());
+            }
+        }
+        Ok(page)
     }
 }

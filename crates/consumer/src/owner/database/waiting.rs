@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use waljet_event::headers;
 use waljet_stream::{Event, StoredHead};
 
-use super::Owned;
+use super::{BY_INDEX, Owned};
 use crate::owner::rules::{Hurry, Loaded, NO_HANDLER, Record, StoredEvent, Tried, Waiting};
 use crate::sql::{Connection, Row, SqlError, base64};
 
@@ -147,17 +147,18 @@ impl Owned {
         depth: usize,
     ) -> Result<Vec<Loaded<Event>>, SqlError> {
         let (consumer, record) = (self.consumer, if self.has_limits { RECORD } else { NO_RECORD });
+        let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
         // With "=" instead of BETWEEN, the planner may search the rows in the order of their numbers, through all keys.
         // Each key has at least one row in the result.
-        let statement = format!(
-            "SELECT key_index::text, coalesce(number, 0)::text, coalesce(is_blocked, false)::text,
-                coalesce(attempts, 0)::text, coalesce(retried_for, 0)::text, coalesce(is_postponed, false)::text,
-                coalesce(is_early, false)::text, coalesce(was_early_after_outage, false)::text,
-                coalesce(encode(head, 'base64'), ''), coalesce(encode(payload, 'base64'), '')
+        let statements = format!(
+            "{BY_INDEX};
+            SELECT key_index, coalesce(number, 0), is_blocked::text, attempts, retried_for, is_postponed::text,
+                is_early::text, was_early_after_outage::text, encode(head, 'base64'), encode(payload, 'base64')
             FROM (
                 SELECT *, sum(length(head) + length(payload))
                     OVER (ORDER BY key_index, number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before
-                FROM json_array_elements_text($1::json) WITH ORDINALITY AS wanted (wanted_key, key_index)
+                FROM json_array_elements_text(convert_from(decode('{keys}', 'base64'), 'UTF8')::json)
+                    WITH ORDINALITY AS wanted (wanted_key, key_index)
                 LEFT JOIN LATERAL (
                     SELECT number, dead OR coalesce(due > now(), false) AS is_blocked, attempts, {record}, head, payload
                     FROM waljet.consumer_event
@@ -165,8 +166,7 @@ impl Owned {
                     ORDER BY key, number LIMIT {depth}) first ON true
             ) e WHERE coalesce(before, 0) < {LOADED_BYTES} ORDER BY e.key_index, e.number"
         );
-        let keys: Value = keys.iter().map(|key| &**key).collect();
-        let rows = tx.rows(&statement, &[keys.to_string()]).await?;
+        let rows = tx.rows(&statements, &[]).await?;
         rows.chunk_by(|one, next| one.0.first() == next.0.first()).map(loaded).collect()
     }
 }
@@ -175,10 +175,10 @@ impl Owned {
 fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
     let mut events = Vec::new();
     for row in rows {
-        let (number, is_blocked): (i64, bool) = (row.get(1)?, row.get(2)?);
+        let number: i64 = row.get(1)?;
         if number == 0 {
             return Ok(Loaded::Nothing);
-        } else if is_blocked {
+        } else if row.get(2)? {
             break;
         }
         // What cannot be read was changed by somebody. It stays where it is, and holds its key.

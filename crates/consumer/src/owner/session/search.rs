@@ -5,48 +5,63 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::UNTIL_TICK;
-use crate::owner::database::{DueCursor, DuePage, Inventory, Owned};
+use crate::owner::database::{DueCursor, DuePage, InventoryPage, Owned};
 use crate::owner::keeper::Job;
 
 /// The shortest pause between two inventories.
-const INVENTORY: Duration = Duration::from_secs(10);
+const BETWEEN_INVENTORIES: Duration = Duration::from_secs(10);
 /// An inventory reads all stored events. With many of them, the pause is so many times as long as it has taken.
-const INVENTORY_FACTOR: u32 = 200;
+const PAUSE_FACTOR: u32 = 100;
 
-/// Plans the searches. They find each row once, so an inventory begins them anew now and then, in case one was missed.
+/// Plans the searches and the inventories, page by page.
 pub(super) struct Search {
     cursor: DueCursor,
-    next_page: Instant,
+    next_search: Instant,
+    inventory: Inventory,
     next_inventory: Instant,
+}
+
+/// How far an inventory has come.
+#[derive(Default)]
+struct Inventory {
+    last_key: String,
+    rows: usize,
+    took: Duration,
 }
 
 impl Search {
     pub(super) fn new(now: Instant) -> Self {
-        Self { cursor: DueCursor::default(), next_page: now, next_inventory: now }
+        Self { cursor: DueCursor::default(), next_search: now, inventory: Inventory::default(), next_inventory: now }
     }
 
-    /// Returns a job, if it is time for one.
+    /// Returns a job, if it is time for one. A search comes first, since it finds the oldest events first.
     pub(super) fn job(&mut self, owned: Owned) -> Option<Job> {
         let now = Instant::now();
-        if self.next_inventory <= now {
-            Some(Job::Inventory(owned))
-        } else if self.next_page <= now {
-            self.next_page = now + UNTIL_TICK;
+        if self.next_search <= now {
+            self.next_search = now + UNTIL_TICK;
             Some(Job::Due(owned, self.cursor))
         } else {
-            None
+            (self.next_inventory <= now).then(|| Job::Inventory(owned, self.inventory.last_key.clone()))
         }
     }
 
     pub(super) fn found(&mut self, page: &DuePage) {
         self.cursor = page.next;
         if page.has_more {
-            self.next_page = Instant::now();
+            self.next_search = Instant::now();
         }
     }
 
-    pub(super) fn took_inventory(&mut self, inventory: &Inventory, took: Duration) {
-        let pause = if inventory.has_more { took } else { INVENTORY.max(took * INVENTORY_FACTOR) };
-        *self = Self { next_inventory: Instant::now() + pause, ..Self::new(Instant::now()) };
+    /// Takes a page of the inventory. After the last one, it returns the number of all rows.
+    pub(super) fn counted(&mut self, page: InventoryPage, took: Duration) -> Option<usize> {
+        self.inventory.rows += page.rows;
+        self.inventory.took += took;
+        if let Some(last_key) = page.last {
+            self.inventory.last_key = last_key;
+            return None;
+        }
+        let Inventory { rows, took, .. } = std::mem::take(&mut self.inventory);
+        self.next_inventory = Instant::now() + BETWEEN_INVENTORIES.max(took * PAUSE_FACTOR);
+        Some(rows)
     }
 }

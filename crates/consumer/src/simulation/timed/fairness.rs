@@ -32,6 +32,25 @@ fn a_backlog_of_one_handler_does_not_hold_back_another() {
 }
 
 #[test]
+fn an_event_that_could_start_is_found_among_many_that_have_to_wait_for_their_aggregates() {
+    let both = options(&[limited("mail", Some("10/s"), None, false), handler("other")]);
+    let mut service = Service::new(&both, |_| (ms(10), None));
+    service.publish("mail", None, 0..BACKLOG);
+    service.publish("other", None, [OTHER].into_iter().chain(3000..3010));
+    assert!(service.until_called(OTHER) < seconds(7));
+}
+
+#[test]
+fn a_retry_does_not_wait_for_the_backlog() {
+    let later = Failure::RetryLater { after: seconds(5), pause: false };
+    let provider = move |call: &Call| (ms(10), (call.at < ms(3050)).then_some(later));
+    let mut service = Service::new(&options(&[limited("mail", Some("10/s"), None, false)]), provider);
+    service.publish("mail", None, 0..2000);
+    service.pass(seconds(1));
+    assert!(service.until_called(0) < seconds(6));
+}
+
+#[test]
 fn moved_events_keep_their_order_and_their_limit_also_after_a_takeover() {
     let both = options(&[limited("mail", Some("100/s"), None, false), handler("other")]);
     let mut service = Service::new(&both, |_| (ms(10), None));

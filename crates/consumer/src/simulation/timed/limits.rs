@@ -39,6 +39,16 @@ fn a_takeover_neither_repeats_nor_delays_the_start_that_a_slow_rate_allows() {
 }
 
 #[test]
+fn a_faster_rate_does_not_wait_for_the_interval_of_the_old_one() {
+    let mut service = Service::new(&options(&[limited("mail", Some("1/h"), None, false)]), |_| (ms(50), None));
+    service.publish("mail", None, 0..2);
+    service.pass(seconds(5));
+    let faster = options(&[limited("mail", Some("10/s"), None, false)]);
+    service.workers.iter_mut().for_each(|worker| worker.options = faster.clone());
+    assert!(service.finish() < seconds(3));
+}
+
+#[test]
 fn max_running_is_used_and_never_exceeded_although_a_takeover_finds_calls_running() {
     let slow = |call: &Call| (if aggregate(call) < 3 { seconds(20) } else { ms(200) }, None);
     let mut service = Service::new(&options(&[limited("mail", None, Some(4), false)]), slow);

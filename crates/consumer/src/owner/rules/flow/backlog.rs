@@ -100,6 +100,10 @@ impl<M> Flow<M> {
         self.waiting.of_tenant(queue, tenant).next().is_some()
     }
 
+    pub(crate) fn is_waiting_at(&self, queue: &Queue, spot: &Spot) -> bool {
+        self.waiting.get(queue, spot).is_some()
+    }
+
     /// Returns a number that is lowest for the queue which should be served next.
     pub(crate) fn precedence(&self, queue: &Queue) -> u64 {
         if self.turns.is_by_tenant {

@@ -93,7 +93,12 @@ impl<M> Flow<M> {
         for (loaded, (key, cause)) in answers.into_iter().zip(&mut asked) {
             self.take_loaded(&key, &cause, loaded);
         }
-        asked.rev().for_each(|unanswered| self.loads.needed.push_front(unanswered));
+        for unanswered in asked.rev() {
+            match unanswered {
+                (key, Cause::Due) => self.loads.due.push_front(key),
+                needed => self.loads.needed.push_front(needed),
+            }
+        }
         if let Some(size) = (self.loaded.bytes - before.bytes).checked_div(self.loaded.events - before.events) {
             self.loads.usual_size = size;
         }
