@@ -46,7 +46,7 @@ async fn a_paused_backlog_moves_aside_for_another_handler_and_both_survive_a_tak
         shop.publish("paid", "generate_series(9001, 9001)", 1).await?;
         shop.until("(SELECT array_agg(aggregate ORDER BY n) = '{9000,9001}' FROM effect)").await?;
         let listed = shop.run(&["dead-letters", "list", "--consumer", "billing", "--json"]).await?;
-        ensure!(listed.matches("\"number\"").count() == 1, "only the postponed event has failed: {listed}");
+        ensure!(listed.matches("aggregate_id").count() == 1, "only the postponed event has failed: {listed}");
 
         shop.run(&["consumers", "resume", "billing"]).await?;
         shop.run(&["dead-letters", "retry", "1", "--consumer", "billing"]).await?;
