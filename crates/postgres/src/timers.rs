@@ -3,6 +3,7 @@
 mod plan;
 mod statement;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use waljet_event::Timestamp;
@@ -19,6 +20,12 @@ use crate::sql::quote_literal;
 
 /// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
 pub const MOST_COUNTED: u64 = 10_000;
+
+/// The seconds until the next timer is due, or is tried again.
+const NEXT_DUE: &str = "SELECT date_part('epoch', least(
+    (SELECT due_at FROM waljet.timer WHERE retry_at IS NULL ORDER BY 1 LIMIT 1),
+    (SELECT retry_at FROM waljet.timer WHERE retry_at IS NOT NULL ORDER BY 1 LIMIT 1),
+    'infinity')) - date_part('epoch', clock_timestamp()) AS seconds";
 
 /// The SQLSTATE of a text that is no value of its type.
 const INVALID_TEXT: &str = "22P02";
@@ -39,6 +46,7 @@ pub struct TimerOptions {
 pub struct Timers {
     options: TimerOptions,
     control: Control,
+    is_prepared: AtomicBool,
 }
 
 /// What one transaction has done.
@@ -93,7 +101,8 @@ impl SharedControl {
 impl Timers {
     /// Connects.
     pub async fn connect(options: &TimerOptions) -> Result<Self, Fault> {
-        Ok(Self { control: Control::connect(&options.connect).await?, options: options.clone() })
+        let control = Control::connect(&options.connect).await?;
+        Ok(Self { control, options: options.clone(), is_prepared: AtomicBool::new(false) })
     }
 
     /// Returns whether a timer was ever set. It needs no privilege, and the table need not exist.
@@ -101,13 +110,19 @@ impl Timers {
         are_used(&self.control).await
     }
 
-    /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter.
+    /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter. After a
+    /// fault, the session must not be used again.
     pub async fn next_due(&self, limit: Duration) -> Result<Duration, Fault> {
-        let sql = "SELECT date_part('epoch', least(
-                (SELECT due_at FROM waljet.timer WHERE retry_at IS NULL ORDER BY 1 LIMIT 1),
-                (SELECT retry_at FROM waljet.timer WHERE retry_at IS NOT NULL ORDER BY 1 LIMIT 1),
-                'infinity')) - date_part('epoch', clock_timestamp()) AS seconds";
-        let seconds: f64 = parsed(&self.control.row("look for due timers", sql).await?, "seconds")?;
+        // An idle relay repeats this, and planning is half of its cost. A plan that was made for a small table must use
+        // the indexes, too. A pooler would leave a prepared statement in a session of other clients.
+        let sql = if self.options.connect.pooled {
+            NEXT_DUE.to_owned()
+        } else if self.is_prepared.swap(true, Ordering::Relaxed) {
+            "SET LOCAL enable_sort = off; EXECUTE next_due".to_owned()
+        } else {
+            format!("PREPARE next_due AS {NEXT_DUE}; SET LOCAL enable_sort = off; EXECUTE next_due")
+        };
+        let seconds: f64 = parsed(&self.control.row("look for due timers", &sql).await?, "seconds")?;
         Ok(Duration::from_secs_f64(seconds.clamp(0.0, limit.as_secs_f64())))
     }
 
