@@ -391,6 +391,24 @@ def test_the_handler_continues_the_producers_trace(nats_url: str, url: str) -> N
     assert (parents[0].trace_id, parents[0].span_id) == (span.context.trace_id, span.context.span_id)
 
 
+@pytest.mark.parametrize(("error", "status"), [(waljet.RetryLater(5), "UNSET"), (KeyError("total"), "ERROR")])
+def test_a_later_try_is_no_error_in_a_trace(url: str, error: Exception, status: str) -> None:
+    if not isinstance(trace.get_tracer_provider(), TracerProvider):
+        trace.set_tracer_provider(TracerProvider())
+    worker, spans = waljet.Worker("w", database := waljet.psycopg.Database(url)), []
+
+    @worker.on("a.b")
+    def handle(event, tx):
+        spans.append(trace.get_current_span())
+        raise error
+
+    with database.connect() as tx, pytest.raises(type(error)):
+        outbox = Outbox(tx)
+        waljet.publish(tx, "a.b", 1)
+        outbox.deliver(worker)
+    assert spans[0].status.status_code.name == status
+
+
 def test_mistakes_are_refused_before_any_event_is_tried() -> None:
     async def asynchronous(event, tx):
         pass

@@ -1,8 +1,9 @@
 """Continues the producer's trace in the worker, if OpenTelemetry is installed."""
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
+from ._errors import postponement
 from ._event import Event
 
 try:
@@ -41,7 +42,24 @@ def span(consumer: str, events: Sequence[Event]) -> AbstractContextManager[objec
         spans = (trace.get_current_span(producer).get_span_context() for producer in producers)
         parent, links = context.Context(), [trace.Link(other) for other in spans if other.is_valid]
     name = f"process {events[0].type}"
-    return _tracer.start_as_current_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
+    return _without_postponements(
+        _tracer.start_as_current_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
+    )
+
+
+@contextmanager
+def _without_postponements(current: AbstractContextManager[object]) -> Iterator[None]:
+    """Raises `RetryLater` only after the span has ended, since it is no error."""
+    with current:
+        try:
+            yield
+        except Exception as error:
+            if not postponement(error):
+                raise
+            wish = error
+        else:
+            return
+    raise wish
 
 
 def _records_nothing() -> bool:
