@@ -215,7 +215,7 @@ fn there_is_a_man_page_for_each_command_that_groff_takes_without_a_warning() {
     let folder = fresh("man");
     assert_eq!(ended(waljet("docs man").arg(&folder)), (0, String::new(), String::new()));
     let page = std::fs::read_to_string(folder.join("waljet-dead-letters-retry.1")).unwrap();
-    assert!(page.contains("Let the relay publish dead letters"), "{page}");
+    assert!(page.contains("Try dead letters again"), "{page}");
     assert!(folder.join("waljet-docs.1").exists());
     let pages: Vec<PathBuf> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     let groff = Command::new("groff").args(["-man", "-ww", "-z"]).args(&pages).output();
