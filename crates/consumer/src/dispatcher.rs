@@ -11,7 +11,6 @@ mod post;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod properties;
 mod remote;
-mod report;
 mod results;
 pub(crate) mod rules;
 mod scout;
@@ -28,10 +27,9 @@ use waljet_fault::Fault;
 use waljet_stream::Broker;
 
 use self::remote::RemoteWorkers;
-pub use self::report::{Failures, HandlerReport, Hindrance, Report};
 use self::rules::{Beginning, Dispatch};
 use crate::owner::database::Abandoned;
-pub use crate::owner::database::Census;
+pub use crate::owner::database::{Census, Failures, HandlerReport, Hindrance, Report};
 use crate::owner::engine::Halt;
 use crate::owner::keeper::{Job, Keeper, Reply};
 use crate::owner::outlet::End;

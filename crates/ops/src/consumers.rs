@@ -5,6 +5,7 @@ pub(crate) mod cleanup;
 mod handlers;
 pub(crate) mod monitor;
 mod pause;
+pub(crate) mod problems;
 pub(crate) mod reading;
 mod workers;
 
@@ -20,11 +21,11 @@ use waljet_postgres::consumers::Backlog;
 pub use self::causes::Cause;
 pub use self::handlers::{Handler, HandlerState};
 pub use self::pause::{PauseChange, PauseRequest};
+use self::problems::of_consumer;
 pub use self::reading::{ConsumerState, WorkersState};
 use self::reading::{Location, Reader, database_name, find, gap, locate, stream_of};
 pub use self::workers::{GapAcceptance, TypeRemoval};
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
-use crate::overview::of_consumer;
 use crate::{Effect, Operation, Outcome};
 
 /// The consumers of some databases.

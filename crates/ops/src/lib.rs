@@ -21,6 +21,7 @@ mod json;
 mod metrics;
 mod outcome;
 pub mod overview;
+mod problem;
 pub mod process;
 pub mod replay;
 pub mod retention;

@@ -5,20 +5,20 @@
 mod judge;
 mod readings;
 
-use std::fmt;
 use std::sync::Arc;
 
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
-use waljet_fault::plain_text;
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 
-pub(crate) use self::judge::{dead_letters, events, of_companion, of_consumer, of_durable, of_target};
+pub(crate) use self::judge::{of_companion, of_durable, of_target};
 pub(crate) use self::readings::{Readings, RelayReading, durable_consumers};
 use crate::consumers::ConsumerState;
 use crate::consumers::monitor::AllConsumers;
+use crate::consumers::problems::of_consumer;
+pub use crate::problem::{Condition, Part, Problem};
 use crate::targets::monitor::Webhooks;
 use crate::{Operation, Outcome};
 
@@ -35,36 +35,6 @@ pub struct Overview {
     webhooks: Option<Webhooks>,
 }
 
-/// A kind of station on the way of an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[allow(missing_docs, reason = "the terms of the manual")]
-pub enum Part {
-    Timers,
-    Outbox,
-    Relay,
-    Stream,
-    Consumer,
-    #[serde(rename = "durable consumer")]
-    DurableConsumer,
-    Webhooks,
-    Target,
-}
-
-/// How a part is. The worst comes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Condition {
-    /// Events wait until a person acts.
-    Stuck,
-    /// Events are late, and may get through by themselves.
-    Attention,
-    /// It cannot be read from here.
-    Unknown,
-    /// Events flow.
-    Good,
-}
-
 /// One station.
 #[derive(Debug, Serialize)]
 pub struct Stage {
@@ -77,27 +47,6 @@ pub struct Stage {
     count: Option<u64>,
     /// What waits there.
     backlog: Option<String>,
-}
-
-/// Something that keeps events from their effect. It contains no value of an event, so it needs no token.
-#[derive(Clone, Debug, Serialize)]
-pub struct Problem {
-    /// Where it is.
-    pub part: Part,
-    /// The name of the consumer or the target.
-    pub name: String,
-    /// The database of a consumer.
-    pub database: Option<String>,
-    /// How bad it is.
-    pub condition: Condition,
-    /// What is wrong.
-    pub what: String,
-    /// A command that helps.
-    pub hint: Option<String>,
-    /// Whether `waljet dead-letters list` shows the events.
-    pub has_events: bool,
-    #[serde(skip)]
-    state: &'static str,
 }
 
 /// Reads what needs attention apart from the relay: at timers, consumers and targets. The worst comes first.
@@ -195,35 +144,5 @@ impl Stage {
         let worst = problems.iter().min_by_key(|problem| problem.condition);
         let (condition, state) = worst.map_or((Condition::Good, "working"), |worst| (worst.condition, worst.state));
         Self { part, name: name.to_owned(), condition, state, count: None, backlog: None }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let part = serde_json::json!(self.part);
-        let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
-        write!(f, "{}: {}", plain_text(owner.trim_end()), plain_text(&self.what))?;
-        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
-    }
-}
-
-impl Problem {
-    pub(crate) fn new(
-        part: Part,
-        name: &str,
-        condition: Condition,
-        state: &'static str,
-        what: impl Into<String>,
-    ) -> Self {
-        let (name, what) = (name.to_owned(), what.into());
-        Self { part, name, database: None, condition, what, hint: None, has_events: false, state }
-    }
-
-    pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
-        Self { hint: Some(hint.into()), ..self }
-    }
-
-    fn with_events(self, flag: &str) -> Self {
-        Self { has_events: true, ..self.hint(format!("waljet dead-letters list {flag}").trim_end()) }
     }
 }

@@ -5,6 +5,7 @@
 
 mod due;
 mod ownership;
+mod report;
 mod tickets;
 mod waiting;
 pub(crate) mod watchdog;
@@ -15,6 +16,7 @@ pub(crate) use self::ownership::{
     Abandoned, Claim, LOCK_NOT_AVAILABLE, Listing, Owned, STAND_BY, Takeover, add, begin, begin_statement, look,
     prepare, take_over,
 };
+pub use self::report::{Failures, HandlerReport, Hindrance, Report};
 pub(crate) use self::tickets::Issuer;
 pub use self::workers::Census;
 pub(crate) use self::workers::{Declaration, DeclaredType, OperatorPauses};

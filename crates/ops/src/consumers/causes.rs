@@ -2,13 +2,15 @@
 
 use serde::Serialize;
 use waljet_event::matches_pattern;
-use waljet_fault::{shell_operand, shell_option};
+use waljet_fault::{shell_operand, shell_option, shell_word};
 
 use super::handlers::{Handler, HandlerState};
-use super::pause::{ALL_TYPES, resume_command};
 use super::{ConsumerState, WorkersState};
-use crate::overview::Condition::{self, Attention, Stuck};
-use crate::overview::{dead_letters, events};
+use crate::problem::Condition::{self, Attention, Stuck};
+use crate::problem::{dead_letters, events};
+
+/// The pattern that stands for the whole consumer.
+pub(super) const ALL_TYPES: &str = "*";
 
 /// One reason why events wait. It has no value of an event.
 #[derive(Clone, Debug, Serialize)]
@@ -142,6 +144,17 @@ fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
         }),
     ];
     causes.into_iter().flatten().map(|cause| Cause { has_events: true, ..cause })
+}
+
+/// Returns the command that ends a pause.
+pub(super) fn resume_command(consumer: &str, pattern: &str) -> String {
+    let command = format!("waljet consumers resume {}", shell_operand(consumer));
+    match pattern {
+        ALL_TYPES => command,
+        // A command can have only one `--`.
+        _ if consumer.starts_with('-') => format!("{command} {}", shell_word(pattern)),
+        _ => format!("{command} {}", shell_operand(pattern)),
+    }
 }
 
 fn list_command(consumer: &str) -> String {

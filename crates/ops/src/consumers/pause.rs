@@ -7,17 +7,16 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_event::matches_pattern;
-use waljet_fault::{Fault, plain_text, shell_operand, shell_option, shell_word};
+use waljet_fault::{Fault, plain_text, shell_option};
 use waljet_job::{Failure, halt};
 use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
 
 use super::Consumers;
+use super::causes::{ALL_TYPES, resume_command};
 use super::reading::{Location, locate, report_of};
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::{Operation, Outcome};
 
-/// The pattern that stands for the whole consumer.
-pub(super) const ALL_TYPES: &str = "*";
 /// The longest pattern, in bytes, and the most pauses. A consumer has the same limits for its declared types.
 const LONGEST_PATTERN: usize = 255;
 const MOST_PAUSES: usize = 1000;
@@ -155,17 +154,6 @@ fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pa
     } else {
         let what = format!("{dispatcher} does not know pauses, and gives out events as before");
         halt(NOT_CONFIRMED, what).hint("start the dispatcher again, with waljet 0.3.0 or later")
-    }
-}
-
-/// Returns the command that ends a pause.
-pub(super) fn resume_command(consumer: &str, pattern: &str) -> String {
-    let command = format!("waljet consumers resume {}", shell_operand(consumer));
-    match pattern {
-        ALL_TYPES => command,
-        // A command can have only one `--`.
-        _ if consumer.starts_with('-') => format!("{command} {}", shell_word(pattern)),
-        _ => format!("{command} {}", shell_operand(pattern)),
     }
 }
 

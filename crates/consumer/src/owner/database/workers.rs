@@ -6,9 +6,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Owned;
 use super::ownership::HAS_LIMITS;
-use crate::dispatcher::{Failures, Report};
+use super::{Failures, Owned, Report};
 use crate::sql::{Connection, SqlError};
 
 /// What workers have declared.

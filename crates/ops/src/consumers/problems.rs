@@ -1,0 +1,98 @@
+//! When a consumer needs attention. These rules read nothing.
+
+use waljet_fault::shell_option;
+
+use super::{Cause, ConsumerState};
+use crate::problem::Condition::{Attention, Unknown};
+use crate::problem::{Part, Problem, events, late};
+
+/// Some causes are problems at once. The others only explain why an event is late.
+pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
+    let problem = |condition, state, what: String| Problem {
+        database: Some(consumer.database.clone()),
+        ..Problem::new(Part::Consumer, &consumer.name, condition, state, what)
+    };
+    let (mut problems, mut explanations) = (Vec::new(), Vec::new());
+    for Cause { cause, what, hint, condition, has_events, .. } in consumer.causes.iter().cloned() {
+        match condition {
+            Some(condition) => problems.push(Problem { hint, has_events, ..problem(condition, cause, what) }),
+            None => explanations.push(what),
+        }
+    }
+    if let Some(age) = late(consumer.lag_seconds) {
+        let what = if explanations.is_empty() { age } else { format!("{age}: {}", explanations.join("; ")) };
+        let late = problem(Attention, "late", what);
+        problems.push(if consumer.postponed > 0 {
+            late.with_events(&shell_option("--consumer", &consumer.name))
+        } else if consumer.causes.is_empty() {
+            late.hint("make its handlers faster, or raise their concurrency if the events are of many aggregates")
+        } else {
+            late
+        });
+    }
+    if consumer.is_age_hidden {
+        let what = format!("this role may not read the age of {} in its database", events(consumer.waiting));
+        problems.push(problem(Unknown, "not seen", what).hint("docs/dispatcher.md has the grants for monitoring"));
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use waljet_postgres::consumers::{Crew, DeclarationRow};
+
+    use super::*;
+    use crate::consumers::{WorkersState, causes};
+    use crate::problem::LATE;
+
+    fn problems(consumer: &ConsumerState) -> Vec<Problem> {
+        of_consumer(&ConsumerState { causes: causes::of(consumer), ..consumer.clone() })
+    }
+
+    fn states(consumer: &ConsumerState) -> Vec<&'static str> {
+        problems(consumer).iter().map(|problem| problem.state).collect()
+    }
+
+    /// Returns a consumer with one worker, whose dispatcher has reported this.
+    fn reported(report: &Value) -> ConsumerState {
+        let crew = Some(Crew { workers: 1, unserved_types: Vec::new(), report: Some(report.to_string()) });
+        let (name, types) = (String::new(), Vec::new());
+        let declaration = DeclarationRow { name, types, crew, is_just_declared: false, gap: None, pauses: None };
+        ConsumerState { of_workers: Some(declaration.into()), ..ConsumerState::default() }
+    }
+
+    #[test]
+    fn a_consumer_is_fine_only_if_it_runs_and_no_event_has_failed() {
+        let running = ConsumerState { owner: Some("a:1".to_owned()), waiting: 9, ..ConsumerState::default() };
+        assert_eq!(states(&running), [""; 0]);
+        assert_eq!(states(&ConsumerState { failing: 1, ..running.clone() }), ["retrying"]);
+        assert_eq!(states(&ConsumerState { lag_seconds: Some(LATE), ..running.clone() }), ["late"]);
+        assert_eq!(states(&ConsumerState { is_age_hidden: true, ..running.clone() }), ["not seen"]);
+        assert_eq!(
+            states(&ConsumerState { owner: None, dead_letters: 1, ..running.clone() }),
+            ["not running", "dead letters"]
+        );
+        for (workers, unserved, state) in
+            [(None, None, "no dispatcher"), (Some(0), None, "no worker"), (Some(1), Some("a.b"), "no handler")]
+        {
+            let unserved_types = unserved.map(str::to_owned).into_iter().collect();
+            let of_workers = Some(WorkersState { workers, unserved_types, ..WorkersState::default() });
+            assert_eq!(states(&ConsumerState { of_workers, ..running.clone() }), [state]);
+        }
+    }
+
+    #[test]
+    fn an_outage_is_a_problem_at_once_and_a_limit_only_explains_a_late_event() {
+        let handler = |hindrance| json!({ "handlers": [{ "types": ["a.b"], "rate": "10/s", "hindrance": hindrance }] });
+        assert_eq!(states(&reported(&handler("down"))), ["down"]);
+        assert_eq!(states(&reported(&json!({ "returning": "no such role" }))), ["tasks returned"]);
+        assert_eq!(states(&reported(&json!({ "is_move_limit_reached": true }))), ["move limit"]);
+        for (hindrance, why) in [("limited", "limited to 10/s"), ("paused", "for a pause"), ("conflicts", "conflict")] {
+            let consumer = reported(&handler(hindrance));
+            assert_eq!(states(&consumer), [""; 0]);
+            let late = &problems(&ConsumerState { lag_seconds: Some(LATE), ..consumer })[0].what;
+            assert!(late.contains("has waited for 1m") && late.contains(why), "{late}");
+        }
+    }
+}

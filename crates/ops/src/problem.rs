@@ -1,0 +1,108 @@
+//! Something that needs attention, and the words that all parts use for it.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::Serialize;
+use waljet_fault::plain_text;
+use waljet_job::units::format_duration;
+
+/// An event that has waited for this many seconds is late, even if nothing has failed.
+pub(crate) const LATE: f64 = 60.0;
+
+/// A kind of station on the way of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the terms of the manual")]
+pub enum Part {
+    Timers,
+    Outbox,
+    Relay,
+    Stream,
+    Consumer,
+    #[serde(rename = "durable consumer")]
+    DurableConsumer,
+    Webhooks,
+    Target,
+}
+
+/// How a part is. The worst comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// Events wait until a person acts.
+    Stuck,
+    /// Events are late, and may get through by themselves.
+    Attention,
+    /// It cannot be read from here.
+    Unknown,
+    /// Events flow.
+    Good,
+}
+
+/// Something that keeps events from their effect. It contains no value of an event, so it needs no token.
+#[derive(Clone, Debug, Serialize)]
+pub struct Problem {
+    /// Where it is.
+    pub part: Part,
+    /// The name of the consumer or the target.
+    pub name: String,
+    /// The database of a consumer.
+    pub database: Option<String>,
+    /// How bad it is.
+    pub condition: Condition,
+    /// What is wrong.
+    pub what: String,
+    /// A command that helps.
+    pub hint: Option<String>,
+    /// Whether `waljet dead-letters list` shows the events.
+    pub has_events: bool,
+    /// The condition in a word or two.
+    #[serde(skip)]
+    pub(crate) state: &'static str,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let part = serde_json::json!(self.part);
+        let owner = format!("{} {}", part.as_str().unwrap_or_default(), self.name);
+        write!(f, "{}: {}", plain_text(owner.trim_end()), plain_text(&self.what))?;
+        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, "; {hint}"))
+    }
+}
+
+impl Problem {
+    pub(crate) fn new(
+        part: Part,
+        name: &str,
+        condition: Condition,
+        state: &'static str,
+        what: impl Into<String>,
+    ) -> Self {
+        let (name, what) = (name.to_owned(), what.into());
+        Self { part, name, database: None, condition, what, hint: None, has_events: false, state }
+    }
+
+    pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+
+    pub(crate) fn with_events(self, flag: &str) -> Self {
+        Self { has_events: true, ..self.hint(format!("waljet dead-letters list {flag}").trim_end()) }
+    }
+}
+
+/// Says for how long the oldest event has waited, if it is late.
+pub(crate) fn late(lag_seconds: Option<f64>) -> Option<String> {
+    let seconds = lag_seconds.filter(|seconds| *seconds >= LATE)?;
+    Some(format!("its oldest event has waited for {}", format_duration(Duration::from_secs(seconds as u64))))
+}
+
+pub(crate) fn events(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "event" } else { "events" })
+}
+
+pub(crate) fn dead_letters(dead: u64, waiting: u64) -> String {
+    let more = if waiting > 0 { format!(", and {} waiting", events(waiting)) } else { String::new() };
+    format!("{dead} dead {}{more}", if dead == 1 { "letter" } else { "letters" })
+}
