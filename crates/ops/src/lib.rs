@@ -35,6 +35,7 @@ pub mod tail;
 pub mod targets;
 pub mod timers;
 pub mod trace;
+mod type_filter;
 mod webhooks;
 
 use std::time::Duration;

@@ -17,6 +17,7 @@ use waljet_relay::RelayOptions;
 
 pub use self::fields::Fields;
 use self::fields::{Templates, header};
+use crate::type_filter::names_type;
 
 /// The pause before a lost connection is retried.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -118,8 +119,10 @@ pub fn tail<'a>(
 impl TailRequest {
     /// Whether an event matches the filters.
     fn matches(&self, fields: &Fields) -> bool {
-        let is = |wanted: &Option<String>, found: Option<&String>| wanted.is_none() || wanted.as_ref() == found;
-        is(&self.event_type, fields.event_type.as_ref()) && is(&self.aggregate, fields.aggregate().as_ref())
+        let [aggregate_type, event_type] =
+            [&fields.aggregate_type, &fields.event_type].map(|field| field.as_deref().map(str::as_bytes));
+        self.event_type.as_deref().is_none_or(|wanted| names_type(wanted, aggregate_type, event_type))
+            && (self.aggregate.is_none() || self.aggregate == fields.aggregate())
     }
 
     /// Whether a filter needs a field that neither the headers nor the subject contain.

@@ -151,7 +151,9 @@ impl DeadLetters<'_> {
             Store::Relay(_) => {
                 ("published", "was refused", "waljet status says whether the relay runs, and what it waits for")
             }
-            Store::Consumer(..) => ("processed", "failed", "check that the consumer runs: waljet consumers"),
+            Store::Consumer(..) => {
+                ("processed", "failed", "check that the consumer runs and is not paused: waljet consumers")
+            }
             Store::Target(..) => (
                 "delivered",
                 "failed",

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use waljet_event::Timestamp;
 use waljet_pipeline::dead_letter::DeadLetterRecord;
 
+use crate::type_filter::names_type;
+
 /// Conditions that all have to hold. The default takes everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
@@ -34,8 +36,9 @@ impl Filter {
                 |value: &Option<Bytes>| String::from_utf8_lossy(value.as_deref().unwrap_or_default()).into_owned();
             format!("{}/{}", text(&event.aggregate_type), text(&event.aggregate_id))
         };
+        let has_type = |wanted| names_type(wanted, event.aggregate_type.as_deref(), event.event_type.as_deref());
         is(&self.id, &event.id)
-            && is(&self.event_type, &event.event_type)
+            && self.event_type.as_deref().is_none_or(has_type)
             && is(&self.tenant, &event.tenant_id)
             && self.aggregate.as_ref().is_none_or(|wanted| *wanted == key())
             && self.code.as_ref().is_none_or(|code| record.letter.reason == *code)

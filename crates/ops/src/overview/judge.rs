@@ -114,7 +114,13 @@ pub(super) fn waiting(count: u64) -> Option<String> {
 
 /// Says how many events of a consumer wait, and for how long if that is more than a moment.
 pub(super) fn backlog(consumer: &ConsumerState) -> Option<String> {
-    let count = waiting(consumer.waiting + consumer.lag_messages.unwrap_or_default())?;
+    // The two counts cannot be added. The messages after the position include some that are done, or in the database.
+    let behind = consumer.lag_messages.filter(|messages| *messages > 0);
+    let count = match (consumer.waiting, behind) {
+        (stored, None) => waiting(stored)?,
+        (0, Some(messages)) => format!("{messages} behind"),
+        (stored, Some(messages)) => format!("{stored} waiting, {messages} behind"),
+    };
     let age = consumer.lag_seconds.filter(|seconds| *seconds >= NOTICEABLE);
     let age = age.map(|seconds| format!(", lag {}", format_duration(Duration::from_secs(seconds as u64))));
     Some(count + &age.unwrap_or_default())

@@ -32,7 +32,7 @@ pub(crate) struct Tail {
     /// Only events of this aggregate, such as order/42
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Option<String>,
-    /// Only events of this type
+    /// Only events of this type, with or without its aggregate type
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
     /// Stop after this number of events

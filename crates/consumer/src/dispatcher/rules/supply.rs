@@ -75,6 +75,10 @@ impl<M> Dispatch<M> {
         for (queue, route) in &queues {
             let spots = match route.as_ref().and_then(|route| self.gates.get(&route.gate)) {
                 Some(gate) if gate.outage.is_down() => {
+                    if queue.is_retry && gate.outage.is_lasting() {
+                        // These have failed just before the outage was noticed. Operators see only stored events.
+                        flow.store_queue(queue);
+                    }
                     let candidate = gate.outage.candidate.iter().filter(|(chosen, _)| chosen == queue);
                     candidate.map(|(_, spot)| spot.clone()).collect()
                 }

@@ -1,5 +1,6 @@
 //! Handlers that fail for every event, and what makes failed events due.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use super::{Call, Service, handler, ms, options, seconds};
@@ -41,6 +42,15 @@ fn a_provider_that_is_away_gets_few_calls_and_all_events_as_soon_as_it_is_back()
     assert!(service.until(|service| !service.database.effects.is_empty()) <= seconds(10));
     assert!(service.finish() < seconds(5));
     assert!(!is_down(&service));
+}
+
+#[test]
+fn in_an_outage_all_failed_events_are_in_the_database_where_operators_see_them() {
+    let mut service = Service::new(&options(&[handler("mail")]), |_| fails_if(true));
+    service.publish("mail", None, 0..100);
+    service.pass(seconds(10));
+    let failed: HashSet<_> = service.calls.iter().map(|call| call.message.event).collect();
+    assert_eq!(service.database.stored(), failed.len());
 }
 
 #[test]

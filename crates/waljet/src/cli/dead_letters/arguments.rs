@@ -129,7 +129,7 @@ pub(super) struct Selection {
     /// Only events of this ordering key, as aggregate type and aggregate id
     #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
-    /// Only events of this type
+    /// Only events of this type, with or without its aggregate type
     #[arg(long = "type", value_name = "TYPE")]
     pub(super) event_type: Option<String>,
     /// Only events of this tenant

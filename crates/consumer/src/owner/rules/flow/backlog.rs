@@ -198,6 +198,15 @@ impl<M> Flow<M> {
         }
     }
 
+    /// Stores the ready lanes of a queue that come from the stream. They keep their spots.
+    pub(crate) fn store_queue(&mut self, queue: &Queue) {
+        let keys = self.ready.all(queue).map(|(_, key)| key);
+        let from_stream = keys.filter(|key| self.lanes.get(*key).is_some_and(|lane| !lane.is_loaded()));
+        for key in from_stream.cloned().collect::<Vec<_>>() {
+            self.move_to_backlog(&key);
+        }
+    }
+
     /// Takes the events of a ready lane out of memory. Its key keeps its spot.
     pub(super) fn move_to_backlog(&mut self, key: &Arc<str>) {
         let Some(lane) = self.lanes.get(key) else { return };
