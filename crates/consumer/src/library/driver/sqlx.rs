@@ -257,6 +257,8 @@ impl Connection for Transaction<'_, Postgres> {
 
 impl sql::Transaction for Transaction<'_, Postgres> {}
 
+/// Reads NULL as an empty text, as the other driver does.
 fn texts(row: &PgRow) -> Result<Row, sqlx::Error> {
-    (0..row.len()).map(|column| row.try_get_unchecked(column)).collect::<Result<_, _>>().map(Row)
+    let text = |column| row.try_get_unchecked::<Option<String>, _>(column).map(Option::unwrap_or_default);
+    (0..row.len()).map(text).collect::<Result<_, _>>().map(Row)
 }
