@@ -17,6 +17,11 @@ const DROP_SLOT: &str = "SELECT pg_drop_replication_slot('waljet')";
 
 /// Returns servers whose stream has the events 1 to 20, and whose database has lost those from 11 on.
 async fn after_a_restore(store: &str, table: &str) -> Result<Rig> {
+    after_losing("", store, table).await
+}
+
+/// The same, and the database has also lost what these statements did before event 11.
+async fn after_losing(statements: &str, store: &str, table: &str) -> Result<Rig> {
     let mut rig = rig(|options| options.postgres.durability = Durability::Durable).await?;
     rig.set("checkpoint.store", store)?;
     sql_on(&rig, table).await?;
@@ -27,6 +32,7 @@ async fn after_a_restore(store: &str, table: &str) -> Result<Rig> {
     let kept = keep_database(&rig).await?;
     rig.start_relay()?;
     rig.ready().await?;
+    sql_on(&rig, statements).await?;
     insert(&rig, 11..=20).await?;
     stored(&rig, 20).await?;
     rig.relay()?.terminate(LIMIT)?;
@@ -73,7 +79,10 @@ async fn a_number_that_is_used_again_is_a_gap_if_the_broker_is_down_when_the_cat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_number_that_is_used_again_is_a_gap_in_a_table_without_times() -> Result<()> {
-    let mut rig = after_a_restore("postgres", &format!("{NUMBERED}; ALTER TABLE outbox DROP created_at")).await?;
+    // Without times, the loss shows only while the database has less WAL than before. The server writes some by itself.
+    let much_wal = "CREATE TABLE filler AS SELECT generate_series(1, 50000)";
+    let mut rig =
+        after_losing(much_wal, "postgres", &format!("{NUMBERED}; ALTER TABLE outbox DROP created_at")).await?;
     sql_on(&rig, DROP_SLOT).await?;
     insert(&rig, 101..=105).await?;
     catch_up_is_refused(&mut rig, "same-id").await?.says(&["5 rows of table public.outbox"]);
