@@ -73,7 +73,6 @@ class Session:
         self._stopping = True
 
     async def run(self) -> None:
-        self._settings.database.on_worker_start()
         self._warn_about_small_pool()
         loops = (self._tick_until_stopped, self._stay_declared, self._broker.stay_connected, self._send_when_due)
         tasks = [asyncio.create_task(loop()) for loop in loops]

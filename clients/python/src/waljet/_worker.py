@@ -229,7 +229,10 @@ class Worker:
             raise WorkerError(f'worker {self.name} has no handler; add one with @worker.on("order.created")')
         if self._own_session():
             raise WorkerError(f"worker {self.name} runs already")
-        self._session = Session(self._settings, self._prepared_handlers())
+        handlers = self._prepared_handlers()
+        # Before `alive()` is true: from then on, other threads may rely on connections of this process.
+        self._settings.database.on_worker_start()
+        self._session = Session(self._settings, handlers)
         if self._stop_requested:
             self._session.stop()
         return self._session
