@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use waljet_event::matches_pattern;
+use waljet_event::{matches_pattern, patterns_overlap};
 use waljet_fault::{Fault, plain_text, shell_option};
 use waljet_job::{Failure, halt};
 use waljet_postgres::consumers::{ConsumerTables, DeclarationRow};
@@ -73,7 +73,7 @@ impl Consumers {
             let (tables, paused) = self.pausable(request).await?;
             let (ended, others): (Vec<_>, Vec<_>) = paused.iter().partition(|pause| matches_pattern(pattern, pause));
             tables.resume(name, pattern, &ended).await?;
-            let wider = others.into_iter().filter(|pause| overlap(pause, pattern)).map(|pause| {
+            let wider = others.into_iter().filter(|pause| patterns_overlap(pause, pattern)).map(|pause| {
                 let whole = if pause == ALL_TYPES { "the whole consumer" } else { pause };
                 let command = resume_command(name, pause);
                 plain_text(&format!(
@@ -105,7 +105,7 @@ impl Consumers {
         };
         // A pause can outlive its type, and has to be ended then, too.
         let is_paused = pauses.types.iter().any(|pause| pause == pattern);
-        if pattern != ALL_TYPES && !is_paused && !types.iter().any(|declared| overlap(declared, pattern)) {
+        if pattern != ALL_TYPES && !is_paused && !types.iter().any(|declared| patterns_overlap(declared, pattern)) {
             let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {types:?}");
             return Err(halt(CONSUMER, what).hint("name one of these, or no type for the whole consumer"));
         }
@@ -154,39 +154,5 @@ fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pa
     } else {
         let what = format!("{dispatcher} does not know pauses, and gives out events as before");
         halt(NOT_CONFIRMED, what).hint("start the dispatcher again, with waljet 0.3.0 or later")
-    }
-}
-
-/// Returns whether some type matches both patterns.
-fn overlap(one: &str, other: &str) -> bool {
-    let ends = |pattern| Some((str::split_once(pattern, '*')?.0, str::rsplit_once(pattern, '*')?.1));
-    match (ends(one), ends(other)) {
-        // The `*` of each pattern can stand for all that the other has between its ends.
-        (Some((first, last)), Some((other_first, other_last))) => {
-            (first.starts_with(other_first) || other_first.starts_with(first))
-                && (last.ends_with(other_last) || other_last.ends_with(last))
-        }
-        _ => matches_pattern(one, other) || matches_pattern(other, one),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patterns_overlap_if_one_type_matches_both() {
-        for (one, other, expected) in [
-            ("order.paid", "order.paid", true),
-            ("order.paid", "order.*", true),
-            ("order.*", "*.paid", true),
-            ("o*x*d", "or*y*id", true),
-            ("order.paid", "order.lost", false),
-            ("order.*", "user.*", false),
-            ("*.paid", "*.lost", false),
-            ("order.*", "order", false),
-        ] {
-            assert_eq!((overlap(one, other), overlap(other, one)), (expected, expected), "{one} and {other}");
-        }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
-use waljet_event::matches_pattern;
+use waljet_event::{matches_pattern, patterns_overlap};
 
 use super::gate::Gate;
 use super::{Dispatch, GateId, Quota, WorkerAddress, stable_hash};
@@ -100,7 +100,7 @@ impl<M> Dispatch<M> {
         }
         // Only the pattern of the last run is known.
         let resumed = if resumes == self.resumes.wrapping_add(1) { resumed_type } else { "*".to_owned() };
-        let overlaps = |pattern: &String| matches_pattern(pattern, &resumed) || matches_pattern(&resumed, pattern);
+        let overlaps = |pattern: &String| patterns_overlap(pattern, &resumed);
         let is_meant = |gate: &&mut Gate| gate.types.is_empty() || gate.types.iter().any(overlaps);
         self.gates.values_mut().filter(is_meant).for_each(Gate::resume);
         flow.hurry(Hurry { types: vec![resumed], is_after_outage: false });

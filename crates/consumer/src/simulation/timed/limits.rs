@@ -153,6 +153,22 @@ fn with_limits_for_each_tenant_a_pause_stops_only_its_tenant() {
 }
 
 #[test]
+fn an_operator_ends_the_pause_of_a_handler_with_any_pattern_that_shares_a_type_with_it() {
+    let pause = Failure::RetryLater { after: seconds(60), pause: true };
+    let provider = move |call: &Call| (ms(10), (aggregate(call) == 0).then_some(pause));
+    let mut service = Service::new(&options(&[handler("ma*")]), provider);
+    service.publish("mail", None, [0]);
+    service.pass(seconds(1));
+    service.publish("mail", None, [1]);
+    service.database.resume("other");
+    service.pass(seconds(5));
+    assert_eq!(service.calls.len(), 1, "the handler has no type of this pattern");
+    service.database.resume("*il");
+    service.pass(seconds(2));
+    assert_eq!(service.database.effects, [(1, 1)]);
+}
+
+#[test]
 fn conflicts_are_no_attempts_and_lower_the_concurrency_until_the_events_get_through() {
     let conflicts = |call: &Call| (ms(20), (call.running > 1).then_some(Failure::Conflict));
     let mut service = Service::new(&WorkerOptions { patience: None, ..options(&[handler("count")]) }, conflicts);
