@@ -92,6 +92,8 @@ pub(crate) struct Worker {
     heard: Option<Instant>,
     /// The revision of the protocol in the last reply.
     revision: u32,
+    /// Whether the log says that the dispatcher does not know `RetryLater`.
+    has_warned_of_retry_later: bool,
     /// Why the worker stops by itself.
     fault: Option<Fault>,
 }
@@ -119,6 +121,7 @@ impl Worker {
             asked: Instant::now(),
             heard: Some(Instant::now()),
             revision: REVISION_WITH_LIMITS,
+            has_warned_of_retry_later: false,
             fault: None,
         })
     }
@@ -197,7 +200,8 @@ impl Worker {
         let mut pausing = Vec::new();
         for answer in &self.answers {
             pausing.extend(self.running.remove(&answer.task).filter(|_| answer.pause));
-            if answer.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS {
+            let is_unknown = answer.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
+            if is_unknown && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
             }
         }

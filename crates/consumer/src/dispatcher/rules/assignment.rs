@@ -78,7 +78,7 @@ impl<M> Dispatch<M> {
         let mut resting = std::mem::take(&mut self.leftovers.resting);
         resting.retain(|_, until| *until > self.now);
         self.leftovers = Leftovers { next_opening: resting.values().min().copied(), resting, ..Leftovers::default() };
-        queues.retain(|queue| !self.is_paused(&queue.kind) && !self.leftovers.resting.contains_key(queue));
+        queues.retain(|queue| !self.leftovers.resting.contains_key(queue));
 
         let mut open: Vec<_> = queues.iter().filter_map(|queue| Some((queue, self.route(&queue.kind)?))).collect();
         let mut assignments = Vec::new();
@@ -294,9 +294,10 @@ impl Room {
         for item in events.take(self.events) {
             if item.size > self.bytes {
                 // Nothing else fits beside an event that is too large.
-                self.events = taken;
+                self.events = 0;
+                return taken;
             }
-            if item.is_single || item.size > self.bytes || !belongs(item) {
+            if item.is_single || !belongs(item) {
                 break;
             }
             self.bytes -= item.size;

@@ -50,16 +50,7 @@ impl<M> Dispatch<M> {
 
     /// Makes a review, if it is time for one. Returns whether it has.
     pub(super) fn review(&mut self, flow: &mut Flow<M>) -> bool {
-        let has_read_until_full = flow.is_nearly_full() && flow.last_read() != self.supply.read_to;
-        let needs_trials = |gate: &Gate| gate.outage.is_down() && gate.has_workers;
-        let has_work = flow.has_backlog()
-            || flow.has_loaded_much()
-            || self.lookahead.work() > 0
-            || self.gates.values().any(needs_trials);
-        let supply = &mut self.supply;
-        supply.is_wanted |= (flow.take_change() && has_work) || (self.lookahead.holds_back && has_read_until_full);
-        supply.at_the_latest = has_work.then(|| supply.at_the_latest.unwrap_or(self.now));
-        if supply.next_review().is_none_or(|at| at > self.now) {
+        if !self.is_review_due(flow) {
             return false;
         }
 
@@ -73,24 +64,12 @@ impl<M> Dispatch<M> {
         }
         self.choose_trials(flow, &served().collect::<Vec<_>>(), &tenants);
         for (queue, route) in &queues {
-            let spots = match route.as_ref().and_then(|route| self.gates.get(&route.gate)) {
-                Some(gate) if gate.outage.is_down() => {
-                    if queue.is_retry && gate.outage.is_lasting() {
-                        // These have failed just before the outage was noticed. Operators see only stored events.
-                        flow.store_queue(queue);
-                    }
-                    let candidate = gate.outage.candidate.iter().filter(|(chosen, _)| chosen == queue);
-                    candidate.map(|(_, spot)| spot.clone()).collect()
-                }
-                Some(gate) if !opens_soon(gate, None, self.now) => Vec::new(),
-                Some(gate) => flow.next_spots(queue, queues.len(), |tenant| {
-                    tenants.set(tenants.get() + 1);
-                    opens_soon(gate, Some(tenant), self.now)
-                }),
-                None if self.is_paused(&queue.kind) && self.intake.is_declared(&queue.kind) => Vec::new(),
-                // Its type was dropped, or has no handler. That is decided for events in memory.
-                None => flow.next_spots(queue, queues.len(), |_| true),
-            };
+            let gate = route.as_ref().and_then(|route| self.gates.get(&route.gate));
+            if queue.is_retry && gate.is_some_and(|gate| gate.outage.is_down() && gate.outage.is_lasting()) {
+                // These have failed just before the outage was noticed. Operators see only stored events.
+                flow.store_queue(queue);
+            }
+            let spots = self.spots_to_load(flow, (queue, gate), queues.len(), &tenants);
             flow.prepare(queue, spots, route.as_ref().is_some_and(|route| route.must_store));
         }
 
@@ -102,6 +81,44 @@ impl<M> Dispatch<M> {
             read_to: flow.last_read(),
         };
         true
+    }
+
+    /// Notes what has happened since the last review, and returns whether it is time for the next one.
+    fn is_review_due(&mut self, flow: &mut Flow<M>) -> bool {
+        let has_read_until_full = flow.is_nearly_full() && flow.last_read() != self.supply.read_to;
+        let needs_trials = |gate: &Gate| gate.outage.is_down() && gate.has_workers;
+        let has_work = flow.has_backlog()
+            || flow.has_loaded_much()
+            || self.lookahead.work() > 0
+            || self.gates.values().any(needs_trials);
+        let supply = &mut self.supply;
+        supply.is_wanted |= (flow.take_change() && has_work) || (self.lookahead.holds_back && has_read_until_full);
+        supply.at_the_latest = has_work.then(|| supply.at_the_latest.unwrap_or(self.now));
+        supply.next_review().is_some_and(|at| at <= self.now)
+    }
+
+    /// Returns the spots of a queue whose events belong into memory. The queue shares the memory with `queues` in all.
+    fn spots_to_load(
+        &self,
+        flow: &Flow<M>,
+        (queue, gate): (&Queue, Option<&Gate>),
+        queues: usize,
+        tenants: &Cell<usize>,
+    ) -> Vec<Spot> {
+        match gate {
+            Some(gate) if gate.outage.is_down() => {
+                let candidate = gate.outage.candidate.iter().filter(|(chosen, _)| chosen == queue);
+                candidate.map(|(_, spot)| spot.clone()).collect()
+            }
+            Some(gate) if !opens_soon(gate, None, self.now) => Vec::new(),
+            Some(gate) => flow.next_spots(queue, queues, |tenant| {
+                tenants.set(tenants.get() + 1);
+                opens_soon(gate, Some(tenant), self.now)
+            }),
+            None if self.is_paused(&queue.kind) && self.intake.is_declared(&queue.kind) => Vec::new(),
+            // Its type was dropped, or has no handler. That is decided for events in memory.
+            None => flow.next_spots(queue, queues, |_| true),
+        }
     }
 
     /// Chooses the lane for the next trial of each handler that is down.
