@@ -20,7 +20,7 @@ use waljet_postgres::{Done, Failover, Outcome, ProvisionOptions, ProvisionTable,
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions};
 
 pub use self::backfill::backfill;
-pub use self::parts::{consumer, consumer_sql, webhooks, webhooks_sql};
+pub use self::parts::{Parts, consumer, consumer_sql, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 
 /// How the outbox is set up.
@@ -34,6 +34,8 @@ pub struct InitRequest {
     pub backfill: bool,
     /// A polled table gets no index, which a migration tool would want to drop.
     pub without_index: bool,
+    /// The parts that are set up besides the relay.
+    pub with: Parts,
     /// Who gets privileges.
     pub roles: Roles,
     /// The configuration file that was named, for the hints.
@@ -83,7 +85,7 @@ impl fmt::Display for Step<'_> {
     }
 }
 
-/// Creates tables, publication, slot and stream, and the tables of webhooks if the configuration has any.
+/// Creates tables, publication, slot and stream, and what the other parts need that are requested or configured.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
         let (relay, roles) = (&config.relay, &request.roles);
@@ -95,7 +97,10 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         let create = async {
             let is_new_slot = outbox::create(relay, options, roles, reporter).await?;
             timers::create(relay, roles, reporter).await?;
-            if config.deliver.is_used() {
+            if request.with.dispatch {
+                consumer(&options.connect, &roles.of_workers(), reporter).await?;
+            }
+            if request.with.deliver || config.deliver.is_used() {
                 webhooks(config, roles, reporter).await?;
             }
             Ok(is_new_slot)
@@ -144,7 +149,10 @@ pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
     for line in format!("{settings:#}").lines() {
         text.push_str(&format!("-- {line}\n"));
     }
-    if config.deliver.is_used() {
+    if request.with.dispatch {
+        text.push_str(&consumer_sql(&request.roles.of_workers()));
+    }
+    if request.with.deliver || config.deliver.is_used() {
         text.push_str(&webhooks_sql(config, &request.roles));
     }
     Ok(text)
@@ -190,6 +198,7 @@ impl InitRequest {
             self.partitioned.then(|| "--partitioned".to_owned()),
             self.failover.then(|| "--failover".to_owned()),
             self.backfill.then(|| "--backfill".to_owned()),
+            self.with.flag(),
             Some(shell_option("--grant-to", self.roles.grant_to.as_deref().unwrap_or(caller))),
             self.roles.producer.as_deref().map(|role| shell_option("--producer", role)),
         ];

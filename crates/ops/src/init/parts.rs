@@ -13,6 +13,24 @@ use waljet_postgres::{
 use super::StepReporter;
 use super::roles::{Roles, grant_missing, service, statements};
 
+/// The parts that run in the process of the relay.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Parts {
+    /// The dispatcher, for workers in the relay's database.
+    pub dispatch: bool,
+    /// The deliverer of webhooks.
+    pub deliver: bool,
+}
+
+impl Parts {
+    /// Returns the flag that names them, if there are any.
+    pub(super) fn flag(self) -> Option<String> {
+        let names = [self.dispatch.then_some("dispatch"), self.deliver.then_some("deliver")];
+        let names: Vec<&str> = names.into_iter().flatten().collect();
+        (!names.is_empty()).then(|| format!("--with {}", names.join(",")))
+    }
+}
+
 /// Creates what a service needs in its own database, so that each event takes effect once.
 pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {

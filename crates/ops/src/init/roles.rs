@@ -33,6 +33,11 @@ impl Roles {
         relay.into_iter().chain(service(&self.producer, producer_grants(options, &ids))).collect()
     }
 
+    /// Returns the roles for the part of consumers, if the relay also dispatches and the service also runs workers.
+    pub(super) fn of_workers(&self) -> Self {
+        Self { grant_to: self.producer.clone(), producer: None, dispatcher: self.grant_to.clone() }
+    }
+
     /// Writes all grants as SQL.
     pub(super) fn sql(&self, relay: &RelayOptions, options: &ProvisionOptions) -> String {
         self.grantees(relay, options).iter().map(|grantee| statements(grantee, options.connect.dbname())).collect()

@@ -3,8 +3,9 @@
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
 use waljet_job::{Exit, Failure};
-use waljet_ops::init::{self, InitRequest, Roles};
+use waljet_ops::init::{self, InitRequest, Parts, Roles};
 
+use super::run::Part;
 use super::{Global, load_quietly, until_stopped, wait};
 use crate::progress::Terminal;
 use crate::render::{note, verbatim};
@@ -25,6 +26,10 @@ pub(crate) struct Init {
     /// Also publish the rows that are in the table already
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
+    /// Also create what these parts of `waljet run --with` need. The role of `--grant-to` may then run them, and the
+    /// role of `--producer` may run workers and manage targets
+    #[arg(long, value_name = "PARTS", value_delimiter = ',', conflicts_with_all = ["deliver", "consumer"])]
+    with: Vec<Part>,
     /// Create only the tables of webhooks; without this flag, they are created with the rest if deliver.master_key_file
     /// is set
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "consumer"])]
@@ -57,7 +62,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let config = load_quietly(&inputs(global, args))?;
     let Init { partitioned, failover, backfill, .. } = *args;
     let config_file = global.config.clone();
-    let request = InitRequest { partitioned, failover, backfill, roles, config_file, without_index: false };
+    let with = Parts { dispatch: args.with.contains(&Part::Dispatch), deliver: args.with.contains(&Part::Deliver) };
+    let request = InitRequest { partitioned, failover, backfill, with, roles, config_file, without_index: false };
     match (args.deliver, args.print) {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,

@@ -31,8 +31,9 @@ pub(crate) struct Run {
     with: Vec<Part>,
 }
 
+/// What can run in the process of a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Part {
+pub(super) enum Part {
     Dispatch,
     Deliver,
 }
