@@ -8,6 +8,7 @@ mod guard;
 mod hints;
 mod limits;
 mod of_the_crate;
+mod one_role;
 mod operators;
 mod protocol;
 mod providers;
